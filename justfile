@@ -29,7 +29,7 @@ nemesis SEED MINUTES="1" *arguments="":
 proof *parts:
     scripts/proof {{ parts }}
 
-# Feeds random bytes to a decoder: wire, log, snapshot, cursor, config or keys; or to all of them.
+# Feeds random bytes to a decoder: wire, log, snapshot, cursor, config, keys, redis or etcd; or to all of them.
 fuzz TARGET *bounds:
     scripts/fuzz {{ TARGET }} {{ bounds }}
 

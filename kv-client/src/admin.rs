@@ -27,6 +27,7 @@ use crate::connection::{CallFailure, ConnectionError};
 use crate::core::Core;
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
+use crate::keyspace::Keyspace;
 use crate::retry::{Attempt, Decision, decide};
 use crate::trouble::Troubles;
 
@@ -159,6 +160,12 @@ calls! { Latest: latest, AdminServiceClient<Channel> => {
     Reads get_balance(GetBalanceRequest) -> GetBalanceResponse;
     /// Has the cluster do nothing by itself for balance, or do so again.
     Changes set_balance(SetBalanceRequest) -> SetBalanceResponse;
+    /// Backups that the cluster makes by itself.
+    Reads list_backup_schedules(ListBackupSchedulesRequest) -> ListBackupSchedulesResponse;
+    /// Has the cluster make backups by itself.
+    Changes create_backup_schedule(CreateBackupScheduleRequest) -> CreateBackupScheduleResponse;
+    /// Ends that.
+    Changes delete_backup_schedule(DeleteBackupScheduleRequest) -> DeleteBackupScheduleResponse;
 } }
 
 calls! { Latest: access, AccessServiceClient<Channel> => {
@@ -194,6 +201,16 @@ calls! { Latest: access, AccessServiceClient<Channel> => {
     Changes erase_tenant(EraseTenantRequest) -> EraseTenantResponse;
     /// Ends a tenant without keyspaces.
     Changes delete_tenant(DeleteTenantRequest) -> DeleteTenantResponse;
+    /// Gives a new key for files that are to hold what is sealed in the cluster.
+    Reads create_data_key(CreateDataKeyRequest) -> CreateDataKeyResponse;
+    /// Opens such a key again.
+    Reads open_data_key(OpenDataKeyRequest) -> OpenDataKeyResponse;
+    /// The keys of a sealed tenant, protected by a passphrase.
+    Reads export_tenant_keys(ExportTenantKeysRequest) -> ExportTenantKeysResponse;
+    /// Takes keys of a tenant that were exported; doing so twice is as good as once.
+    Reads import_tenant_keys(ImportTenantKeysRequest) -> ImportTenantKeysResponse;
+    /// All users with the hashes of their passwords and keys.
+    Reads export_users(ExportUsersRequest) -> ExportUsersResponse;
     /// Makes a token by which one new node joins.
     Changes create_node_token(CreateNodeTokenRequest) -> CreateNodeTokenResponse;
     /// Says whether callers must say who they are.
@@ -206,6 +223,12 @@ impl Admin {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let timeout = core.timeouts.request;
         Self { core, timeout, only: None, is_dry_run: false, messages: PhantomData }
+    }
+
+    /// Of the cluster that a keyspace is in.
+    #[must_use]
+    pub fn of(keyspace: &Keyspace) -> Self {
+        Self::new(keyspace.0.core.clone())
     }
 
     /// The same calls with messages that hold all that nodes know today.

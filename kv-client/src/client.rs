@@ -12,14 +12,18 @@ use kv_proto::errors::{Outcome, ServiceError};
 use parking_lot::Mutex;
 
 use crate::admin::Admin;
+use crate::cached::CacheRequest;
 use crate::connection::{ConnectionOptions, Credentials, NodePool};
+use crate::consumer::ConsumerRequest;
 use crate::core::{Core, Timeouts};
 use crate::data::Data;
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
 use crate::keyspace::Keyspace;
+use crate::lease::LeaseRequest;
+use crate::lock::LockRequest;
 use crate::requests::{
-    Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, TakeSnapshot,
+    Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, TakeSnapshot, Watch,
 };
 use crate::routes::Routes;
 use crate::scope::DEFAULT;
@@ -266,6 +270,31 @@ impl Client {
     /// Reads ranges of keys; see [`Keyspace::scan`].
     pub fn scan(&self) -> Scan {
         self.default.scan()
+    }
+
+    /// Tells of changes as they are committed; see [`Keyspace::watch`].
+    pub fn watch(&self) -> Watch {
+        self.default.watch()
+    }
+
+    /// Keeps keys in memory; see [`Keyspace::cached`].
+    pub fn cached(&self) -> CacheRequest {
+        self.default.cached()
+    }
+
+    /// Joins a consumer; see [`Keyspace::consumer`].
+    pub fn consumer(&self, name: impl Into<String>) -> ConsumerRequest {
+        self.default.consumer(name)
+    }
+
+    /// Claims a lock; see [`Keyspace::lock`].
+    pub fn lock(&self, name: impl Into<String>) -> LockRequest {
+        self.default.lock(name)
+    }
+
+    /// Begins a lease; see [`Keyspace::lease`].
+    pub fn lease(&self, ttl: Duration) -> LeaseRequest {
+        self.default.lease(ttl)
     }
 
     /// Where the keyspace's shards are served; see [`Keyspace::routes`].

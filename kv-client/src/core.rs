@@ -4,7 +4,7 @@
 //!
 //! Not here: anything about one keyspace (keyspace).
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -41,13 +41,15 @@ pub(crate) struct Core {
     /// Position in `endpoints` of the one that answered last.
     answered: AtomicUsize,
     cluster: OnceLock<Arc<str>>,
+    /// The highest timestamp that a node told: what is written from then on gets a later one, in whatever shard.
+    seen: AtomicU64,
 }
 
 impl Core {
     pub(crate) fn new(pool: NodePool, endpoints: Vec<Arc<str>>, timeouts: Timeouts, cluster: Option<Arc<str>>) -> Self {
         let cluster = cluster.map_or_else(OnceLock::new, OnceLock::from);
         let (budget, lane, answered) = (Budget::new(), Lane::new(), AtomicUsize::new(0));
-        Self { pool, timeouts, budget, lane, endpoints, answered, cluster }
+        Self { pool, timeouts, budget, lane, endpoints, answered, cluster, seen: AtomicU64::new(0) }
     }
 
     /// Whom to ask for what any node knows: live nodes first, beginning with the one that answered last.
@@ -69,6 +71,19 @@ impl Core {
         if let Some(position) = self.endpoints.iter().position(|endpoint| **endpoint == *address) {
             self.answered.store(position, Ordering::Relaxed);
         }
+    }
+
+    /// Notes up to where an answer shows what was committed.
+    pub(crate) fn note_seen(&self, timestamp: u64) {
+        // Most answers are of shards that others have written to since.
+        if timestamp > self.seen.load(Ordering::Relaxed) {
+            self.seen.fetch_max(timestamp, Ordering::Relaxed);
+        }
+    }
+
+    /// See [`Core::note_seen`].
+    pub(crate) fn seen(&self) -> u64 {
+        self.seen.load(Ordering::Relaxed)
     }
 
     pub(crate) fn endpoints(&self) -> &[Arc<str>] {

@@ -104,8 +104,8 @@ impl Consistency {
     /// Whether any replica may answer.
     pub(crate) fn any_replica(self) -> bool {
         match self {
-            Self::Stale { .. } => true,
-            Self::Linearizable | Self::Lease | Self::Snapshot { .. } => false,
+            Self::Stale { .. } | Self::Snapshot { .. } => true,
+            Self::Linearizable | Self::Lease => false,
         }
     }
 

@@ -90,6 +90,15 @@ impl Error {
         }
     }
 
+    /// Whether it is worth another try without a word to anybody.
+    pub(crate) fn passes(&self) -> bool {
+        match self {
+            Self::Connection { .. } | Self::DeadlineExceeded { .. } => true,
+            Self::Service { error, .. } => error.retry_after().is_some(),
+            Self::Usage { .. } => false,
+        }
+    }
+
     /// What the cluster answered last, if it answered.
     #[must_use]
     pub fn service(&self) -> Option<&ServiceError> {
@@ -101,6 +110,12 @@ impl Error {
             },
             Self::Connection { .. } | Self::Usage { .. } => None,
         }
+    }
+
+    /// Whether a watch cannot go on where it was, since the changes after that are not known any more. Begin a new one, then read the keys.
+    #[must_use]
+    pub fn is_position_collected(&self) -> bool {
+        self.service().is_some_and(|error| error.reason() == "POSITION_COLLECTED")
     }
 
     /// How often the request was sent.

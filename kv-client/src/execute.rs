@@ -218,6 +218,7 @@ impl Scope {
         let session = (operation.kind == Kind::Write)
             .then(|| state.write.get_or_insert_with(|| self.lane(operation.target, &route).begin()).session());
         let began = state.began;
+        let seen_timestamp = if operation.kind == Kind::Write { self.core.seen() } else { 0 };
         let message = |cluster| {
             let (shard_id, epoch) = (route.shard().0, route.epoch().0);
             let (keyspace, wrong_node) = (self.wire_name(), choice.wrong_node().into());
@@ -228,6 +229,8 @@ impl Scope {
                 session,
                 wrong_node,
                 began,
+                seen_timestamp,
+                link: self.link,
                 ..header(cluster, deadline)
             };
             (operation.message)(place)
@@ -240,8 +243,11 @@ impl Scope {
         };
         match answer {
             Ok(response) => {
-                if choice.node.is_none() && operation.kind != Kind::ReadAnywhere {
-                    route.learn_leader(served_by(&response));
+                if let Some(header) = header_of(&response) {
+                    self.core.note_seen(header.timestamp);
+                    if choice.node.is_none() && operation.kind != Kind::ReadAnywhere {
+                        route.learn_leader(NodeId(header.node_id));
+                    }
                 }
                 Ok(Answer { response, route })
             }
@@ -323,9 +329,8 @@ fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>
     }
 }
 
-/// The node that served a request; 0 if it does not say.
-fn served_by(response: &pipeline_reply::Response) -> NodeId {
-    let header = match response {
+fn header_of(response: &pipeline_reply::Response) -> Option<&pb::ResponseHeader> {
+    match response {
         pipeline_reply::Response::Get(response) => &response.header,
         pipeline_reply::Response::Put(response) => &response.header,
         pipeline_reply::Response::Delete(response) => &response.header,
@@ -338,8 +343,8 @@ fn served_by(response: &pipeline_reply::Response) -> NodeId {
         pipeline_reply::Response::TakeTurn(response) => &response.header,
         pipeline_reply::Response::Transact(response) => &response.header,
         pipeline_reply::Response::Failure(_) => &None,
-    };
-    NodeId(header.as_ref().map_or(0, |header| header.node_id))
+    }
+    .as_ref()
 }
 
 impl Miss {

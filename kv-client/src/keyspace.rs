@@ -6,12 +6,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kv_proto::ids::LeaseId;
+use kv_proto::timestamp::Timestamp;
+
+use crate::cached::CacheRequest;
+use crate::consumer::{self, ConsumerListing, ConsumerRequest};
 use crate::core::Core;
 use crate::data::Data;
 use crate::error::{Error, Result};
+use crate::lease::{self, LeaseInfo, LeaseRequest};
+use crate::lock::LockRequest;
 use crate::requests::{
-    Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, TakeSnapshot, after,
-    at,
+    Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, Snapshot,
+    TakeSnapshot, Watch, after, at,
 };
 use crate::routes::Routes;
 use crate::scope::Scope;
@@ -30,7 +37,14 @@ pub struct Keyspace(pub(crate) Arc<Scope>);
 
 impl Keyspace {
     pub(crate) fn new(core: Arc<Core>, name: Arc<str>) -> Self {
-        Self(Scope::new(core, name))
+        Self(Scope::new(core, name, 0))
+    }
+
+    /// The same for writes that bring it the changes of another cluster's keyspace, which it follows by the link of this number: others it
+    /// does not take.
+    #[must_use]
+    pub fn following(&self, link: u64) -> Self {
+        Self(Scope::new(Arc::clone(&self.0.core), Arc::clone(&self.0.name), link))
     }
 
     /// Its name.
@@ -99,9 +113,72 @@ impl Keyspace {
         TakeSnapshot::new(&self.0)
     }
 
+    /// Everything as it was at a moment, as long as that can be read: of a keyspace with retention, or after a snapshot that was taken before.
+    #[must_use]
+    pub fn as_of(&self, at: Timestamp) -> Snapshot {
+        Snapshot::new(&self.0, at)
+    }
+
     /// Reads ranges of keys.
     pub fn scan(&self) -> Scan {
         Scan::new(&self.0)
+    }
+
+    /// Tells of changes as they are committed.
+    pub fn watch(&self) -> Watch {
+        Watch::new(&self.0)
+    }
+
+    /// Keeps keys in memory; see [`CacheRequest`].
+    pub fn cached(&self) -> CacheRequest {
+        CacheRequest::new(&self.0)
+    }
+
+    /// Joins a consumer, whose members share what changes and remember how far they have come; see [`ConsumerRequest`].
+    pub fn consumer(&self, name: impl Into<String>) -> ConsumerRequest {
+        ConsumerRequest::new(&self.0, name)
+    }
+
+    /// All consumers.
+    ///
+    /// # Errors
+    /// If the cluster cannot be asked.
+    pub async fn consumers(&self) -> Result<Vec<ConsumerListing>> {
+        consumer::list(&self.0).await
+    }
+
+    /// Claims a lock, which is a name of its own beside the keys; see [`LockRequest`].
+    pub fn lock(&self, name: impl Into<String>) -> LockRequest {
+        LockRequest::new(&self.0, name)
+    }
+
+    /// Begins a lease, as long as which other keys live; see [`LeaseRequest`].
+    pub fn lease(&self, ttl: Duration) -> LeaseRequest {
+        LeaseRequest::new(&self.0, ttl)
+    }
+
+    /// All leases of the keyspace.
+    ///
+    /// # Errors
+    /// If the cluster cannot be asked.
+    pub async fn leases(&self) -> Result<Vec<LeaseInfo>> {
+        lease::list(&self.0).await
+    }
+
+    /// Renews a lease that another process began: for how long, None if it has ended.
+    ///
+    /// # Errors
+    /// If the cluster cannot be asked.
+    pub async fn renew_lease(&self, lease: LeaseId) -> Result<Option<Duration>> {
+        lease::renew(&self.0, lease).await
+    }
+
+    /// Ends a lease that another process began: whether there was such a one. What lives as long as it is deleted within about a second.
+    ///
+    /// # Errors
+    /// If the cluster cannot be asked.
+    pub async fn revoke_lease(&self, lease: LeaseId) -> Result<bool> {
+        lease::revoke(&self.0, lease).await
     }
 
     /// Where the keyspace's shards are served, as the cluster knows it now.

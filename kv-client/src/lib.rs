@@ -35,6 +35,10 @@ mod client;
 pub mod latest;
 pub mod admin;
 mod keyspace;
+mod cached;
+mod consumer;
+mod lock;
+mod lease;
 mod requests;
 mod execute;
 mod choice;
@@ -55,18 +59,23 @@ mod service_error;
 pub use bytes::Bytes;
 pub use kv_net::tls;
 pub use kv_proto::errors::Outcome;
-pub use kv_proto::ids::{Epoch, KeyspaceId, NodeId, ShardId};
+pub use kv_proto::ids::{Epoch, KeyspaceId, LeaseId, NodeId, ShardId};
 pub use kv_proto::timestamp::Timestamp;
 
 pub use crate::admin::Admin;
+pub use crate::cached::{CacheRequest, Cached};
 pub use crate::client::{Client, ClientBuilder};
+pub use crate::consumer::{Consumer, ConsumerListing, ConsumerPart, ConsumerRequest, ConsumerState, Delivery};
 pub use crate::data::{Consistency, Data, Entry, TimeToLive};
 pub use crate::error::{Error, Result};
 pub use crate::keyspace::Keyspace;
+pub use crate::lease::{Lease, LeaseInfo, LeaseRequest};
+pub use crate::lock::{Lock, LockClaim, LockMode, LockRequest};
 pub use crate::requests::{
-    Batch, BatchGet, BatchResult, CasResult, CompareAndSet, ConditionalWrite, Cursor, Delete, Deleted, Either,
-    EitherResult, Expecting, Expire, Get, GetTimeToLive, Page, Put, RunTransaction, Scan, ScanPageRequest, ScanStream,
-    Snapshot, SpreadBatch, SpreadPart, TakeSnapshot, Transaction, TransactionScan,
+    Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete, Deleted, Either,
+    EitherResult, Event, Expecting, Expire, Get, GetTimeToLive, Page, Put, RunTransaction, Scan, ScanPageRequest,
+    ScanStream, Snapshot, SpreadBatch, SpreadPart, TakeSnapshot, Transaction, TransactionScan, Watch, WatchPosition,
+    WatchStream,
 };
 pub use crate::routes::{ReplicaRoute, Routes, ShardRoute};
 pub use crate::service_error::ServiceError;

@@ -16,12 +16,14 @@ pub(crate) struct Scope {
     pub(crate) core: Arc<Core>,
     pub(crate) name: Arc<str>,
     pub(crate) routes: RouteCache,
+    /// With writes that bring another cluster's changes: the number of the link; 0 for all others.
+    pub(crate) link: u64,
 }
 
 impl Scope {
-    pub(crate) fn new(core: Arc<Core>, name: Arc<str>) -> Arc<Self> {
+    pub(crate) fn new(core: Arc<Core>, name: Arc<str>, link: u64) -> Arc<Self> {
         let routes = RouteCache::new(core.clone(), name.clone());
-        Arc::new(Self { core, name, routes })
+        Arc::new(Self { core, name, routes, link })
     }
 
     /// As requests name it: a shard's own keyspace needs no name, which keeps the common requests short.

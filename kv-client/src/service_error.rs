@@ -316,8 +316,9 @@ impl From<wire::ServiceError> for ServiceError {
             Told::SnapshotUnavailable { asked, why } => Self::SnapshotUnavailable { asked, why },
             Told::Conflict { what, planned, found } => Self::Conflict { what, planned, found },
             Told::Refused { why, force } => Self::Refused { why, force },
+            Told::KeyspaceClosed { .. } => Self::Refused { why: error.to_string(), force: String::new() },
             Told::NotReady { why, retry_after } => Self::NotReady { why, retry_after },
-            Told::Unauthenticated { .. } | Told::PermissionDenied { .. } => {
+            Told::Unauthenticated { .. } | Told::PermissionDenied { .. } | Told::PositionCollected { .. } => {
                 Self::Foreign { code: error.code(), message: error.to_string() }
             }
             Told::Internal { why, outcome } => Self::Internal { why, outcome },
@@ -360,6 +361,8 @@ impl From<ServiceError> for Explained {
                 Some((who, what)) => Told::PermissionDenied { who: who.to_owned(), what: what.to_owned() },
                 None => Told::Foreign { code: Code::PermissionDenied, message },
             },
+            // Since when changes are known is lost on the way.
+            ServiceError::Foreign { code: Code::OutOfRange, .. } => Told::PositionCollected { since: 0 },
             ServiceError::Foreign { code, message } => Told::Foreign { code, message },
         };
         told.into()

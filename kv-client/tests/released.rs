@@ -210,17 +210,23 @@ fn an_answer_is_the_same_for_programs_as_on_the_wire() {
         wire::ServiceError::NotReady { why: why.clone(), retry_after },
         wire::ServiceError::Internal { why: why.clone(), outcome: Outcome::NotApplied },
     ];
+    // Programs know it as a refusal.
+    let closed = wire::ServiceError::KeyspaceClosed { name: name.clone(), why: why.clone() };
+    let shown = ServiceError::from(closed.clone());
+    assert!(matches!(&shown, ServiceError::Refused { why, .. } if *why == closed.to_string()), "{shown}");
     // Earlier clients tell them as reasons that came later.
-    let of_callers = [
+    let of_their_own = [
         wire::ServiceError::Unauthenticated { why: why.clone() },
         wire::ServiceError::PermissionDenied { who: name, what: why },
+        wire::ServiceError::PositionCollected { since: 0 },
     ];
     let later = [
         wire::ServiceError::Locked { shard, retry_after },
         wire::ServiceError::Yielded { began: 7 },
         wire::ServiceError::ClockAhead { shard, retry_after },
     ];
-    let reasons: BTreeSet<_> = told.iter().chain(&later).chain(&of_callers).map(wire::ServiceError::reason).collect();
+    let reasons: BTreeSet<_> =
+        told.iter().chain(&later).chain(&of_their_own).chain([&closed]).map(wire::ServiceError::reason).collect();
     assert_eq!(reasons, wire::REASONS.into());
     for error in later {
         let shown = ServiceError::from(error.clone());
@@ -228,7 +234,7 @@ fn an_answer_is_the_same_for_programs_as_on_the_wire() {
         assert!(matches!(&shown, ServiceError::NotReady { retry_after, .. } if *retry_after == after), "{shown}");
         assert!(shown.to_string().contains(&error.to_string()), "{shown}");
     }
-    for error in of_callers {
+    for error in of_their_own {
         let shown = ServiceError::from(error.clone());
         assert!(matches!(&shown, ServiceError::Foreign { code, .. } if *code == error.code()), "{shown}");
         assert_eq!((shown.to_string(), shown.latest()), (error.to_string(), error.into()));

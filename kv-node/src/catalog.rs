@@ -18,6 +18,7 @@ pub mod view;
 pub mod newborn;
 pub mod access;
 pub mod policies;
+pub mod links;
 pub mod rights;
 pub mod leaders;
 pub mod records;

@@ -232,6 +232,12 @@ impl Host {
             self.context.transport().set_members(view.members().map(|node| NodeId(node.node_id)));
             self.leaders.retain(|shard| !view.is_gone(shard));
             let done = self.reconcile(&view).await;
+            for replica in self.replicas() {
+                let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
+                if let Some(keyspace) = keyspace {
+                    replica.set_retention(Duration::from_secs(keyspace.retention_seconds), keyspace.epoch);
+                }
+            }
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(RETRY), if !done => {}

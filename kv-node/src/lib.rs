@@ -13,7 +13,12 @@ pub mod services;
 
 pub mod serve;
 
+pub mod watch;
+
 pub mod requests;
+
+#[cfg(not(kv_sim))]
+pub mod backups;
 
 pub mod node;
 

@@ -27,10 +27,13 @@ pub trait Listener: Send + Sync {
 }
 
 /// Stops a node and all that it listens on. Leadership is handed over while requests still come, so that they are sent on.
+/// Listeners close in their order: last the one that tells how the node is, since clients may take seconds to leave the others.
 pub async fn stop(node: Node, listeners: &[&dyn Listener]) {
     join_all(listeners.iter().map(|listener| listener.stop_accepting())).await;
     node.hand_over().await;
     join_all(listeners.iter().map(|listener| listener.drain())).await;
     node.shutdown().await;
-    join_all(listeners.iter().map(|listener| listener.close())).await;
+    for listener in listeners {
+        listener.close().await;
+    }
 }

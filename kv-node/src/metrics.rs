@@ -50,6 +50,8 @@ pub struct EdgeMetrics {
     pub connections_refused: Counter,
     /// Open pipelined streams.
     pub streams: Gauge,
+    /// Watches that go on.
+    pub watches: Gauge,
     /// Messages of replies sent on pipelined streams; calls per message tell how well they gather.
     pub stream_messages: Counter,
     /// Replies in them.
@@ -85,6 +87,7 @@ impl EdgeMetrics {
             connections: Gauge::default(),
             connections_refused: Counter::default(),
             streams: Gauge::default(),
+            watches: Gauge::default(),
             stream_messages: Counter::default(),
             stream_replies: Counter::default(),
         };
@@ -96,6 +99,7 @@ impl EdgeMetrics {
         let help = "Connections closed because there were too many, or because they never began";
         registry.register("kv_connections_refused", help, metrics.connections_refused.clone());
         registry.register("kv_streams", "Open pipelined streams", metrics.streams.clone());
+        registry.register("kv_watches", "Watches that go on", metrics.watches.clone());
         let help = "Messages of replies sent on pipelined streams";
         registry.register("kv_stream_messages", help, metrics.stream_messages.clone());
         registry.register("kv_stream_replies", "Replies in those messages", metrics.stream_replies.clone());

@@ -29,8 +29,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::ShardId;
-use kv_proto::levels::{ACCESS, EXPIRY, FIRST, TRANSACTIONS};
+use kv_proto::ids::{LeaseId, ShardId};
+use kv_proto::levels::{ACCESS, EXPIRY, FIRST, LEASES, TRANSACTIONS};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::expiry::When;
@@ -38,10 +38,10 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
     Condition as WireCondition, Consistency, Expiry as WireExpiry, KeyValue, ReadOptions, RequestHeader,
-    ResponseHeader, ScanStreamRequest,
+    ResponseHeader, ScanStreamRequest, TransactionStep,
 };
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::{Command, Condition, EncodedCommand, Expected, Expiry, Operation, Reply, Versioned};
+use kv_raft::command::{Command, Condition, EncodedCommand, Ends, Expected, Expiry, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
 use crate::access::caller::{Reach, Standing};
@@ -310,6 +310,22 @@ pub fn is_write(request: &Request) -> bool {
     kind(request).write().is_some()
 }
 
+/// Whether a request would change keys itself. What was prepared before is ended, and moments are kept, whatever a keyspace takes.
+#[must_use]
+pub fn changes_keys(request: &Request) -> bool {
+    match request {
+        Request::Put(_) | Request::Delete(_) | Request::CompareAndSet(_) => true,
+        Request::BatchWrite(batch) => !batch.operations.is_empty(),
+        Request::Transact(either) => !(either.operations.is_empty() && either.otherwise.is_empty()),
+        Request::Participate(part) => {
+            part.step() == TransactionStep::Prepare && !(part.operations.is_empty() && part.otherwise.is_empty())
+        }
+        Request::Get(_) | Request::BatchGet(_) | Request::Scan(_) | Request::TakeSnapshot(_) | Request::TakeTurn(_) => {
+            false
+        }
+    }
+}
+
 /// The feature level from which on the log may hold what a request changes.
 #[must_use]
 pub fn level(request: &Request) -> u32 {
@@ -331,8 +347,9 @@ pub fn patience(request: &Request) -> Duration {
 /// Which replica may serve a request.
 #[must_use]
 pub fn need(request: &Request) -> Need {
-    let is_stale = |read: &ReadOptions| read.consistency == i32::from(Consistency::Stale);
-    if kind(request).options().is_some_and(is_stale) { Need::Any } else { Need::Leader }
+    let anywhere = [Consistency::Stale, Consistency::Snapshot].map(i32::from);
+    let is_anywhere = |read: &ReadOptions| anywhere.contains(&read.consistency);
+    if kind(request).options().is_some_and(is_anywhere) { Need::Any } else { Need::Leader }
 }
 
 /// The keyspace of a request, its shard and its keys, encoded once for all of its way.
@@ -434,8 +451,9 @@ fn condition_bytes(condition: &WireCondition) -> usize {
     condition.key.len() + value
 }
 
-fn key_value(key: Bytes, Versioned { commit, value, expires }: Versioned) -> KeyValue {
-    KeyValue { key, value, commit_timestamp: commit.0, ttl_ms: expires.map(ttl_ms) }
+fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned) -> KeyValue {
+    let lease_id = if let Ends::With(lease) = ends { lease.0 } else { 0 };
+    KeyValue { key, value, commit_timestamp: commit.0, ttl_ms: ends.at().map(ttl_ms), lease_id }
 }
 
 /// What is left until then, by the system's clock; at least a moment, since the log has not reached it.
@@ -449,6 +467,8 @@ fn expiry(wire: Option<&WireExpiry>) -> Option<Expiry> {
     Some(match wire?.when.as_ref()? {
         When::AfterMs(ms) => Expiry::After(*ms),
         When::AtMs(ms) => Expiry::At(*ms),
+        When::LeaseMs(ms) => Expiry::Lease(*ms),
+        When::LeaseId(id) => Expiry::With(LeaseId(*id)),
     })
 }
 
@@ -463,7 +483,11 @@ fn level_of_condition(condition: &WireCondition) -> u32 {
 
 /// From which level on a key may be written that expires so.
 fn level_of(wire: Option<&WireExpiry>) -> u32 {
-    wire.map_or(FIRST, |_| EXPIRY)
+    match wire.map(|wire| &wire.when) {
+        None => FIRST,
+        Some(Some(When::LeaseMs(_) | When::LeaseId(_))) => LEASES,
+        Some(Some(When::AfterMs(_) | When::AtMs(_)) | None) => EXPIRY,
+    }
 }
 
 fn put<'k>(key: &'k [u8], value: &'k [u8], wire: Option<&WireExpiry>) -> Operation<'k> {

@@ -12,6 +12,7 @@ pub mod recover;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, bind, share};
 use kv_raft::log_store::LogMetrics;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -102,8 +103,13 @@ pub enum Ended {
 /// Before a process that is refused begins anew: its peers forget it by then, and whatever is wrong is not done in a hurry.
 const REFUSED: Duration = Duration::from_secs(1);
 
-/// Runs a node until a signal, or until it cannot go on.
-pub async fn run(config: Config) -> Result<Ended, RunError> {
+/// Runs a node until a signal, or until it cannot go on. Boxed here, or each program that runs it would compile half of the node again.
+#[must_use]
+pub fn run(config: Config) -> LocalBoxFuture<'static, Result<Ended, RunError>> {
+    Box::pin(run_to_end(config))
+}
+
+async fn run_to_end(config: Config) -> Result<Ended, RunError> {
     let mut signals = Signals::new()?;
     tracing::info!(version = VERSION, "starting");
     let ended = serve(Arc::new(config), &mut signals).await?;
@@ -167,6 +173,9 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     let (follows, until) = (Arc::clone(&config), cancel.clone());
     watchers.spawn(async move { keyring.follow(&follows, until).await });
     watchers.spawn(disk::watch(Arc::clone(&config), Arc::clone(&readiness), cancel.clone(), tell));
+    let backing_up = cancel.child_token();
+    #[cfg(not(kv_sim))]
+    watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), backing_up.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");
 
     let ended = tokio::select! {
@@ -182,6 +191,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     };
     readiness.set("node", Check::Failed("it is stopping".to_owned()));
     let stopping = async {
+        backing_up.cancel();
         listen::stop(node, &[&grpc, &http]).await;
         cancel.cancel();
         watchers.close();

@@ -11,6 +11,7 @@
 
 mod ending;
 mod forward;
+mod leases;
 mod policy;
 mod transact;
 
@@ -38,10 +39,9 @@ use crate::controller::run::now_ms;
 use crate::errors;
 use crate::metrics::EdgeMetrics;
 use crate::node::NodeShared;
-use crate::requests::local;
 use crate::requests::validate::{self, GrpcTimeout};
-use crate::requests::{self, Keys};
-use crate::router::{Hosted, RoutePlan, Situation, Space};
+use crate::requests::{self, Keys, local};
+use crate::router::{Hosted, RoutePlan, Space};
 use crate::tenants::sealer::Sealer;
 
 /// How often one node tries to place a request: its leader may have moved once, its own hint may be wrong once.
@@ -203,7 +203,7 @@ impl Server {
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
             let view = self.shared.view.load();
-            requests::route(&self.situation(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
+            requests::route(&self.shared.situation(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
         self.ended(call.kind, call.arrived, Err(explained))
@@ -251,7 +251,7 @@ impl Server {
     fn permit(&self, caller: &Caller, view: &CatalogView, request: &Request) -> Result<Standing, ServiceError> {
         let permitted = caller
             .standing(view.access(), now_ms)
-            .and_then(|standing| requests::permit(request, &standing, &self.situation(view)).map(|()| standing));
+            .and_then(|standing| requests::permit(request, &standing, &self.shared.situation(view)).map(|()| standing));
         if let Err(error) = &permitted {
             self.shared.audit.refused(Event {
                 time_ms: now_ms(),
@@ -277,7 +277,7 @@ impl Server {
     /// Where a call goes that `tried` these nodes.
     fn step(&self, request: &Request, tried: &[NodeId], is_first: bool) -> Result<RouteStep, ServiceError> {
         let view = self.shared.view.load_full();
-        let situation = self.situation(&view);
+        let situation = self.shared.situation(&view);
         let header = requests::header(request);
         let (space, shard, keys) = match requests::route(&situation, request) {
             Err(_) if is_first && knows_more(header, &view) => return Ok(RouteStep::CatchUp { known: view.version() }),
@@ -438,10 +438,6 @@ impl Server {
         matches!(tokio::time::timeout_at(until, leader.wait_for(Option::is_some)).await, Ok(Ok(_)))
     }
 
-    fn situation<'a>(&'a self, view: &'a CatalogView) -> Situation<'a> {
-        Situation { view, leaders: &self.shared.leaders, node: self.shared.node() }
-    }
-
     /// Whether another node is to be asked after this node's own replica refused.
     fn may_move(&self, error: &ServiceError, header: &RequestHeader) -> bool {
         let redirects = header.wrong_node == i32::from(kv_proto::pb::v1::WrongNode::Redirect);
@@ -468,7 +464,7 @@ impl Server {
         validate::list_routes(request, self.shared.cluster_id(), grpc)?;
         let view = self.shared.view.load();
         let standing = caller.standing(view.access(), now_ms)?;
-        let space = self.situation(&view).space(validate::header_of(&request.header))?;
+        let space = self.shared.situation(&view).space(validate::header_of(&request.header))?;
         let shards = view.shards_of(space.id);
         let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
         let may = |verb| standing.may_touch(verb, (space.id.0, &keyspace), &Reach::Some);
@@ -506,11 +502,14 @@ fn propose(
         call.check_room()?;
     }
     call.check_level(requests::level(request))?;
+    call.check_link(request)?;
+    call.follow(requests::header(request));
     call.propose(requests::command(request, keys)?, place, requests::patience(request))
 }
 
 fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) -> Result<Response, ServiceError> {
-    let mut response = requests::response(request, call.header(), call.reply(answer)?)?;
+    let (header, reply) = call.reply(answer)?;
+    let mut response = requests::response(request, header, reply)?;
     // A moment is kept of all keys that the shard was thought to hold, or another one is.
     if matches!(request, Request::TakeSnapshot(_)) && !call.holds(&call.shard.range) {
         return Err(errors::range_changed());

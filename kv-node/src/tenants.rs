@@ -2,6 +2,7 @@
 //!
 //! Not here: the records (catalog); applying all this to a request (serve, policy).
 
+pub mod exported;
 pub mod quotas;
 pub mod ring;
 pub mod sealer;

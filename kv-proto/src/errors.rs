@@ -59,6 +59,17 @@ pub enum Retry {
     Refresh,
 }
 
+impl Retry {
+    /// Whether sending the same request again may help.
+    #[must_use]
+    pub fn helps(self) -> bool {
+        match self {
+            Self::Never | Self::Anew => false,
+            Self::Here | Self::Elsewhere | Self::Refresh => true,
+        }
+    }
+}
+
 /// What the table says of an error.
 struct Row {
     code: Code,
@@ -301,6 +312,13 @@ errors! {
         why: String,
     } => OutOfRange, "SNAPSHOT_UNAVAILABLE", NotApplied, Never;
 
+    /// A watch was to go on where nobody knows any more what came after.
+    #[error("what changed after this position is not known any more: begin a new watch or reset the consumer, then read the keys")]
+    PositionCollected {
+        /// From when on it is known, as a timestamp.
+        since: u64,
+    } => OutOfRange, "POSITION_COLLECTED", NotApplied, Never;
+
     /// Something changed since the caller looked.
     #[error("{what} is at epoch {found}, the request was planned from {planned}: look again")]
     Conflict {
@@ -320,6 +338,15 @@ errors! {
         /// The name that forces it; empty if nothing does.
         force: String,
     } => FailedPrecondition, "REFUSED", NotApplied, Never;
+
+    /// The keyspace is tied to one of another cluster, and takes no writes of this caller.
+    #[error("keyspace {name:?} takes no writes: {why}")]
+    KeyspaceClosed {
+        /// Its name.
+        name: String,
+        /// Which cluster takes them, and what to do.
+        why: String,
+    } => FailedPrecondition, "KEYSPACE_CLOSED", NotApplied, Never;
 
     /// The node starts, stops, or is not a member yet.
     #[error("the node is not ready: {why}")]

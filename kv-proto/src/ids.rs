@@ -3,6 +3,9 @@
 //! Not here: how ids are allotted (kv-node, catalog).
 
 use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -63,10 +66,46 @@ id!(
     Sequence(u64)
 );
 
+/// What keeps other keys for as long as its holder renews it; the holder draws it at random. 0 is no lease. People see 16 hexadecimal digits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode)]
+pub struct LeaseId(pub u64);
+
 /// The shard that holds the catalog.
 pub const SYSTEM_SHARD: ShardId = ShardId(1);
+/// What the keys of all leases begin with.
+pub const LEASE_PREFIX: &str = "lease:";
 /// The keyspace of the catalog: a range keyspace named "system", not writable through `kv.v1`.
 pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(1);
+
+impl LeaseId {
+    /// The key that is there for as long as the lease lives, in the keyspace of the keys that it keeps.
+    #[must_use]
+    pub fn key(self) -> Bytes {
+        format!("{LEASE_PREFIX}{self}").into()
+    }
+
+    /// The inverse of [`LeaseId::key`].
+    #[must_use]
+    pub fn of_key(key: &[u8]) -> Option<Self> {
+        let digits = std::str::from_utf8(key.strip_prefix(LEASE_PREFIX.as_bytes())?).ok()?;
+        digits.parse().ok().filter(|id: &Self| id.key() == key)
+    }
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for LeaseId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let id = u64::from_str_radix(text.trim(), 16).ok().filter(|id| *id != 0);
+        id.map(Self).ok_or_else(|| "a lease is named by up to 16 hexadecimal digits".to_owned())
+    }
+}
 
 impl ClientId {
     /// From its 16 wire bytes (big endian); None for any other length.
@@ -79,5 +118,21 @@ impl ClientId {
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_is_found_by_its_key_as_it_is_written_and_no_other() {
+        let lease = LeaseId(0xa7);
+        assert_eq!(lease.key(), "lease:00000000000000a7");
+        assert_eq!(LeaseId::of_key(&lease.key()), Some(lease));
+        for other in ["lease:a7", "lease:00000000000000A7", "lease:+0000000000000a7", "lease:", "lock:00000000000000a7"]
+        {
+            assert_eq!(LeaseId::of_key(other.as_bytes()), None, "{other}");
+        }
     }
 }

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::KeyspaceId;
 use crate::key_range::KeyRange;
-use crate::slot::{SLOTS, Slot, through_tag};
+use crate::slot::{SLOTS, Slot, Slots, through_tag};
 
 const KEYSPACE_BYTES: usize = 4;
 const SLOT_BYTES: usize = 2;
@@ -96,6 +96,14 @@ pub fn keyspace_range(keyspace: KeyspaceId) -> KeyRange {
     KeyRange::new(start, end).expect("a keyspace id sorts before the next one")
 }
 
+/// The encoded range of these slots of a hash keyspace.
+#[must_use]
+pub fn slots_range(keyspace: KeyspaceId, slots: Slots) -> KeyRange {
+    let end = slots.end().map(|end| encode_at(keyspace, Some(end), b""));
+    let end = end.unwrap_or_else(|| keyspace_range(keyspace).end().clone());
+    KeyRange::new(encode_at(keyspace, Some(slots.first()), b""), end).expect("a slot sorts before the next one")
+}
+
 /// The encoded range of all user keys from `start` on and before `end`, which if empty is none; None if there is no such key, or if they
 /// lie in more than one slot.
 #[must_use]
@@ -150,6 +158,14 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_ranges_of_slots_follow_each_other_to_the_end_of_the_keyspace() {
+        let range = |part| slots_range(KeyspaceId(7), Slots::part(part, 2).unwrap());
+        assert_eq!((range(0).end(), range(1).end()), (range(1).start(), keyspace_range(KeyspaceId(7)).end()));
+        let key = encode(KeyspaceId(7), Layout::Hash, b"foo");
+        assert_eq!(range(0).contains(&key), Slots::part(0, 2).unwrap().hold(b"foo"));
+    }
 
     #[test]
     fn a_range_of_a_hash_keyspace_has_one_hash_tag() {

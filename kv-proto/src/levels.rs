@@ -13,7 +13,7 @@
 pub const FIRST: u32 = 1;
 
 /// The newest that this build knows.
-pub const NEWEST: u32 = 6;
+pub const NEWEST: u32 = 8;
 
 /// Up to here a cluster rises by itself: builds that know no levels do not open a data folder that this build has used, so
 /// no node could go back to one anyway.
@@ -34,6 +34,12 @@ pub const ACCESS: u32 = 5;
 /// Shards may be cut in two.
 pub const SPLITS: u32 = 6;
 
+/// Keys may live as long as a lease.
+pub const LEASES: u32 = 7;
+
+/// The catalog holds schedules of backups, and keyspaces that follow those of another cluster; snapshots can be prolonged.
+pub const SCHEDULES: u32 = 8;
+
 /// The level in force, and the one on its way that nodes note before it is, which is the same if there is none; from what a catalog says.
 #[must_use]
 pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
@@ -43,4 +49,4 @@ pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
 
 const _: () = assert!(FIRST <= BY_ITSELF && BY_ITSELF <= NEWEST);
 const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTIONS <= NEWEST && ACCESS <= NEWEST);
-const _: () = assert!(SPLITS <= NEWEST);
+const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST);

@@ -8,6 +8,7 @@ pub mod errors;
 
 pub mod keys;
 pub mod slot;
+pub mod positions;
 pub mod key_range;
 
 pub mod address;

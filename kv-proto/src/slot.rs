@@ -8,6 +8,8 @@ use std::ops::Range;
 
 use crc::{CRC_16_XMODEM, Crc};
 
+use crate::pb::v1::SlotRange;
+
 /// Slots of every hash keyspace.
 pub const SLOTS: u16 = 16_384;
 
@@ -34,6 +36,58 @@ impl Slot {
     #[must_use]
     pub fn get(self) -> u16 {
         self.0
+    }
+}
+
+/// Slots that follow each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slots {
+    first: Slot,
+    last: Slot,
+}
+
+impl Slots {
+    /// One of so many parts of all slots, which are nearly equal and counted from 0; None if there is none of this number.
+    #[must_use]
+    pub fn part(part: u16, of: u16) -> Option<Self> {
+        if part >= of {
+            return None;
+        }
+        let start = |part: u32| u32::from(SLOTS) * part / u32::from(of);
+        let part = u32::from(part);
+        Self::from_pb(SlotRange { first: start(part), last: start(part + 1).checked_sub(1)? })
+    }
+
+    /// None if there are no such slots.
+    #[must_use]
+    pub fn from_pb(SlotRange { first, last }: SlotRange) -> Option<Self> {
+        let slot = |slot: u32| u16::try_from(slot).ok().and_then(Slot::new);
+        let (first, last) = (slot(first)?, slot(last)?);
+        (first <= last).then_some(Self { first, last })
+    }
+
+    /// As messages have them.
+    #[must_use]
+    pub fn to_pb(self) -> SlotRange {
+        SlotRange { first: self.first.get().into(), last: self.last.get().into() }
+    }
+
+    /// The first of them.
+    #[must_use]
+    pub fn first(self) -> Slot {
+        self.first
+    }
+
+    /// The slot after the last; None if there is none.
+    #[must_use]
+    pub fn end(self) -> Option<Slot> {
+        Slot::new(self.last.get() + 1)
+    }
+
+    /// Whether a user key belongs to one of them.
+    #[must_use]
+    pub fn hold(self, key: &[u8]) -> bool {
+        (self.first..=self.last).contains(&Slot::of(key))
     }
 }
 
@@ -68,6 +122,24 @@ mod tests {
     #[test]
     fn the_published_crc16_vector_holds() {
         assert_eq!(CRC16.checksum(b"123456789"), 0x31c3);
+    }
+
+    #[test]
+    fn each_slot_is_in_one_part() {
+        for of in [1, 2, 3, 8, 1000, SLOTS] {
+            let mut next = Some(Slot(0));
+            for part in 0..of {
+                let slots = Slots::part(part, of).unwrap();
+                assert_eq!((Some(slots.first()), Slots::from_pb(slots.to_pb())), (next, Some(slots)));
+                next = slots.end();
+            }
+            assert_eq!((next, Slots::part(of, of)), (None, None));
+        }
+        assert!(Slots::part(0, 0).is_none() && Slots::part(0, SLOTS + 1).is_none());
+        assert!(Slots::from_pb(SlotRange { first: 2, last: 1 }).is_none());
+        assert!(Slots::from_pb(SlotRange { first: 0, last: SLOTS.into() }).is_none());
+        let first = Slots::part(0, 2).unwrap();
+        assert!(first.hold(b"bar") && first.hold(b"x{bar}") && !first.hold(b"foo") && !first.hold(b"x{foo}"));
     }
 
     #[test]

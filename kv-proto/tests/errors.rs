@@ -52,7 +52,7 @@ fn examples(fill: &Fill) -> Vec<ServiceError> {
     let Fill { text, other, number, delay, outcome, .. } = fill.clone();
     let texts = ["stage", "what", "ours", "queue", "why"].map(|name| (name, text.clone()));
     let others = ["theirs", "force", "name", "who"].map(|name| (name, other.clone()));
-    let numbers = ["shard", "first", "second", "sequence", "asked", "planned", "found", "began"];
+    let numbers = ["shard", "first", "second", "sequence", "asked", "planned", "found", "began", "since"];
     let numbers = numbers.iter().zip(0..).map(|(name, more)| (*name, number.wrapping_add(more).to_string()));
     let metadata = texts.into_iter().chain(others).chain(numbers).chain([("outcome", outcome.to_string())]);
     let metadata: HashMap<String, String> = metadata.map(|(name, value)| (name.to_owned(), value)).collect();

@@ -34,7 +34,7 @@ fn entry(key: usize, value: usize) -> pb::KeyValue {
 }
 
 fn header() -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { shard_id: u64::MAX, epoch: u64::MAX, node_id: u64::MAX })
+    Some(pb::ResponseHeader { shard_id: u64::MAX, epoch: u64::MAX, node_id: u64::MAX, timestamp: u64::MAX })
 }
 
 /// In a message of its own on a pipelined stream.

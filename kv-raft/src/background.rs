@@ -12,6 +12,8 @@
 //! Not here: what such threads do.
 
 #[cfg(not(kv_sim))]
+pub use threads::spawn;
+#[cfg(not(kv_sim))]
 pub(crate) use threads::{Thread, run};
 
 #[cfg(not(kv_sim))]
@@ -58,7 +60,11 @@ mod threads {
         spawn(work)?.join().map_or_else(|panic| std::panic::resume_unwind(panic), Ok)
     }
 
-    fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
+    /// Does some work on a thread of its own, whose end can be waited for.
+    ///
+    /// # Errors
+    /// If the system gives no more threads.
+    pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
         std::thread::Builder::new().name("background".to_owned()).spawn(|| {
             if let Err(error) = enter() {
                 tracing::debug!(%error, "work in the background has the share of any other");

@@ -1,9 +1,9 @@
 //! The hybrid logical clock that stamps commands (Kulkarni et al., 2014).
 //!
-//! Invariants: `now` is strictly ascending; a timestamp observed from elsewhere moves the clock at most the maximum
-//! offset ahead of the wall clock, so one node with a wild clock cannot drag the others along; the clock runs at most
-//! the maximum offset ahead of the wall clock at start plus the time that has passed since, so a wall clock that leaps
-//! ahead does not drag it along either.
+//! Invariants: `now` is strictly ascending; a timestamp observed from elsewhere moves the clock at most twice the maximum
+//! offset ahead of the wall clock, so one node with a wild clock cannot drag the others along, while those that may lead, each within
+//! the offset of most others, follow one another; by itself the clock runs at most the maximum offset ahead of the wall clock at start
+//! plus the time that has passed since, so a wall clock that leaps ahead does not drag it along either.
 //!
 //! Whether a leap was an error or set an error right cannot be told here, and a timestamp too far ahead is never taken
 //! back while one too far behind harms nothing: commits are ordered by the log. So after a leap (also over the time a
@@ -90,8 +90,7 @@ impl Clock {
         Self { source, origin_ms, last: Arc::default(), max_offset_ms: millis(max_offset) }
     }
 
-    /// A timestamp after every one this clock gave or observed. It is never further ahead of the wall clock at start plus
-    /// the time since than the maximum offset, unless more than 65,536 are drawn within a millisecond.
+    /// A timestamp after every one this clock gave or observed.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         let wall = Timestamp::from_millis(self.source.wall_millis().min(self.ceiling_ms())).0;
@@ -100,12 +99,16 @@ impl Clock {
         Timestamp(advance(update.unwrap_or_else(|last| last)))
     }
 
-    /// Moves the clock past a timestamp of another node; refuses one beyond the maximum offset and stays as it is.
+    /// Moves the clock past a timestamp of another node; refuses one beyond twice the maximum offset and stays as it is.
     pub fn observe(&self, other: Timestamp) -> Result<(), TooFarAhead> {
+        if other.0 <= self.last.load(Ordering::Acquire) {
+            return Ok(());
+        }
         let trusted_ms = self.source.wall_millis().min(self.steady_ms());
         let ahead_ms = other.millis().saturating_sub(trusted_ms);
-        if ahead_ms > self.max_offset_ms {
-            return Err(TooFarAhead { ahead_ms, max_ms: self.max_offset_ms });
+        let max_ms = self.max_offset_ms.saturating_mul(2);
+        if ahead_ms > max_ms {
+            return Err(TooFarAhead { ahead_ms, max_ms });
         }
         self.last.fetch_max(other.0, Ordering::AcqRel);
         Ok(())
@@ -186,13 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_of_another_node_moves_the_clock_only_within_the_maximum_offset() {
+    fn a_timestamp_of_another_node_moves_the_clock_only_within_twice_the_maximum_offset() {
         let (_, clock) = clock();
-        let near = Timestamp::from_millis(1500);
+        let near = Timestamp::from_millis(2000);
         clock.observe(near).unwrap();
         assert!(clock.now() > near);
-        let far = Timestamp::from_millis(1501);
-        assert_eq!(clock.observe(far), Err(TooFarAhead { ahead_ms: 501, max_ms: 500 }));
+        let far = Timestamp::from_millis(2001);
+        assert_eq!(clock.observe(far), Err(TooFarAhead { ahead_ms: 1001, max_ms: 1000 }));
         assert!(clock.now() < far);
     }
 
@@ -205,8 +208,8 @@ mod tests {
         assert_eq!(clock.now(), Timestamp::from_millis(1600));
         hand.pass(10);
         assert_eq!(clock.now(), Timestamp::from_millis(1610));
-        let far = Timestamp::from_millis(1611);
-        assert_eq!(clock.observe(far), Err(TooFarAhead { ahead_ms: 501, max_ms: 500 }));
+        let far = Timestamp::from_millis(2111);
+        assert_eq!(clock.observe(far), Err(TooFarAhead { ahead_ms: 1001, max_ms: 1000 }));
         hand.set(1110);
         hand.pass(1000);
         assert_eq!(clock.now(), Timestamp::from_millis(2110), "set right, it is followed as before");
@@ -233,7 +236,7 @@ mod tests {
                 }
                 let now = clock.now();
                 proptest::prop_assert!(now > before);
-                proptest::prop_assert!(now.millis() <= steady + 500, "{now:?} when it is {steady}");
+                proptest::prop_assert!(now.millis() <= steady + 1000, "{now:?} when it is {steady}");
                 before = now;
             }
         }

@@ -12,9 +12,8 @@ use std::fmt;
 
 use bincode::{BorrowDecode, Decode, Encode};
 use bytes::{BufMut, Bytes, BytesMut};
-use kv_proto::ids::{ClientId, Sequence};
+use kv_proto::ids::{ClientId, LeaseId, Sequence};
 use kv_proto::key_range::KeyRange;
-use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::timestamp::Timestamp;
 
 use crate::order::{Order, bincode_config};
@@ -98,18 +97,51 @@ pub enum Expiry {
     After(u64),
     /// At this many milliseconds since 1970.
     At(u64),
+    /// Once it was not renewed for so many milliseconds. This and what follows are of feature level [`kv_proto::levels::LEASES`].
+    Lease(u64),
+    /// Once this lease has ended.
+    With(LeaseId),
 }
 
-impl Expiry {
-    /// The first timestamp at which a key is gone that is written at `commit`.
+/// What ends a version, beside another write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Ends {
+    /// Nothing.
+    #[default]
+    Never,
+    /// The log has reached this time.
+    At(Timestamp),
+    /// The shard's session clock has reached this many milliseconds, and the leader has it deleted. It is a lease.
+    Lease(u64),
+    /// This lease has ended, and the leader has it deleted.
+    With(LeaseId),
+}
+
+impl Ends {
+    /// From when on it is gone whether it was deleted or not.
     #[must_use]
-    pub fn of(self, commit: Timestamp) -> Timestamp {
-        Timestamp::from_millis(match self {
-            Self::After(ms) => commit.millis().saturating_add(ms).min(EXPIRES_MS_MAX),
-            Self::At(ms) => ms.min(EXPIRES_MS_MAX),
-        })
+    pub fn at(self) -> Option<Timestamp> {
+        if let Self::At(at) = self { Some(at) } else { None }
+    }
+
+    /// Whether what ends so exists at a time of the log.
+    #[must_use]
+    pub fn is_alive(self, at: Timestamp) -> bool {
+        self.at().is_none_or(|ends| ends > at)
+    }
+
+    /// Under which time the key is marked, so that it is found once it is to go.
+    pub(crate) fn marked(self) -> Option<Timestamp> {
+        match self {
+            Self::Never => None,
+            Self::At(at) => Some(at),
+            Self::Lease(_) | Self::With(_) => Some(LEASED),
+        }
     }
 }
+
+/// The time under which keys are marked that live by a lease: after that of all others.
+pub(crate) const LEASED: Timestamp = Timestamp(u64::MAX);
 
 /// One change of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
@@ -160,6 +192,19 @@ pub enum Operation<'a> {
         /// For how long, in milliseconds.
         keep_ms: u64,
     },
+    /// Deletes a key that lives as long as a lease which has ended. Of feature level [`kv_proto::levels::LEASES`].
+    Release {
+        /// Encoded key.
+        key: &'a [u8],
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// With a [`Operation::Cut`]: what it keeps begins at an earlier moment, if that is kept still. Of feature level
+    /// [`kv_proto::levels::SCHEDULES`].
+    Since {
+        /// That moment.
+        at: Timestamp,
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -170,8 +215,9 @@ impl<'a> Operation<'a> {
             | Self::Delete { key }
             | Self::PutUntil { key, .. }
             | Self::Expire { key, .. }
-            | Self::Collect { key, .. } => Some(key),
-            Self::Step(_) | Self::Otherwise | Self::Cut { .. } => None,
+            | Self::Collect { key, .. }
+            | Self::Release { key, .. } => Some(key),
+            Self::Step(_) | Self::Otherwise | Self::Cut { .. } | Self::Since { .. } => None,
         }
     }
 
@@ -404,8 +450,8 @@ pub struct Versioned {
     pub commit: Timestamp,
     /// What was written.
     pub value: Bytes,
-    /// From when on it is gone; None for never.
-    pub expires: Option<Timestamp>,
+    /// What ends it.
+    pub ends: Ends,
 }
 
 /// The answer to one command. A refusal is an answer: it changed nothing.
@@ -450,6 +496,24 @@ pub enum Reply {
     },
     /// Not all of its keys are in the shard's range, which was changed; nothing was applied, and nothing remembered.
     Moved,
+}
+
+impl Reply {
+    /// When what was written was committed; None if nothing was.
+    #[must_use]
+    pub fn commit(&self) -> Option<Timestamp> {
+        match self {
+            Self::Written { commit, .. } | Self::Otherwise { commit, .. } => Some(*commit),
+            Self::Refused { .. }
+            | Self::SessionStale
+            | Self::SessionsFull
+            | Self::Locked
+            | Self::Prepared(_)
+            | Self::Aborted
+            | Self::ClockAhead { .. }
+            | Self::Moved => None,
+        }
+    }
 }
 
 /// One reply per command of an entry, in order; none for entries that are not batches.

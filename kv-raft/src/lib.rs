@@ -20,7 +20,7 @@ pub mod command;
 pub mod order;
 pub mod transaction;
 pub mod failpoint;
-mod background;
+pub mod background;
 mod direct;
 mod failure;
 mod held;

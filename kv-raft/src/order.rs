@@ -49,6 +49,18 @@ pub enum Order {
     },
     /// The shard takes over keys that follow its last.
     Absorb(Piece),
+    /// As [`Order::Split`], and the new shard goes on with what was noted of the changes before. This and what follows are of feature level
+    /// [`kv_proto::levels::LEASES`].
+    SplitWithPast(Split),
+    /// Changes how long old versions stay readable.
+    Retain {
+        /// How long that was, in milliseconds: a replica that is made anew may have kept more than the others.
+        before_ms: u64,
+        /// In milliseconds.
+        retention_ms: u64,
+        /// Of the keyspace that says so: whoever has an older catalog changes nothing.
+        epoch: u64,
+    },
 }
 
 /// How a shard is cut in two.
@@ -111,7 +123,7 @@ impl Order {
         if let Self::Verdict { checked, wrong } = self { wrong.contains(&replica.0).then_some(*checked) } else { None }
     }
 
-    /// Whether it is about which keys the shard holds.
+    /// Whether it is about which keys the shard holds, or for how long it holds old versions of them.
     pub(crate) fn changes_range(&self) -> bool {
         !matches!(self, Self::Check { .. } | Self::Verdict { .. })
     }

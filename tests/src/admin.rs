@@ -10,6 +10,9 @@ use tonic::transport::Channel;
 use crate::raw;
 use crate::wait;
 
+/// A shard that is busy with transactions may keep its keys.
+const MERGE_TRIES: u32 = 5;
+
 /// A small shard is moved well within this on a loaded machine of two cores.
 const ACTION_WITHIN: Duration = Duration::from_secs(60);
 
@@ -66,6 +69,36 @@ impl Admin {
         Ok(self.service.list_shards(request).await?.into_inner().shards)
     }
 
+    /// The ids of a keyspace's shards, in the order of their keys.
+    pub async fn shard_ids(&mut self, keyspace: &str) -> Result<Vec<u64>> {
+        let shards = self.shards(keyspace).await?.into_iter().filter_map(|listing| listing.shard);
+        Ok(shards.map(|shard| shard.shard_id).collect())
+    }
+
+    /// Cuts a shard where its data is halved, or at a key, and waits until the catalog shows it.
+    pub async fn cut(&mut self, shard: u64, at: &str) -> Result<pb::Action> {
+        let request = pb::SplitShardRequest { shard_id: shard, at: at.to_owned().into(), epoch: 0 };
+        let action =
+            self.service.split_shard(request).await?.into_inner().action.context("the answer has no action")?;
+        self.done(Some(action.clone())).await?;
+        Ok(action)
+    }
+
+    /// Has a shard take over the keys of the next one, and waits until it has. Where transactions go on all the time it is asked again, as people would.
+    pub async fn join(&mut self, shard: u64) -> Result<()> {
+        let mut tries = 1;
+        loop {
+            let request = pb::MergeShardsRequest { shard_id: shard, epoch: 0 };
+            let action = self.service.merge_shards(request).await?.into_inner().action;
+            match self.done(action).await {
+                Err(error) if tries < MERGE_TRIES && error.to_string().contains("transactions over several shards") => {
+                    tries += 1
+                }
+                joined => return joined,
+            }
+        }
+    }
+
     /// One shard with its replicas.
     pub async fn shard(&mut self, shard: u64) -> Result<pb::ShardListing> {
         let request = pb::ListShardsRequest { keyspace: String::new(), shard_id: shard };
@@ -94,6 +127,18 @@ impl Admin {
             let request = pb::TransferLeaderRequest { shard_id, to_node_id: node, epoch: 0 };
             let _ = self.service.transfer_leader(request).await;
         }
+    }
+
+    /// Asks for each leadership to go where the catalog has it; some may be refused.
+    pub async fn lead_as_placed(&mut self) -> Result<()> {
+        for shard in self.catalog().await?.shards {
+            let is_preferred = |replica: &&pb::Replica| replica.replica_id == shard.preferred_leader_replica_id;
+            let Some(preferred) = shard.replicas.iter().find(is_preferred) else { continue };
+            let request =
+                pb::TransferLeaderRequest { shard_id: shard.shard_id, to_node_id: preferred.node_id, epoch: 0 };
+            let _ = self.service.transfer_leader(request).await;
+        }
+        Ok(())
     }
 
     /// Creates a keyspace and waits until it serves.

@@ -60,6 +60,8 @@ pub struct Unary {
 #[derive(Debug)]
 pub struct Nodes {
     endpoints: Vec<String>,
+    /// The highest version that any of them told.
+    seen: AtomicU64,
     channels: Mutex<HashMap<String, KvServiceClient<Channel>>>,
 }
 
@@ -93,7 +95,8 @@ impl Caller {
     }
 }
 
-fn failed(error: &kv_client::Error) -> Outcome {
+/// What a request that failed did, as far as its client knows.
+pub(crate) fn failed(error: &kv_client::Error) -> Outcome {
     outcome(error.outcome(), error.to_string())
 }
 
@@ -159,7 +162,8 @@ async fn by_client(keyspace: &Keyspace, call: &Call) -> kv_client::Result<Outcom
     })
 }
 
-fn listed(entry: kv_client::Entry) -> Entry {
+/// An entry as histories have it.
+pub(crate) fn listed(entry: kv_client::Entry) -> Entry {
     Entry { key: text(&entry.key), value: text(&entry.value), version: entry.version.0 }
 }
 
@@ -197,6 +201,7 @@ impl Unary {
             timeout_ms: u32::try_from(ATTEMPT.as_millis()).unwrap_or(u32::MAX),
             wrong_node: self.wrong_node.into(),
             session,
+            seen_timestamp: self.nodes.seen.load(Ordering::Relaxed),
             ..pb::RequestHeader::default()
         }
     }
@@ -218,7 +223,10 @@ impl Unary {
                     continue;
                 }
                 Ok(mut service) => match attempt(&mut service, call, header.clone(), cursor.clone()).await {
-                    Ok(answer) => return answer,
+                    Ok(answer) => {
+                        self.nodes.seen.fetch_max(answer.outcome.latest(), Ordering::Relaxed);
+                        return answer;
+                    }
                     Err(status) => ServiceError::from_status(&status),
                 },
             };
@@ -257,7 +265,7 @@ impl Nodes {
     /// At these addresses; connections are made when they are needed.
     #[must_use]
     pub fn new(endpoints: Vec<String>) -> Self {
-        Self { endpoints, channels: Mutex::default() }
+        Self { endpoints, seen: AtomicU64::new(0), channels: Mutex::default() }
     }
 
     fn at(&self, place: usize) -> String {

@@ -27,7 +27,11 @@ int clock_gettime(clockid_t id, struct timespec *now) {
         now->tv_sec = time / 1000000000;
         now->tv_nsec = time % 1000000000;
     }
-    if (id == CLOCK_REALTIME) now->tv_sec += SHIFT_SECONDS;
+    if (id == CLOCK_REALTIME) {
+        long long time = now->tv_sec * 1000000000LL + now->tv_nsec + SHIFT_MILLISECONDS * 1000000LL;
+        now->tv_sec = time / 1000000000;
+        now->tv_nsec = time % 1000000000;
+    }
     return 0;
 }
 ";
@@ -35,7 +39,7 @@ int clock_gettime(clockid_t id, struct timespec *now) {
 /// What is wrong with a clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wrong {
-    /// It is off by so many seconds.
+    /// It is off by so many milliseconds.
     By(i64),
     /// It runs at so many percent of its speed.
     Rate(u32),
@@ -44,13 +48,19 @@ pub enum Wrong {
 /// Compiles the library into a folder; for `LD_PRELOAD`. The compiler is there: it has built the storage engine.
 pub fn library(wrong: Wrong, folder: &Path) -> Result<PathBuf> {
     let (shift, rate) = match wrong {
-        Wrong::By(seconds) => (seconds, 100),
+        Wrong::By(milliseconds) => (milliseconds, 100),
         Wrong::Rate(percent) => (0, percent),
     };
     let (source, library) = (folder.join("clock.c"), folder.join(format!("clock{shift}at{rate}.so")));
     fs::write(&source, SOURCE)?;
     let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "-O1", &format!("-DSHIFT_SECONDS={shift}"), &format!("-DRATE_PERCENT={rate}")]);
+    compiler.args([
+        "-shared",
+        "-fPIC",
+        "-O1",
+        &format!("-DSHIFT_MILLISECONDS={shift}LL"),
+        &format!("-DRATE_PERCENT={rate}"),
+    ]);
     let ran = compiler.arg("-o").arg(&library).arg(&source).output().context("starting cc")?;
     ensure!(ran.status.success(), "cc: {}", String::from_utf8_lossy(&ran.stderr));
     Ok(library)

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use crate::node::binary;
 use crate::ran::Ran;
@@ -28,6 +28,11 @@ pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
         command.arg("--cluster-secret").arg(secured.file);
     }
     Ran::of(command.args(arguments)).await
+}
+
+/// Starts it, for those who end it themselves; it ends when it is dropped.
+pub fn start(endpoints: &[String], arguments: &[&str]) -> Result<Child> {
+    Ok(command(endpoints)?.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
 }
 
 /// Runs it as somebody who knows no cluster's secret, with these variables; it must end with this code.

@@ -88,6 +88,11 @@ impl Load {
 }
 
 impl Running {
+    /// Notes what is done to the cluster.
+    pub fn fault(&self, what: &str) {
+        self.recorder.fault(what);
+    }
+
     /// Waits until this many further writes are acknowledged.
     pub async fn progress(&self, writes: usize) -> Result<()> {
         let goal = self.recorder.acknowledged() + writes;

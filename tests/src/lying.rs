@@ -98,6 +98,13 @@ impl Service {
         }
         now
     }
+
+    /// What a lost session would do: the write comes a second time and does not know that it was there.
+    async fn again(&self, request: pb::PutRequest) -> Result<(), Status> {
+        let header = request.header.map(|header| pb::RequestHeader { session: None, ..header });
+        self.node.clone().put(pb::PutRequest { header, ..request }).await?;
+        Ok(())
+    }
 }
 
 type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -106,6 +113,7 @@ type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl KvService for Service {
     type ScanStreamStream = Messages<pb::ScanStreamResponse>;
     type PipelineStream = Messages<pb::PipelineResponse>;
+    type WatchStream = futures::stream::Empty<Result<pb::WatchResponse, Status>>;
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<pb::GetResponse>, Status> {
         let key = request.get_ref().key.clone();
@@ -122,7 +130,12 @@ impl KvService for Service {
         if self.lies(Lie::Lost) {
             return Ok(Response::new(pb::PutResponse::default()));
         }
-        self.node.clone().put(request.into_inner()).await
+        let request = request.into_inner();
+        let answer = self.node.clone().put(request.clone()).await?;
+        if self.lies(Lie::Again) {
+            self.again(request).await?;
+        }
+        Ok(answer)
     }
 
     async fn compare_and_set(
@@ -132,13 +145,11 @@ impl KvService for Service {
         let request = request.into_inner();
         let answer = self.node.clone().compare_and_set(request.clone()).await?;
         if answer.get_ref().succeeded && self.lies(Lie::Again) {
-            // What a lost session would do: the write comes a second time and does not know that it was there.
             let key = request.condition.map(|condition| condition.key).unwrap_or_default();
             let value = request.new_value.unwrap_or_default();
             let count = std::str::from_utf8(&value).ok().and_then(|text| text.parse::<u64>().ok());
-            let header = request.header.map(|header| pb::RequestHeader { session: None, ..header });
             let value = count.map_or(value, |count| Bytes::from((count + 1).to_string()));
-            self.node.clone().put(pb::PutRequest { header, key, value, ..Default::default() }).await?;
+            self.again(pb::PutRequest { header: request.header, key, value, ..Default::default() }).await?;
         }
         Ok(answer)
     }
@@ -178,6 +189,10 @@ impl KvService for Service {
         request: Request<pb::ListRoutesRequest>,
     ) -> Result<Response<pb::ListRoutesResponse>, Status> {
         self.node.clone().list_routes(request.into_inner()).await
+    }
+
+    async fn watch(&self, _: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("the liar speaks unary calls only"))
     }
 
     async fn scan_stream(&self, _: Request<pb::ScanStreamRequest>) -> Result<Response<Self::ScanStreamStream>, Status> {

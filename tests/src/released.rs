@@ -10,6 +10,9 @@ use anyhow::{Result, ensure};
 /// 0.1.0: the first release. Its builds know no feature levels.
 pub const FIRST: &str = "583d185";
 
+/// What a load of such nodes notes among its faults.
+pub const NO_TIME: &str = "clocks: nodes of the first release do not tell what time a client has seen";
+
 /// The folder of a released commit's programs; None, and it says so, where the clone does not hold the commit.
 pub fn binaries(commit: &str) -> Result<Option<PathBuf>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released");

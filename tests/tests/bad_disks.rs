@@ -1,6 +1,6 @@
 //! Disks that fail, tear, rot, fill and slow down under a cluster at work: the node that has one ends by itself, or
 //! refuses; nothing wrong is ever read, and nothing acknowledged is lost. By hand:
-//! `BAD_DISK_ROUNDS=10 cargo test --release -p kv-tests --test bad_disks`.
+//! `BAD_DISK_ROUNDS=10 cargo test --release -p kv-tests --test nodes bad_disks`.
 //!
 //! Not here: disks that are nearly full (disk_full), files damaged while nobody runs (bad_days), lost power (power_cut).
 

@@ -69,6 +69,8 @@ async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() 
         let address = cluster.node(number).address();
         wait::until("the node to tell what would be done", WITHIN, || async {
             let mut admin = Admin::to(&address).await?;
+            // Leaderships would be the first to go back.
+            admin.lead_as_placed().await?;
             let balance = admin.service().get_balance(pb::GetBalanceRequest {}).await?.into_inner();
             ensure!(balance.paused && balance.waiting.contains("paused"), "{balance:?}");
             ensure!(balance.nodes.len() == 4 && balance.nodes.iter().all(|node| node.disk_total_bytes > 0));

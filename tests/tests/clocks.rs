@@ -1,4 +1,5 @@
-//! A node whose wall clock is far off: it refuses to lead, says so, and harms nobody.
+//! Wrong wall clocks: a node whose clock is far off refuses to lead, says so, and harms nobody; those that are off by less
+//! agree all the same on what came after what.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use kv_tests::settings::Settings;
 use kv_tests::wait;
 
 const WITHIN: Duration = Duration::from_secs(60);
-const HOUR: i64 = 3600;
+const HOUR: i64 = 3_600_000;
 
 /// Node 3 says that it may or may not lead, and what it leads agrees.
 async fn node_3_may_lead(cluster: &Cluster, may: bool) -> Result<String> {
@@ -35,9 +36,10 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
     let mut cluster = Cluster::start(settings).await?;
     let load = Load::default().start(&cluster.client().await?);
     load.progress(100).await?;
-    for seconds in [HOUR, -HOUR] {
+    load.fault("clock-jump");
+    for milliseconds in [HOUR, -HOUR] {
         cluster.node_mut(3).stop().await?;
-        cluster.node_mut(3).preload(Some(clock::library(Wrong::By(seconds), folder.path())?));
+        cluster.node_mut(3).preload(Some(clock::library(Wrong::By(milliseconds), folder.path())?));
         cluster.node_mut(3).start().await?;
         let reason = node_3_may_lead(&cluster, false).await?;
         ensure!(reason.contains("clock differs from 2 of 2 nodes"), "{reason}");
@@ -68,5 +70,56 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
     cluster.restart(3).await?;
     node_3_may_lead(&cluster, true).await?;
     load.verify().await?;
+    cluster.finish().await
+}
+
+/// Less than `clock_offset_max`, but the clocks of two such leaders are further apart than that.
+const OFF: i64 = 400;
+const KEYS: usize = 12;
+const ROUNDS: usize = 40;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_effect_has_a_higher_version_than_its_cause_whichever_clocks_their_leaders_have() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut cluster = Cluster::of_three().await?;
+    for (node, milliseconds) in [(1, OFF), (3, -OFF)] {
+        cluster.node_mut(node).stop().await?;
+        cluster.node_mut(node).preload(Some(clock::library(Wrong::By(milliseconds), folder.path())?));
+        cluster.node_mut(node).start().await?;
+    }
+    cluster.ready().await?;
+    let mut admin = cluster.admin().await?;
+    let shards = admin.shard_ids("default").await?;
+    wait::until("the clocks that are furthest apart to be those of leaders", WITHIN, || async {
+        let mut admin = cluster.admin().await?;
+        for (shard, node) in shards.iter().zip([1, 3]) {
+            if admin.leader(*shard).await? != node {
+                let request = TransferLeaderRequest { shard_id: *shard, to_node_id: node, epoch: 0 };
+                admin.service().transfer_leader(request).await?;
+            }
+            ensure!(admin.leader(*shard).await? == node, "node {node} does not lead shard {shard} yet");
+        }
+        Ok(())
+    })
+    .await?;
+
+    // One writes, another one reads that and writes elsewhere: each is told only what it asks for.
+    let (first, second) = (cluster.client().await?, cluster.client().await?);
+    for round in 0..ROUNDS {
+        let (cause, effect) = (format!("cause {}", round % KEYS), format!("effect {}", (round * 5 + 1) % KEYS));
+        let written = first.put(&cause, round.to_string()).await?;
+        let seen = second.get(&cause).await?.map(|entry| entry.version);
+        ensure!(seen == Some(written), "{seen:?} is not {written:?}");
+        let follows = second.put(&effect, round.to_string()).await?;
+        ensure!(
+            follows > written,
+            "round {round}: {effect} has {follows:?}, {cause}, which was read before, {written:?}"
+        );
+        // That a key is gone is seen as well.
+        let gone = first.delete(&cause).await?.version;
+        ensure!(second.get(&cause).await?.is_none());
+        let follows = second.put(&effect, "gone").await?;
+        ensure!(follows > gone, "round {round}: {effect} has {follows:?}, {cause} was gone at {gone:?}");
+    }
     cluster.finish().await
 }

@@ -2,11 +2,8 @@
 //!
 //! Not here: what each place means (docs/testing/failpoints.md).
 
-#[path = "failpoints/border.rs"]
 mod border;
-#[path = "failpoints/coordinator.rs"]
 mod coordinator;
-#[path = "failpoints/table.rs"]
 mod table;
 
 use std::collections::BTreeSet;
@@ -26,7 +23,7 @@ use kv_tests::raw;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 
-use crate::table::{Provoked, chosen, table};
+use self::table::{Provoked, chosen, table};
 
 /// The node with the failpoints.
 const VICTIM: usize = 3;

@@ -1,5 +1,5 @@
 //! A first start that is killed leaves a folder that opens, or begins again: at every write, sync and renaming on the way.
-//! By hand, at all of them: `FIRST_START_SHARE=1 cargo test --release -p kv-tests --test first_start`.
+//! By hand, at all of them: `FIRST_START_SHARE=1 cargo test --release -p kv-tests --test nodes first_start`.
 //!
 //! Not here: crashes of a node that was a member before (failpoints, power_cut).
 

@@ -45,7 +45,9 @@ fn every_mutant_applies_and_its_test_exists() -> Result<()> {
         let (package, function) = (package.context("a package")?, function.context("a function")?);
         let defined = format!("fn {function}()");
         let own = if package == "kv-tests" { "tests" } else { package };
-        let folder = ["", "kv-client"].map(|parent| workspace().join(parent).join(own));
+        let short = own.trim_start_matches("kv-");
+        let folder = [own.into(), format!("kv-client/{own}"), format!("kv-client/{short}")];
+        let folder = folder.map(|folder| workspace().join(folder));
         let folder = folder.iter().find(|folder| folder.is_dir()).with_context(|| format!("there is no {package}"))?;
         let mut sources = files_below(folder)?;
         sources.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));

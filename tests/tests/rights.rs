@@ -84,7 +84,12 @@ async fn no_call_of_the_schema_is_open_to_whom_it_is_not_for() -> Result<()> {
                 let found = code(&stranger, &path, &nobody).await?;
                 let tells_of_the_caller = ["GetCaller", "ListRoutes", "GetNodeStatus"].contains(&name);
                 let is_refused = matches!(found, Code::PermissionDenied | Code::InvalidArgument);
-                ensure!(is_refused || tells_of_the_caller, "{path} answers a user without roles: {found:?}");
+                // Each watch that is asked for is looked at by itself.
+                let judges_later = name == "Watch";
+                ensure!(
+                    is_refused || tells_of_the_caller || judges_later,
+                    "{path} answers a user without roles: {found:?}"
+                );
                 let changes = !["Get", "List", "Query", "Check"].iter().any(|word| name.starts_with(word));
                 if service == "AdminService" && changes {
                     let found = code(&stranger, &path, &observer).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
-use kv_proto::pb::admin::v1::{Action, CreateKeyspaceRequest, KeyspaceKind, MergeShardsRequest, SplitShardRequest};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SplitShardRequest};
 use kv_tests::admin::Admin;
 use kv_tests::bank::{Bank, Place};
 use kv_tests::cluster::Cluster;
@@ -16,27 +16,6 @@ use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 use tokio::task::JoinSet;
-
-/// Cuts a shard where its data is halved, or at a key, and waits until the catalog shows it.
-async fn cut(admin: &mut Admin, shard: u64, at: &str) -> Result<Action> {
-    let request = SplitShardRequest { shard_id: shard, at: at.to_owned().into(), epoch: 0 };
-    let action = admin.service().split_shard(request).await?.into_inner().action.context("the answer has no action")?;
-    admin.done(Some(action.clone())).await?;
-    Ok(action)
-}
-
-/// Has a shard take over the keys of the next one, and waits until it has.
-async fn join(admin: &mut Admin, shard: u64) -> Result<()> {
-    let request = MergeShardsRequest { shard_id: shard, epoch: 0 };
-    let action =
-        admin.service().merge_shards(request).await?.into_inner().action.context("the answer has no action")?;
-    admin.done(Some(action)).await
-}
-
-async fn shards_of(admin: &mut Admin, keyspace: &str) -> Result<Vec<u64>> {
-    let shards = admin.shards(keyspace).await?.into_iter().filter_map(|listing| listing.shard);
-    Ok(shards.map(|shard| shard.shard_id).collect())
-}
 
 async fn ordered(admin: &mut Admin) -> Result<()> {
     let kind = KeyspaceKind::Range.into();
@@ -56,21 +35,21 @@ async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices()
     }
     for keyspace in ["default", "ordered"] {
         for _ in 0..4 {
-            for shard in shards_of(&mut admin, keyspace).await? {
-                cut(&mut admin, shard, "").await?;
+            for shard in admin.shard_ids(keyspace).await? {
+                admin.cut(shard, "").await?;
             }
         }
-        ensure!(shards_of(&mut admin, keyspace).await?.len() == 16);
+        ensure!(admin.shard_ids(keyspace).await?.len() == 16);
     }
     for load in &loads {
         load.progress(300).await?;
     }
     for keyspace in ["default", "ordered"] {
-        let first = *shards_of(&mut admin, keyspace).await?.first().context("it has shards")?;
+        let first = *admin.shard_ids(keyspace).await?.first().context("it has shards")?;
         for _ in 1..16 {
-            join(&mut admin, first).await?;
+            admin.join(first).await?;
         }
-        ensure!(shards_of(&mut admin, keyspace).await? == [first]);
+        ensure!(admin.shard_ids(keyspace).await? == [first]);
     }
     for load in loads {
         load.progress(300).await?;
@@ -87,14 +66,14 @@ async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -
     let mut admin = cluster.admin().await?;
     ordered(&mut admin).await?;
     let client = cluster.client().await?.keyspace("ordered");
-    let shard = *shards_of(&mut admin, "ordered").await?.first().context("there is one")?;
+    let shard = *admin.shard_ids("ordered").await?.first().context("there is one")?;
     client.put("a", "before").await?;
     client.put("x", "before").await?;
-    let child = cut(&mut admin, shard, "m").await?.new_shard_id;
+    let child = admin.cut(shard, "m").await?.new_shard_id;
     for number in 0..50 {
         client.put(format!("x{number}"), "after").await?;
     }
-    let grandchild = cut(&mut admin, child, "x3").await?.new_shard_id;
+    let grandchild = admin.cut(child, "x3").await?.new_shard_id;
     client.put("x9", "last").await?;
     for _ in 0..2 {
         cluster.kill_all().await?;
@@ -104,7 +83,7 @@ async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -
         let last = client.get("x9").await?.map(|entry| entry.value);
         ensure!(last.as_deref() == Some(b"last".as_slice()), "{last:?}");
     }
-    let known: BTreeSet<u64> = shards_of(&mut cluster.admin().await?, "ordered").await?.into_iter().collect();
+    let known: BTreeSet<u64> = cluster.admin().await?.shard_ids("ordered").await?.into_iter().collect();
     ensure!(known == BTreeSet::from([shard, child, grandchild]), "{known:?}");
     cluster.finish().await
 }
@@ -153,10 +132,10 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
         // Encoded keys begin with the keyspace.
         let holds = |shard: &kv_proto::pb::admin::v1::Shard| shard.start.get(4..).unwrap_or_default() < key.as_bytes();
         let shard = listings.filter(holds).max_by_key(|shard| shard.start.clone()).context("one holds it")?;
-        cut(&mut admin, shard.shard_id, &key).await?;
+        admin.cut(shard.shard_id, &key).await?;
         // Until each account lies alone.
-        for shard in shards_of(&mut admin, "default").await? {
-            if cut(&mut admin, shard, "").await.is_ok() {
+        for shard in admin.shard_ids("default").await? {
+            if admin.cut(shard, "").await.is_ok() {
                 break;
             }
         }
@@ -165,9 +144,9 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     for keyspace in ["ordered", "default"] {
         wait::until("all shards to be one again", Duration::from_secs(60), || async {
             let mut admin = cluster.admin().await?;
-            let shards = shards_of(&mut admin, keyspace).await?;
+            let shards = admin.shard_ids(keyspace).await?;
             if shards.len() > 1 {
-                join(&mut admin, *shards.first().context("there is one")?).await?;
+                admin.join(*shards.first().context("there is one")?).await?;
             }
             ensure!(shards.len() == 1, "there are {}", shards.len());
             Ok(())
@@ -199,7 +178,7 @@ async fn what_cannot_be_cut_is_refused_with_the_reason() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let mut admin = cluster.admin().await?;
     ordered(&mut admin).await?;
-    let shard = *shards_of(&mut admin, "ordered").await?.first().context("there is one")?;
+    let shard = *admin.shard_ids("ordered").await?.first().context("there is one")?;
     let refusal = async |admin: &mut Admin, shard_id, at: &str| {
         let request = SplitShardRequest { shard_id, at: at.to_owned().into(), epoch: 0 };
         let refused = admin.service().split_shard(request).await;
@@ -211,7 +190,7 @@ async fn what_cannot_be_cut_is_refused_with_the_reason() -> Result<()> {
         let told = refusal(&mut admin, shard, at).await;
         ensure!(told.contains(why), "shard {shard} at {at:?}: {told:?}");
     }
-    cut(&mut admin, shard, "m").await?;
+    admin.cut(shard, "m").await?;
     ensure!(refusal(&mut admin, shard, "m").await.contains("is a key of shard"));
     ensure!(refusal(&mut admin, shard, "x").await.contains("is a key of shard"));
     cluster.finish().await

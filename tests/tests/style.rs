@@ -9,13 +9,16 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
 /// The folders with code of ours.
-const CRATES: [&str; 11] = [
+const CRATES: [&str; 14] = [
     "kv-proto",
     "kv-net",
     "kv-raft",
     "kv-node",
     "kv-client",
+    "kv-client/dumps",
     "kv-client/load",
+    "kv-client/mirror",
+    "kv-client/backup",
     "kv-client/kvctl",
     "tests",
     "tests/bench",
@@ -33,6 +36,19 @@ fn every_file_says_what_lives_in_it() -> Result<()> {
         let silent = !text.starts_with("//!") && file.file_name().is_some_and(|name| name != "tests.rs");
         silent.then(|| file.display().to_string()).into_iter().collect()
     })
+}
+
+#[test]
+fn every_test_against_real_nodes_is_run() -> Result<()> {
+    let folder = workspace().join("tests/tests");
+    let declared = fs::read_to_string(folder.join("main.rs"))?;
+    for file in fs::read_dir(folder)? {
+        let file = file?.path();
+        let name = file.file_stem().and_then(|name| name.to_str()).context("a name")?;
+        let is_declared = name == "main" || declared.contains(&format!("\nmod {name};\n"));
+        ensure!(is_declared, "tests/tests/main.rs does not declare {name}");
+    }
+    Ok(())
 }
 
 #[test]

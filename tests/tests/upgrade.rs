@@ -57,10 +57,27 @@ async fn feature_level(cluster: &Cluster, level: u32) -> Result<()> {
     .await
 }
 
+/// What a node of the first release says that is flushing when a snapshot comes: it ends, and is whole when it is started again.
+const FLUSHED: &str = "Inconsistent memtable state";
+
+/// Starts a node of the first release that has to take a snapshot, until it has.
+async fn old_catches_up(cluster: &mut Cluster, number: usize, recorder: &Recorder) -> Result<()> {
+    loop {
+        cluster.restart(number).await?;
+        let checked = replicas::check_all(cluster, recorder).await;
+        if checked.is_ok() || !cluster.node_mut(number).has_ended()? {
+            return checked;
+        }
+        let log = std::fs::read_to_string(cluster.node(number).log())?;
+        ensure!(log.contains(FLUSHED), "node {number} ended by itself: {checked:?}");
+        cluster.node_mut(number).kill().await?;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_new_ones_meanwhile() -> Result<()> {
     let Some(old) = released::binaries(released::FIRST)? else { return Ok(()) };
-    let mut settings = with_short_logs();
+    let mut settings = with_short_logs().expect(FLUSHED);
     settings.binaries = Some(old.clone());
     let mut cluster = Cluster::start(settings).await?;
     let history = CreateKeyspaceRequest {
@@ -74,6 +91,7 @@ async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_n
     let client = cluster.client().await?;
     let load = |keyspace: &str| Load { keyspace: keyspace.to_owned(), ..Load::default() }.start(&client);
     let loads = ["default", HISTORY].map(load);
+    loads.iter().for_each(|load| load.fault(released::NO_TIME));
 
     let recorder = Recorder::new(0);
     for number in 1..=3 {
@@ -84,15 +102,14 @@ async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_n
         if number < 3 {
             // A node of the old build takes a snapshot of a new one.
             away(&mut cluster, 3, &loads).await?;
-            cluster.restart(3).await?;
-            replicas::check_all(&cluster, &recorder).await?;
+            old_catches_up(&mut cluster, 3, &recorder).await?;
         }
     }
     feature_level(&cluster, 2).await?;
     // What a later level brings is refused until the upgrade is finished, and says so.
     let refused = client.put("brief", "v").ttl(Duration::from_secs(60)).await;
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("kvctl upgrade finish")), "{refused:?}");
-    kv_tests::kvctl::expect(&cluster.endpoints(), &["upgrade", "finish"], 0).await?;
+    kv_tests::kvctl::expect(&cluster.endpoints(), &["--timeout", "60s", "upgrade", "finish"], 0).await?;
     feature_level(&cluster, NEWEST).await?;
     client.put("brief", "v").ttl(Duration::from_secs(60)).await?;
     away(&mut cluster, 2, &loads).await?;

@@ -18,8 +18,9 @@ use crate::output::{Format, When};
 use crate::values::Encoding;
 use crate::version::VERSION;
 use crate::{
-    action, audit, balance, batch, bench, cas, checkup, cost, data, expiry, key, keyspace, login, node, role, scan,
-    secret, security, shard, tenant, txn, upgrade, user,
+    action, audit, backup, balance, batch, bench, cas, checkup, consumer, cost, data, expiry, export, import, key,
+    keyspace, lease, lock, login, mirror, node, replicate, role, scan, secret, security, shard, tenant, txn, upgrade,
+    user, watch,
 };
 
 /// The endpoints of the cluster that scripts/cluster starts.
@@ -276,10 +277,36 @@ pub(crate) enum Command {
     Persist(expiry::KeyArgs),
     /// List keys
     Scan(scan::ScanArgs),
+    /// Print changes of keys as they are committed
+    Watch(watch::WatchArgs),
+    /// Programs that share changes and go on where they were
+    #[command(subcommand, visible_alias = "consumers")]
+    Consumer(consumer::ConsumerCommand),
+    /// Run a command while a lock is held, or show who holds it
+    Lock(lock::LockArgs),
+    /// Run a command once this process is elected, or show the leader
+    Elect(lock::ElectArgs),
+    /// Leases: keys that live as long as somebody renews them
+    #[command(subcommand, visible_alias = "leases")]
+    Lease(lease::LeaseCommand),
     /// Run many writes from a file
     Batch(batch::BatchArgs),
+    /// Write a keyspace, as it is at one moment, to a file: JSON lines, CSV or SQLite
+    Export(export::ExportArgs),
+    /// Write the entries of a file: JSON lines, CSV of any kind, SQLite, or a dump of Redis or etcd
+    Import(Box<import::ImportArgs>),
     /// Run the commands of a file as one transaction: all at one moment, or none
     Txn(txn::TxnArgs),
+    /// Copies of the cluster in a folder or an S3-compatible store, and back
+    #[command(subcommand, visible_alias = "backups")]
+    Backup(backup::BackupCommand),
+    /// Have a table in PostgreSQL follow a keyspace
+    ///
+    /// The table is what the keyspace was at one moment, and soon after at the next. This goes on until it is stopped, and the next one from there.
+    Mirror(mirror::MirrorArgs),
+    /// Keyspaces that follow those of another cluster, and take over from it
+    #[command(subcommand)]
+    Replicate(replicate::ReplicateCommand),
     /// Keyspaces
     #[command(subcommand, visible_alias = "keyspaces")]
     Keyspace(keyspace::KeyspaceCommand),
@@ -450,25 +477,37 @@ mod tests {
         let lines = "\
             put a b|put a --value-file f|put a -|get a|get a --out f|del a b c|cas a --expect x --set y
             cas a --absent --set y|cas a --version 7 --delete|cas a --exists --set y|scan|scan --prefix u --limit 5
-            scan --start a --end b --keys-only --cursor abc|batch f|batch - --atomic|keyspace list
+            watch|watch a|watch --prefix u -n 3 --idle 1s --keys-only|watch a --from x|scan --start a --end b --keys-only --cursor abc|batch f|batch - --atomic|keyspace list
             keyspace create users --range --split m --replicas 3|keyspace create u --shards 12 --retention 1h
             keyspace delete users --yes|node list|node status|node status 2|node drain 3|node undrain 3
             node token|node token --valid 10m|node remove 3 --force not-drained|shard list|shard describe 4|shard move 4 --from 1 --to 2
             shard check 4|shard transfer-leader 4 --to 2|shard transfer-leader 4|shard add-learner 4 --node 3
             shard promote 4 --node 3|shard change-voters 4 --nodes 1,2,3|shard remove-replica 4 --node 3 --no-wait
             action list|action list --running|action cancel 7|action wait 7|upgrade status|upgrade finish|status|status --cost --interval 10s
+            export f.csv|export - --format jsonl --prefix a|export f --format sqlite --start a --end b --overwrite
+            import f.csv --dry-run|import - --format tsv --from-line 7 --prefix copy/ --if-absent|import f.csv --separator ; --columns key,value
+            import f.csv --key-column Email --value-column Name --encoding windows-1252|import f.db --table users --key-column id|import f.rdb --database 2|import f --format etcd
             health|doctor|completions bash|shell|login ann|logout|whoami|cluster-secret|cluster-secret --out f
             cluster-secret --show f|user list|user create ann --role admin|user create app --no-password|user update ann --password
             user update ann --add-role r --remove-role s|user delete ann|role list|role create r --grant read,write:orders:app/
             role grant r read:orders|role revoke r read|role delete r|key list|key create app --note n --expires 90d|key delete 0a
             tenant list|tenant create acme --ops 100 --bytes 1GiB --sealed|tenant update acme --ops 0|tenant rotate acme
             tenant erase acme --confirm acme|tenant delete acme|keyspace create k --tenant acme --audit writes --max-age 30d
-            keyspace update k --audit all|keyspace update k --split off|keyspace update k --split auto --split-size 2GiB --leader-zones a,b
+            keyspace update k --audit all|keyspace update k --retention 1h|keyspace update k --split off|keyspace update k --split auto --split-size 2GiB --leader-zones a,b
             shard split 4|shard split 4 --at m --epoch 3 --no-wait|shard split 4 --dry-run|shard top|shard top users --limit 5
             shard move 4 --from 1 --to 2 --dry-run|shard add-learner 4 --node 3 --dry-run|shard promote 4 --node 3 --dry-run
             shard change-voters 4 --nodes 1,2 --dry-run|shard remove-replica 4 --node 3 --dry-run|node drain 3 --dry-run
+            consumer list|consumer show mails|consumer read mails -p order/ --parts 4 -n 3 --idle 1s -- sh -c true|consumer read mails --from x
+            consumer reset mails|consumer reset mails --from x|consumer delete mails
             node undrain 3 --dry-run|node remove 3 --dry-run|node set 3 --zone a --weight 0.5 --dry-run|node set 3 --zone=
-            balance plan|balance pause|balance resume|security status|audit query|audit query ann --since 1h --limit 5|audit query --key a|audit verify|security start|security require|security open";
+            lease grant 30s --owner o|lease list|lease keep-alive 0a --once|lease revoke 0a|put a b --lease 0a
+            backup create d|backup create s3://b/p --only a,b --incremental --rate 20MiB|backup create d --resume|backup list d
+            backup verify d|backup verify d --backup x|backup restore d|backup restore d --backup x --only a --rename a=b --overwrite --dry-run --rate 1GB
+            backup archive d --only a --interval 10s|backup restore d --at 2026-03-01T14:05:00Z|backup restore d --at 10m
+            mirror postgres://u@h/d|mirror postgres://h --table s.t --as json --interval 5s
+            replicate run --from a:1,b:2 --only a,b --interval 5s --conflicts overwrite --overwrite|replicate status|replicate status --only a
+            replicate run --from a:1 --from-tls-ca f --from-token t|replicate switch --from-context c|replicate promote --only a --force --yes
+            backup prune d --keep 30d|backup delete d x|balance plan|balance pause|balance resume|security status|audit query|audit query ann --since 1h --limit 5|audit query --key a|audit verify|security start|security require|security open";
         for line in lines.split(['|', '\n']) {
             parse(&format!("kvctl {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
@@ -485,6 +524,9 @@ mod tests {
             "cas a --absent --set y --delete",
             "scan --prefix a --start b",
             "scan --limit 0",
+            "export f --prefix a --start b",
+            "import f --value-column b",
+            "import f --separator ab",
             "keyspace create u --range --shards 3 --hash",
             "shard move 4 --to 2 --from x",
             "node drain",

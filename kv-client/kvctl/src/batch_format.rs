@@ -29,6 +29,9 @@ use crate::words;
 
 const PUT: &str = "put takes a key and a value, and perhaps --ttl DURATION; quote what holds blanks";
 
+/// What to say of a line where only entries can be.
+pub(crate) const DELETES: &str = "it deletes a key: kvctl batch runs such lines";
+
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
@@ -90,14 +93,15 @@ fn decode(encoding: Encoding, what: &str, word: &[u8]) -> Result<Bytes, String> 
 }
 
 /// The cluster would refuse it as well, but knows nothing of lines.
-fn usable_key(key: Bytes) -> Result<Bytes, String> {
+pub(crate) fn usable_key(key: Bytes) -> Result<Bytes, String> {
     if key.is_empty() {
         return Err("the key is empty".to_owned());
     }
     within(KEY_BYTES_MAX, "key", key)
 }
 
-fn usable_value(value: Bytes) -> Result<Bytes, String> {
+/// See [`usable_key`].
+pub(crate) fn usable_value(value: Bytes) -> Result<Bytes, String> {
     within(VALUE_BYTES_MAX, "value", value)
 }
 
@@ -150,15 +154,31 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
 }
 
 fn parse_json(line: &str) -> Result<Operation, String> {
-    let object: Map<String, Value> = serde_json::from_str(line).map_err(|error| not_json(line, &error))?;
-    let key = usable_key(values::take_json(&object, "key")?.ok_or("key is missing")?)?;
-    let value = values::take_json(&object, "value")?.map(usable_value).transpose()?;
-    match (object.get("op").map_or(Some("put"), Value::as_str), value) {
-        (Some("put"), Some(value)) => Ok(Operation::Put { key, value, ttl: lifetime::take_json(&object)? }),
-        (Some("put"), None) => Err("value is missing".to_owned()),
-        (Some("del"), None) => Ok(Operation::Delete { key }),
-        (Some("del"), _) => Err("del takes only a key".to_owned()),
-        (Some(_) | None, _) => Err("op is put or del".to_owned()),
+    let object = parse_object(line)?;
+    if object.get("op").and_then(Value::as_str) == Some("del") {
+        let key = usable_key(values::take_json(&object, "key")?.ok_or("key is missing")?)?;
+        let has_value = values::take_json(&object, "value")?.is_some();
+        return if has_value { Err("del takes only a key".to_owned()) } else { Ok(Operation::Delete { key }) };
+    }
+    let (key, value) = take_entry(&object)?;
+    Ok(Operation::Put { key, value, ttl: lifetime::take_json(&object)? })
+}
+
+/// The object on a line.
+pub(crate) fn parse_object(line: &str) -> Result<Map<String, Value>, String> {
+    serde_json::from_str(line).map_err(|error| not_json(line, &error))
+}
+
+/// The key and the value that an object says to write.
+pub(crate) fn take_entry(object: &Map<String, Value>) -> Result<(Bytes, Bytes), String> {
+    let key = usable_key(values::take_json(object, "key")?.ok_or("key is missing")?)?;
+    match object.get("op").map_or(Some("put"), Value::as_str) {
+        Some("put") => {
+            let value = values::take_json(object, "value")?.ok_or("value is missing")?;
+            Ok((key, usable_value(value)?))
+        }
+        Some("del") => Err(DELETES.to_owned()),
+        Some(_) | None => Err("op is put or del".to_owned()),
     }
 }
 

@@ -93,10 +93,12 @@ impl Context {
             let source = ValueSource { value: change.set.clone(), value_file: change.set_file.clone() };
             expecting.set(source.read(encoding).await?)
         };
+        self.check_lease(args.lifetime.lease).await?;
         let write = match args.lifetime {
             Lifetime { until: Some(moment), .. } => write.expires_at(moment),
             Lifetime { ttl: Some(ttl), .. } => write.ttl(ttl),
-            Lifetime { ttl: None, until: None } => write,
+            Lifetime { lease: Some(lease), .. } => write.lease(lease),
+            Lifetime { ttl: None, until: None, lease: None } => write,
         };
         let mut json = Map::new();
         values::put_json(&mut json, "key", &key);

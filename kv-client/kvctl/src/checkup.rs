@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{GetBalanceRequest, NodeListing, NodeState};
+use kv_proto::pb::admin::v1::{GetBalanceRequest, ListBackupSchedulesRequest, NodeListing, NodeState};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -64,8 +64,9 @@ impl Context {
         progress.set(0, "looking at nodes, shards and actions");
         let admin = self.admin();
         let balance = async { admin.get_balance(GetBalanceRequest {}).await.ok() };
-        let (nodes, keyspaces, shards, actions, balance) =
-            tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), balance);
+        let schedules = async { admin.list_backup_schedules(ListBackupSchedulesRequest {}).await.ok() };
+        let (nodes, keyspaces, shards, actions, balance, schedules) =
+            tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), balance, schedules);
         if let Err(failure) = &nodes
             && failure.is_about_the_caller()
         {
@@ -80,6 +81,8 @@ impl Context {
         facts.shards = shards.unwrap_or_default();
         facts.actions = actions.unwrap_or_default();
         facts.balance = balance;
+        // Clusters of earlier builds know of none.
+        facts.schedules = schedules.unwrap_or_default().schedules;
         Ok(facts)
     }
 }

@@ -53,11 +53,13 @@ impl Context {
     pub(crate) async fn put(&self, args: &PutArgs) -> Result<Exit, Failure> {
         let (key, value) = (self.key(&args.key)?, args.value.read(self.global.value_encoding).await?);
         let shown = self.show_key(&key);
+        self.check_lease(args.lifetime.lease).await?;
         let put = self.here().put(key.clone(), value);
         let put = match args.lifetime {
             Lifetime { until: Some(moment), .. } => put.expires_at(moment),
             Lifetime { ttl: Some(ttl), .. } => put.ttl(ttl),
-            Lifetime { ttl: None, until: None } => put,
+            Lifetime { lease: Some(lease), .. } => put.lease(lease),
+            Lifetime { ttl: None, until: None, lease: None } => put,
         };
         let version = self.write(&format!("put {shown}"), put).await?;
         let mut json = Map::new();

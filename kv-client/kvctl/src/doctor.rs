@@ -13,12 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::admin::v1::{
-    Action, ActionState, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState, NodeStatus, ReplicaRole,
-    ReplicaStatus, ShardListing,
+    Action, ActionState, BackupSchedule, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState, NodeStatus,
+    ReplicaRole, ReplicaStatus, ShardListing,
 };
 
 use crate::human;
 
+mod backups;
 mod disks;
 mod distance;
 mod leaders;
@@ -57,6 +58,8 @@ pub(crate) struct Facts {
     pub(crate) actions: Vec<Action>,
     /// None of a cluster that does not spread its load by itself.
     pub(crate) balance: Option<GetBalanceResponse>,
+    /// Of backups that the cluster makes by itself.
+    pub(crate) schedules: Vec<BackupSchedule>,
     /// When, in milliseconds since the epoch.
     pub(crate) now_ms: u64,
     /// The numbers by which scripts/cluster knows the nodes that it started, by address.
@@ -156,6 +159,7 @@ pub(crate) fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(shards::findings(&picture));
         findings.extend(leaders::finding_of(&picture));
         findings.extend(actions(&picture));
+        findings.extend(backups::findings(&picture));
     }
     findings.sort_by_key(|finding| finding.severity);
     findings

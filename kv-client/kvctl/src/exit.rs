@@ -23,29 +23,47 @@ use crate::output::{Look, Tone, document};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     /// Done.
-    Ok = 0,
+    Ok,
     /// The cluster answered no: key not found, condition not met, refused.
-    No = 1,
+    No,
     /// The command line or the request is at fault.
-    Usage = 2,
+    Usage,
     /// Unavailable or too late; nothing was applied.
-    Unavailable = 3,
+    Unavailable,
     /// A write that may or may not be applied.
-    Unknown = 4,
+    Unknown,
     /// doctor, health or shard check found problems.
-    Problems = 5,
+    Problems,
     /// A file or stream of this machine.
-    Local = 6,
+    Local,
     /// Ended by Ctrl-C.
-    Interrupted = 130,
+    Interrupted,
     /// Ended by SIGTERM.
-    Terminated = 143,
+    Terminated,
+    /// What a command that it ran ended with.
+    Of(u8),
 }
 
 impl Exit {
     /// Of a list of commands: the first that was not done counts, unless a later one may or may not be applied.
     pub(crate) fn then(self, next: Self) -> Self {
         if self == Self::Ok || next == Self::Unknown || next.is_cut_short() { next } else { self }
+    }
+
+    /// As the process ends with it.
+    pub(crate) fn code(self) -> u8 {
+        match self {
+            Self::Ok => 0,
+            Self::No => 1,
+            Self::Usage => 2,
+            Self::Unavailable => 3,
+            Self::Unknown => 4,
+            Self::Problems => 5,
+            Self::Local => 6,
+            Self::Interrupted => 130,
+            Self::Terminated => 143,
+            Self::Of(code) => code,
+        }
     }
 
     /// Whether somebody ended the command.
@@ -56,7 +74,7 @@ impl Exit {
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
-        Self::from(exit as u8)
+        Self::from(exit.code())
     }
 }
 
@@ -227,6 +245,11 @@ impl Failure {
         self
     }
 
+    /// The same, unless it says already what to do.
+    pub(crate) fn or_advise(self, advice: &str) -> Self {
+        if self.advice.is_empty() { self.advise(advice) } else { self }
+    }
+
     /// Names the script that starts nodes again where it started them.
     pub(crate) fn near(self, endpoints: &[String]) -> Self {
         if self.advice == UNREACHABLE && endpoints.iter().any(|endpoint| local::script_node(endpoint).is_some()) {
@@ -256,7 +279,7 @@ impl Failure {
     /// For programs.
     pub(crate) fn json(&self) -> Value {
         let mut error = json!({
-            "exit_code": self.exit as u8,
+            "exit_code": self.exit.code(),
             "reason": self.reason,
             "message": self.to_string(),
         });
@@ -433,6 +456,10 @@ fn advice_of(error: &ServiceError) -> &'static str {
         ServiceError::SnapshotUnavailable { .. } => {
             "snapshot reads need a keyspace with retention and a timestamp inside of it"
         }
+        ServiceError::PositionCollected { .. } => {
+            "leave --from out to watch from now on, then scan for what the keys are; `keyspace update NAME --retention 1h` keeps \
+             changes for longer than a minute"
+        }
         ServiceError::Conflict { .. } => "something changed meanwhile: look again, then repeat the command",
         ServiceError::NotReady { .. } => "the node is starting or stopping: try again, or name other --endpoints",
         ServiceError::Unauthenticated { .. } => {
@@ -450,6 +477,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
         | ServiceError::SessionStale { .. }
         | ServiceError::Yielded { .. }
         | ServiceError::Refused { .. }
+        | ServiceError::KeyspaceClosed { .. }
         | ServiceError::Foreign { .. } => "",
     }
 }

@@ -66,6 +66,11 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", grouped(number as u64)) }
 }
 
+/// `1 entry`, `2,000 entries`.
+pub(crate) fn entries(number: u64) -> String {
+    format!("{} {}", grouped(number), if number == 1 { "entry" } else { "entries" })
+}
+
 /// `12,345,678`.
 pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();

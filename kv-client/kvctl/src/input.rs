@@ -81,6 +81,12 @@ impl Input {
         Ok(taken)
     }
 
+    /// What comes next, which is not taken; nothing at the end.
+    pub(crate) async fn peek(&self) -> io::Result<Vec<u8>> {
+        self.ready().await?;
+        Ok(self.buffer().fill_buf()?.to_vec())
+    }
+
     /// Waits until reading will not.
     async fn ready(&self) -> io::Result<()> {
         if !self.buffer().buffer().is_empty() {

@@ -70,6 +70,9 @@ pub(crate) struct Changes {
     /// Shards are cut once they hold so much, as in 2GiB; 0: the cluster's default
     #[arg(long, value_name = "SIZE")]
     split_size: Option<ByteSize>,
+    /// How long overwritten versions are kept, for snapshot reads and for watches that were away; 0s: not at all
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    retention: Option<Duration>,
     /// Zones that its leaders should be in; '' means anywhere
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
     leader_zones: Option<Vec<String>>,
@@ -87,6 +90,8 @@ impl Changes {
             split: self.split.map_or(0, |mode| SplitMode::from(mode).into()),
             split_bytes: self.split_size.map(|size| size.as_u64()),
             leader_zones: self.leader_zones.as_ref().map(zones),
+            retention_seconds: self.retention.map(|retention| retention.as_secs()),
+            ..UpdateKeyspaceRequest::default()
         }
     }
 }
@@ -129,7 +134,7 @@ pub(crate) struct CreateArgs {
     /// For --range: the first key of another shard, in --key-encoding; repeatable
     #[arg(long, value_name = "KEY", requires = "range")]
     split: Vec<String>,
-    /// How long overwritten versions are kept for snapshot reads
+    /// How long overwritten versions are kept, for snapshot reads and for watches that were away
     #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = humantime::parse_duration)]
     retention: Duration,
     /// Whose it is, for good: the tenant's limits hold for it, and its values are sealed if the tenant's are
@@ -252,15 +257,20 @@ impl Context {
         Ok(listing)
     }
 
-    /// Asks on the terminal; without one, `--yes` is needed.
-    async fn confirm(&self, question: &str) -> Result<(), Failure> {
+    /// Asks on the terminal before data is deleted; without one, `--yes` is needed.
+    pub(crate) async fn confirm(&self, question: &str) -> Result<(), Failure> {
+        self.confirm_that(question, ("this deletes data", "nothing was deleted")).await
+    }
+
+    /// The same before anything else that has a danger; says what was not done if the answer is no.
+    pub(crate) async fn confirm_that(&self, question: &str, (danger, not_done): (&str, &str)) -> Result<(), Failure> {
         if !std::io::stdin().is_terminal() {
-            return Err(Failure::usage("this deletes data: add --yes to do it without being asked"));
+            return Err(Failure::usage(format!("{danger}: add --yes to do it without being asked")));
         }
-        self.if_stopped(Failure::interrupted("interrupted: nothing was deleted"));
+        self.if_stopped(Failure::interrupted(format!("interrupted: {not_done}")));
         match ask(question).await {
             Ok(answer) if answer.trim_ascii() == b"yes" => Ok(()),
-            Ok(_) | Err(_) => Err(Failure::no("NOT_CONFIRMED", "nothing was deleted")),
+            Ok(_) | Err(_) => Err(Failure::no("NOT_CONFIRMED", not_done)),
         }
     }
 

@@ -6,11 +6,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use kv_client::TimeToLive;
+use kv_client::{LeaseId, TimeToLive};
 use kv_proto::limits::TTL_MS_MAX;
 use serde_json::{Map, Value};
 
+use crate::file_format::EXPIRES_MS;
 use crate::human;
+use crate::values;
 
 /// Times that can be read.
 const EXAMPLES: &str = "as in 10s, 5m or 1h 30m";
@@ -27,6 +29,9 @@ pub(crate) struct Lifetime {
     /// The key ceases to exist at this moment, as in 2030-12-31T00:00:00Z
     #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
     pub(crate) until: Option<SystemTime>,
+    /// The key lives as long as this lease; `kvctl lease grant` begins one
+    #[arg(long, value_name = "ID")]
+    pub(crate) lease: Option<LeaseId>,
 }
 
 /// A time after which a key may cease to exist.
@@ -43,6 +48,12 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
         return Err("must be at least 1ms and at most a century".to_owned());
     }
     Ok(ttl)
+}
+
+/// How long something lasts without being renewed.
+pub(crate) fn parse_lease(text: &str) -> Result<Duration, String> {
+    let lease = parse_ttl(text)?;
+    if lease < Duration::from_secs(1) { Err("must be at least 1s".to_owned()) } else { Ok(lease) }
 }
 
 /// A moment at which a key may cease to exist. One that has passed is a mistake: it would delete the key.
@@ -71,12 +82,51 @@ pub(crate) fn put_json(object: &mut Map<String, Value>, ttl: TimeToLive) {
     }
 }
 
-/// The inverse of [`put_json`]; null is as good as nothing.
+/// The inverse of [`put_json`]; null is as good as nothing. A file that was exported says the moment instead.
 pub(crate) fn take_json(object: &Map<String, Value>) -> Result<Option<Duration>, String> {
-    let Some(given) = object.get("ttl_ms").filter(|given| !given.is_null()) else { return Ok(None) };
-    let ms = given.as_u64().filter(|ms| (1..=TTL_MS_MAX).contains(ms));
-    let ms = ms.ok_or_else(|| format!("ttl_ms is {given}; it must be a whole number from 1 to {TTL_MS_MAX}"))?;
-    Ok(Some(Duration::from_millis(ms)))
+    let now = human::now_ms();
+    let left = |end: u64| match end.saturating_sub(now) {
+        0 => Err(format!("{EXPIRES_MS} has passed: leave the line out, as kvctl import does")),
+        left => Ok(Duration::from_millis(left)),
+    };
+    take_end(object, now)?.map(left).transpose()
+}
+
+/// When an entry ends that is read now, in milliseconds since 1970; that may have passed.
+pub(crate) fn take_end(object: &Map<String, Value>, now_ms: u64) -> Result<Option<u64>, String> {
+    let given = |name: &str| object.get(name).filter(|given| !given.is_null());
+    match (given("ttl_ms"), given(EXPIRES_MS)) {
+        (None, None) => Ok(None),
+        (Some(ttl), None) => {
+            let ms = ttl.as_u64().filter(|ms| (1..=TTL_MS_MAX).contains(ms));
+            let ms = ms.ok_or_else(|| format!("ttl_ms is {ttl}; it must be a whole number from 1 to {TTL_MS_MAX}"))?;
+            Ok(Some(now_ms.saturating_add(ms)))
+        }
+        (None, Some(Value::String(text))) => read_end(text),
+        (None, Some(end)) => read_end(&end.to_string()),
+        (Some(_), Some(_)) => Err(format!("both ttl_ms and {EXPIRES_MS} are set")),
+    }
+}
+
+/// A moment in milliseconds since 1970, as text or a table has it; empty text is none. Programs that calculate write whole numbers with .0.
+pub(crate) fn read_end(text: &str) -> Result<Option<u64>, String> {
+    let text = text.trim();
+    if text.is_empty() {
+        return Ok(None);
+    }
+    text.strip_suffix(".0").unwrap_or(text).parse().map(Some).map_err(|_| {
+        let is_short = text.contains(['E', 'e']) && text.starts_with(|first: char| first.is_ascii_digit());
+        let hint = if is_short { "; a spreadsheet shortened it: have it show the column as text" } else { "" };
+        format!("{EXPIRES_MS} is {}, no moment in milliseconds since 1970{hint}", values::shorten(text, 30))
+    })
+}
+
+/// When something ends whose time was read now, in milliseconds since 1970.
+pub(crate) fn end(ttl: TimeToLive, now_ms: u64) -> Option<u64> {
+    match ttl {
+        TimeToLive::Forever => None,
+        TimeToLive::Left(left) => Some(now_ms.saturating_add(millis(left))),
+    }
 }
 
 /// As JSON has it.
@@ -119,6 +169,17 @@ mod tests {
             let error = parse_moment(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn a_moment_that_has_passed_is_no_time_to_live() {
+        let object = |end: u64| [(EXPIRES_MS.to_owned(), end.into())].into_iter().collect::<Map<String, Value>>();
+        let left = take_json(&object(human::now_ms() + 60_000)).unwrap().unwrap();
+        assert!(left > Duration::from_secs(50) && left <= Duration::from_secs(60), "{left:?}");
+        assert!(take_json(&object(1)).unwrap_err().contains("has passed"));
+        assert_eq!(take_end(&object(1), 7), Ok(Some(1)));
+        assert_eq!([" 7.0", "7", ""].map(read_end), [Ok(Some(7)), Ok(Some(7)), Ok(None)]);
+        assert!(read_end("1.7E+12").unwrap_err().contains("a spreadsheet shortened it"));
     }
 
     #[test]

@@ -22,9 +22,12 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// How a file writes its characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Encoding {
+pub(crate) enum Encoding {
+    /// And ASCII.
     Utf8,
+    /// The lower byte first.
     Utf16Little,
+    /// The higher byte first.
     Utf16Big,
     /// Nothing that people use writes it.
     Utf32,
@@ -32,7 +35,7 @@ enum Encoding {
 
 impl Encoding {
     /// By its mark; without one by the zeros beside the letter that a line begins with.
-    fn of(start: &[u8]) -> Self {
+    pub(crate) fn of(start: &[u8]) -> Self {
         match start {
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Self::Utf32,
             [0xff, 0xfe, ..] => Self::Utf16Little,
@@ -95,7 +98,12 @@ impl Lines {
     pub(crate) async fn open(file: &Path) -> Result<Self, Failure> {
         let name = Input::name(file);
         let input = Input::open(file).await.map_err(|error| Failure::local("read", Path::new(&name), &error))?;
-        Ok(Self {
+        Ok(Self::new(input, name))
+    }
+
+    /// What is open already, from here on.
+    pub(crate) fn new(input: Input, name: String) -> Self {
+        Self {
             input,
             name,
             encoding: Encoding::Utf8,
@@ -103,7 +111,7 @@ impl Lines {
             too_long: Vec::new(),
             number: 0,
             read: 0,
-        })
+        }
     }
 
     /// Bytes of the file, if it has an end.

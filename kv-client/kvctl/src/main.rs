@@ -21,10 +21,23 @@ mod cas;
 mod expiry;
 
 mod batch;
+mod backup;
+mod archive;
+mod schedule;
+mod mirror;
+mod replicate;
+mod source;
+mod export;
+mod import;
 mod txn;
 mod scan;
+mod watch;
+mod consumer;
+mod lock;
 
 mod batch_format;
+mod file_format;
+mod lease;
 mod lifetime;
 
 mod keyspace;
@@ -42,9 +55,11 @@ mod upgrade;
 mod user;
 mod key;
 mod tenant;
+mod tenant_keys;
 mod audit;
 mod security;
 mod login;
+mod restored;
 mod role;
 mod secret;
 
@@ -61,6 +76,7 @@ mod logins;
 mod secrecy;
 
 mod elsewhere;
+mod child;
 mod stop;
 mod exit;
 mod lines;

@@ -31,6 +31,11 @@ impl Progress {
         Self::new(output, None, "{spinner} {elapsed}  {wide_msg}")
     }
 
+    /// Of a command that writes to the terminal itself.
+    pub(crate) fn none() -> Self {
+        Self { bar: ProgressBar::hidden() }
+    }
+
     fn new(output: &Output, whole: Option<u64>, template: &str) -> Self {
         let visible = std::io::stderr().is_terminal() && !output.is_json();
         let target = if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };

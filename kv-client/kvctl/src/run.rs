@@ -11,10 +11,13 @@ use clap::CommandFactory as _;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::{Cli, Command};
+use crate::backup::BackupCommand;
+use crate::consumer::ConsumerCommand;
 use crate::context::Context;
 use crate::elsewhere::translated;
 use crate::exit::{Exit, Failure};
 use crate::output::{Format, Output, When};
+use crate::replicate::ReplicateCommand;
 use crate::shell;
 use crate::stop::Session;
 
@@ -67,8 +70,20 @@ impl Context {
             return Err(Failure::usage("-o value is for get; the others know table and json"));
         }
         let work = self.command(command);
-        // A bench has to tidy up before it ends.
-        let done = if matches!(command, Command::Bench(_)) { work.await } else { self.unless_stopped(work).await };
+        // These end by themselves: a bench tidies up, a watch says where it was, locks and parts of consumers are given back.
+        let is_tidy = matches!(
+            command,
+            Command::Bench(_)
+                | Command::Watch(_)
+                | Command::Lease(_)
+                | Command::Backup(BackupCommand::Archive(_))
+                | Command::Mirror(_)
+                | Command::Replicate(ReplicateCommand::Run(_))
+                | Command::Consumer(ConsumerCommand::Read(_))
+                | Command::Lock(_)
+                | Command::Elect(_)
+        );
+        let done = if is_tidy { work.await } else { self.unless_stopped(work).await };
         done.map_err(|failure| failure.near(&self.global.endpoints))
     }
 
@@ -82,8 +97,18 @@ impl Context {
             Command::Expire(args) => self.expire(args).await,
             Command::Persist(args) => self.persist(args).await,
             Command::Scan(args) => self.scan(args).await,
+            Command::Watch(args) => self.watch(args).await,
+            Command::Consumer(command) => self.consumer(command).await,
+            Command::Lock(args) => self.lock(args).await,
+            Command::Elect(args) => self.elect(args).await,
+            Command::Lease(command) => self.lease(command).await,
             Command::Batch(args) => self.batch(args).await,
+            Command::Export(args) => self.export(args).await,
+            Command::Import(args) => self.import(args).await,
             Command::Txn(args) => self.txn(args).await,
+            Command::Backup(command) => self.backup(command).await,
+            Command::Mirror(args) => self.mirror(args).await,
+            Command::Replicate(command) => self.replicate(command).await,
             Command::Keyspace(command) => self.keyspace(command).await,
             Command::Node(command) => self.node(command).await,
             Command::Shard(command) => self.shard(command).await,

@@ -12,6 +12,7 @@ use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
+use crate::tenant_keys::KeysCommand;
 
 /// `tenant`.
 #[derive(Clone, Debug, Subcommand)]
@@ -41,6 +42,9 @@ pub(crate) enum TenantCommand {
         /// Its name
         name: String,
     },
+    /// Take the keys of a sealed tenant to another cluster, which can restore its backups then
+    #[command(subcommand)]
+    Keys(KeysCommand),
     /// Destroy the keys of a sealed tenant: nobody can read its values any more, in backups neither
     Erase {
         /// Its name
@@ -110,6 +114,7 @@ impl Context {
                 let rotated = self.write(&doing, self.admin().rotate_tenant_key(request)).await?;
                 (name, rotated.unreached_node_ids, "seals what is written from now on by a new key")
             }
+            TenantCommand::Keys(command) => return self.tenant_keys(command).await,
             TenantCommand::Erase { name, confirm } => return self.erase(name, confirm).await,
             TenantCommand::Delete { name } => {
                 let gone = admin.delete_tenant(DeleteTenantRequest { name: name.clone() });

@@ -95,13 +95,24 @@ pub(crate) fn credentials(global: &Global, login: Option<&Login>) -> Result<Cred
     Ok(token.map(Credentials::bearer).unwrap_or_default())
 }
 
+/// The same by a token alone: that of a file, or of a login.
+pub(crate) fn bearer(file: Option<&Path>, login: Option<&Login>) -> Result<Credentials, Failure> {
+    let token = file.map(|file| first_line(file).map_err(|failure| failure.at("the token"))).transpose()?;
+    let token = token.or_else(|| login.map(|login| login.token.clone()));
+    Ok(token.map(Credentials::bearer).unwrap_or_default())
+}
+
 /// The first line of the file that a variable names.
 pub(crate) fn from_file(variable: &str) -> Result<Option<String>, Failure> {
     let Some(path) = std::env::var_os(variable).filter(|path| !path.is_empty()) else { return Ok(None) };
-    let text = text_of(Path::new(&path))?;
+    first_line(Path::new(&path)).map_err(|failure| failure.at(variable)).map(Some)
+}
+
+/// The first line of a file that holds a secret.
+pub(crate) fn first_line(path: &Path) -> Result<String, Failure> {
+    let text = text_of(path)?;
     let line = text.lines().find(|line| !line.trim().is_empty());
-    let empty = || Failure::usage(format!("{variable}: {} is empty", Path::new(&path).display()));
-    line.map(str::to_owned).ok_or_else(empty).map(Some)
+    line.map(str::to_owned).ok_or_else(|| Failure::usage(format!("{} is empty", path.display())))
 }
 
 /// The password that a variable names the file of, if one does.

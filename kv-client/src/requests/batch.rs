@@ -1,11 +1,12 @@
 //! Writes that are applied together.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kv_proto::errors::Outcome;
+use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation as Write;
@@ -14,7 +15,7 @@ use kv_proto::timestamp::Timestamp;
 use super::FAN_OUT_MAX;
 use super::by_shard::by_shard;
 use super::either::Either;
-use super::expiry::after;
+use super::expiry::{after, at, with};
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::{Deadline, Kind, Operation, Target};
@@ -118,8 +119,22 @@ impl Batch {
     }
 
     /// The same, of a key that ceases to exist so long after it was written.
-    pub fn put_for(mut self, key: impl Into<Data>, value: impl Into<Data>, ttl: Duration) -> Self {
-        self.operations.push(put(key.into().0, value.into().0, Some(after(ttl))));
+    pub fn put_for(self, key: impl Into<Data>, value: impl Into<Data>, ttl: Duration) -> Self {
+        self.put_until(key, value, after(ttl))
+    }
+
+    /// The same, of a key that ceases to exist at a moment, or by the write if that has passed.
+    pub fn put_expiring(self, key: impl Into<Data>, value: impl Into<Data>, moment: SystemTime) -> Self {
+        self.put_until(key, value, at(moment))
+    }
+
+    /// The same, of a key that lives as long as a lease.
+    pub fn put_leased(self, key: impl Into<Data>, value: impl Into<Data>, lease: impl Into<LeaseId>) -> Self {
+        self.put_until(key, value, with(lease.into()))
+    }
+
+    pub(crate) fn put_until(mut self, key: impl Into<Data>, value: impl Into<Data>, expiry: pb::Expiry) -> Self {
+        self.operations.push(put(key.into().0, value.into().0, Some(expiry)));
         self
     }
 
@@ -145,6 +160,16 @@ impl Batch {
 
     pub(super) fn into_parts(self) -> (Arc<Scope>, Vec<pb::Condition>, Vec<pb::WriteOperation>, Option<Duration>) {
         (self.scope, self.conditions, self.operations, self.timeout)
+    }
+
+    /// Where its keys lie.
+    pub(crate) fn keyspace(&self) -> &Scope {
+        &self.scope
+    }
+
+    /// How many conditions it has.
+    pub(crate) fn conditions(&self) -> usize {
+        self.conditions.len()
     }
 
     /// How many writes it holds.

@@ -48,12 +48,20 @@ impl BatchGet {
     }
 
     async fn run(self) -> Result<Vec<Option<Entry>>> {
+        Ok(self.in_full().await?.into_iter().map(|entry| entry.map(Entry::from)).collect())
+    }
+
+    /// Reads them with all that the cluster tells of each.
+    ///
+    /// # Errors
+    /// As without it.
+    pub async fn in_full(self) -> Result<Vec<Option<pb::KeyValue>>> {
         let scope = &self.scope;
         let deadline = scope.deadline(self.timeout);
         let mut missing: Vec<Bytes> = self.keys.iter().map(|key| key.0.clone()).collect();
         missing.sort();
         missing.dedup();
-        let mut found: BTreeMap<Bytes, Entry> = BTreeMap::new();
+        let mut found: BTreeMap<Bytes, pb::KeyValue> = BTreeMap::new();
         let mut halves = Vec::new();
         while !missing.is_empty() || !halves.is_empty() {
             let routes = scope.known_routes(deadline).await?;
@@ -79,7 +87,7 @@ impl BatchGet {
 super::request!(BatchGet -> Vec<Option<Entry>>);
 
 enum Read {
-    Done(Vec<Entry>),
+    Done(Vec<pb::KeyValue>),
     /// The shard was split meanwhile.
     Regroup(Vec<Bytes>),
     /// One answer does not hold their values.
@@ -101,7 +109,7 @@ async fn read(scope: &Scope, keys: Vec<Bytes>, consistency: Consistency, deadlin
     match scope.execute(operation).await {
         Ok(answer) => {
             let response = super::response!(answer.response, BatchGet)?;
-            Ok(Read::Done(response.entries.into_iter().map(Entry::from).collect()))
+            Ok(Read::Done(response.entries))
         }
         Err(Error::Service { error: ServiceError::CrossShard { .. }, .. }) => Ok(Read::Regroup(keys)),
         Err(Error::Service { error, .. }) if keys.len() > 1 && is_too_much(&error) => Ok(Read::Halve(keys)),

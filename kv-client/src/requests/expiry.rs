@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::expiry::When;
@@ -94,6 +95,16 @@ pub(crate) fn after(ttl: Duration) -> pb::Expiry {
 /// At a moment of the system's clock; one before 1970 has passed like any other.
 pub(crate) fn at(moment: SystemTime) -> pb::Expiry {
     pb::Expiry { when: Some(When::AtMs(millis(moment.duration_since(UNIX_EPOCH).unwrap_or_default()).max(1))) }
+}
+
+/// Once it was not renewed for so long: a lease.
+pub(crate) fn leased(ttl: Duration) -> pb::Expiry {
+    pb::Expiry { when: Some(When::LeaseMs(millis(ttl).max(1))) }
+}
+
+/// Soon after a lease has ended.
+pub(crate) fn with(lease: LeaseId) -> pb::Expiry {
+    pb::Expiry { when: Some(When::LeaseId(lease.0)) }
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -18,6 +18,7 @@ mod scan;
 mod scan_plan;
 mod snapshot;
 mod transaction;
+mod watch;
 
 pub use batch::{Batch, BatchResult, SpreadBatch, SpreadPart};
 pub use batch_get::BatchGet;
@@ -25,12 +26,14 @@ pub use compare_and_set::{CasResult, CompareAndSet, ConditionalWrite, Expecting}
 pub use delete::{Delete, Deleted};
 pub use either::{Either, EitherResult};
 pub use expiry::{Expire, GetTimeToLive};
-pub(crate) use expiry::{after, at};
+pub(crate) use expiry::{after, at, leased};
 pub use get::Get;
 pub use put::Put;
 pub use scan::{Cursor, Page, Scan, ScanPageRequest, ScanStream};
 pub use snapshot::{Snapshot, TakeSnapshot};
 pub use transaction::{RunTransaction, Transaction, TransactionScan};
+pub(crate) use watch::Broken;
+pub use watch::{Commit, Event, Watch, WatchPosition, WatchStream};
 
 use kv_proto::errors::Outcome;
 use kv_proto::pb::v1::pipeline_reply::Response;

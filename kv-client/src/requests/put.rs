@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1 as pb;
 use kv_proto::timestamp::Timestamp;
 
-use super::expiry::{after, at};
+use super::expiry::{after, at, with};
 use crate::data::Data;
 use crate::error::Result;
 use crate::scope::Scope;
@@ -46,6 +47,12 @@ impl Put {
     /// The key ceases to exist at this moment, or by the write if that has passed.
     pub fn expires_at(mut self, moment: SystemTime) -> Self {
         self.expiry = Some(at(moment));
+        self
+    }
+
+    /// The key lives as long as a lease: it ceases to exist soon after the lease has ended.
+    pub fn lease(mut self, lease: impl Into<LeaseId>) -> Self {
+        self.expiry = Some(with(lease.into()));
         self
     }
 

@@ -25,6 +25,7 @@ use super::scan_plan::{Bounds, Place, encoded_range, parts};
 use crate::data::{Consistency, Data, Entry, TimeToLive};
 use crate::error::{Error, Result};
 use crate::execute::{Deadline, Kind, Operation, Target};
+use crate::routes::Routes;
 use crate::scope::Scope;
 use kv_proto::pb::v1::pipeline_call::Request;
 
@@ -52,6 +53,8 @@ const SHARDS_AHEAD: usize = 4;
 pub struct Scan {
     scope: Arc<Scope>,
     bounds: Bounds,
+    /// Encoded keys.
+    within: KeyRange,
     pattern: Bytes,
     limit: Option<usize>,
     page_size: usize,
@@ -97,6 +100,7 @@ impl Scan {
         Self {
             scope: scope.clone(),
             bounds: Bounds::default(),
+            within: KeyRange::all(),
             pattern: Bytes::new(),
             limit: None,
             page_size: PAGE_SIZE,
@@ -139,6 +143,12 @@ impl Scan {
     /// Last key, exclusive. Not together with a prefix.
     pub fn end(mut self, key: impl Into<Data>) -> Self {
         self.bounds.end = key.into().0;
+        self
+    }
+
+    /// Of these only encoded keys of a range, such as [`ShardRoute::range`](crate::ShardRoute::range): so several scans share a keyspace.
+    pub fn within(mut self, range: KeyRange) -> Self {
+        self.within = range;
         self
     }
 
@@ -185,6 +195,11 @@ impl Scan {
         ScanPageRequest { scan: self, cursor: cursor.into() }
     }
 
+    /// The encoded keys that it is of.
+    fn range(&self, routes: &Routes) -> Option<KeyRange> {
+        encoded_range(routes, &self.bounds)?.intersection(&self.within)
+    }
+
     /// Entries of one page; never more than the limit asks for.
     fn page_entries(&self) -> usize {
         self.page_size.min(self.limit.unwrap_or(usize::MAX))
@@ -209,7 +224,7 @@ impl Scan {
             vec![]
         } else {
             let routes = scope.known_routes(scope.deadline(self.timeout)).await?;
-            encoded_range(&routes, &self.bounds).map_or_else(Vec::new, |range| parts(&routes, &range))
+            self.range(&routes).map_or_else(Vec::new, |range| parts(&routes, &range))
         };
         // A limit that one page may fill is not worth reading further shards for.
         let ahead = if self.limit.is_some_and(|limit| limit <= self.page_size) { 1 } else { SHARDS_AHEAD };
@@ -381,6 +396,15 @@ impl ScanPageRequest {
         Ok((Page { entries, next: next.map(Cursor::at) }, ttls))
     }
 
+    /// Reads the page with all that the cluster tells of each entry, and where to go on.
+    ///
+    /// # Errors
+    /// As without it.
+    pub async fn in_full(self) -> Result<(Vec<pb::KeyValue>, Option<Cursor>)> {
+        let Read { entries, next } = self.read().await?;
+        Ok((entries, next.map(Cursor::at)))
+    }
+
     async fn read(self) -> Result<Read> {
         let scan = self.scan;
         scan.check()?;
@@ -390,7 +414,7 @@ impl ScanPageRequest {
         if scan.limit == Some(0) {
             return Ok(end);
         }
-        let Some(range) = encoded_range(&routes, &scan.bounds) else { return Ok(end) };
+        let Some(range) = scan.range(&routes) else { return Ok(end) };
         let place = match &self.cursor {
             None => Place { position: range.start().clone(), resume: Bytes::new() },
             Some(cursor) => {

@@ -34,12 +34,13 @@ const KEEP: Duration = Duration::from_secs(60);
 pub struct TakeSnapshot {
     scope: Arc<Scope>,
     keep: Duration,
+    since: Option<Timestamp>,
     timeout: Option<Duration>,
 }
 
 impl TakeSnapshot {
     pub(crate) fn new(scope: &Arc<Scope>) -> Self {
-        Self { scope: scope.clone(), keep: KEEP, timeout: None }
+        Self { scope: scope.clone(), keep: KEEP, since: None, timeout: None }
     }
 
     /// How long it can be read: a minute unless set, an hour at most.
@@ -48,9 +49,17 @@ impl TakeSnapshot {
         self
     }
 
+    /// Has an earlier snapshot last for as long, if it can still be read: whoever reads for longer than an hour asks for this now and then.
+    /// Takes nodes of feature level 8.
+    pub fn prolonging(mut self, snapshot: &Snapshot) -> Self {
+        self.since = Some(snapshot.at);
+        self
+    }
+
     async fn run(self) -> Result<Snapshot> {
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).clamp(1, SNAPSHOT_MS_MAX);
-        let message = |header| Request::TakeSnapshot(pb::TakeSnapshotRequest { header: Some(header), keep_ms });
+        let since = self.since.map_or(0, |since| since.0);
+        let message = |header| Request::TakeSnapshot(pb::TakeSnapshotRequest { header: Some(header), keep_ms, since });
         // Any node can lead it.
         let anywhere = Bytes::new();
         let operation = Operation {
@@ -75,6 +84,10 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    pub(crate) fn new(scope: &Arc<Scope>, at: Timestamp) -> Self {
+        Self { scope: scope.clone(), at }
+    }
+
     /// Its moment, as [`Consistency::Snapshot`] takes it.
     #[must_use]
     pub fn timestamp(&self) -> Timestamp {

@@ -189,6 +189,11 @@ impl Transaction {
         written.or_else(|| state.reads.get(key).cloned()).or_else(|| is_known().then_some(None))
     }
 
+    /// Where its keys lie.
+    pub(crate) fn keyspace(&self) -> &Scope {
+        &self.scope
+    }
+
     /// Writes a key, if the transaction commits.
     pub fn put(&self, key: impl Into<Data>, value: impl Into<Data>) {
         self.state.lock().writes.insert(key.into().0, Some((value.into().0, None)));

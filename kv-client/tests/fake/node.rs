@@ -160,6 +160,7 @@ type Pages = Pin<Box<dyn Stream<Item = Result<pb::ScanStreamResponse, Status>> +
 impl KvService for Node {
     type PipelineStream = Replies;
     type ScanStreamStream = Pages;
+    type WatchStream = futures::stream::Empty<Result<pb::WatchResponse, Status>>;
 
     async fn pipeline(&self, request: Request<Streaming<pb::PipelineRequest>>) -> Result<Response<Replies>, Status> {
         let (node, state) = (self.node, self.state.clone());
@@ -251,6 +252,10 @@ impl KvService for Node {
 
     async fn scan(&self, _: Request<pb::ScanRequest>) -> Result<Response<pb::ScanResponse>, Status> {
         Err(Status::unimplemented("only pipelined"))
+    }
+
+    async fn watch(&self, _: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("it watches nothing"))
     }
 
     async fn scan_stream(&self, _: Request<pb::ScanStreamRequest>) -> Result<Response<Pages>, Status> {

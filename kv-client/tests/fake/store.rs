@@ -20,7 +20,8 @@ type Row = (Bytes, u64, Option<u64>);
 /// A node's clock would say more of a moment.
 fn ttl_ms(expiry: Option<pb::Expiry>) -> Option<u64> {
     match expiry?.when? {
-        When::AfterMs(ms) | When::AtMs(ms) => Some(ms),
+        When::AfterMs(ms) | When::AtMs(ms) | When::LeaseMs(ms) => Some(ms),
+        When::LeaseId(_) => None,
     }
 }
 
@@ -150,7 +151,8 @@ impl Store {
                 break;
             }
             let value = if request.keys_only { Bytes::new() } else { value.clone() };
-            response.entries.push(pb::KeyValue { key, value, commit_timestamp: *commit_timestamp, ttl_ms: *ttl_ms });
+            let (commit_timestamp, ttl_ms) = (*commit_timestamp, *ttl_ms);
+            response.entries.push(pb::KeyValue { key, value, commit_timestamp, ttl_ms, lease_id: 0 });
         }
         response
     }
@@ -167,6 +169,7 @@ impl Store {
             value: value.clone(),
             commit_timestamp: *commit_timestamp,
             ttl_ms: *ttl_ms,
+            lease_id: 0,
         })
     }
 

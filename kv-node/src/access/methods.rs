@@ -38,6 +38,7 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("ScanStream", Known),
             ("Pipeline", Each),
             ("ListRoutes", Known),
+            ("Watch", Known),
         ],
     ),
     (
@@ -58,6 +59,12 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("RotateTenantKey", Cluster(Manage)),
             ("EraseTenant", Cluster(Manage)),
             ("DeleteTenant", Cluster(Manage)),
+            // The key is new: it opens nothing that is there.
+            ("CreateDataKey", Cluster(Observe)),
+            ("OpenDataKey", Cluster(Manage)),
+            ("ExportTenantKeys", Cluster(Manage)),
+            ("ImportTenantKeys", Cluster(Manage)),
+            ("ExportUsers", Cluster(Manage)),
             // Whoever joins learns the cluster's secret, by which everything can be done.
             ("CreateNodeToken", Cluster(Manage)),
             ("QueryAudit", Cluster(Manage)),
@@ -76,6 +83,7 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("ListActions", Cluster(Observe)),
             ("ListLoads", Cluster(Observe)),
             ("GetBalance", Cluster(Observe)),
+            ("ListBackupSchedules", Cluster(Observe)),
             ("CheckShard", Cluster(Operate)),
             ("DrainNode", Cluster(Operate)),
             ("UndrainNode", Cluster(Operate)),
@@ -95,6 +103,9 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("CreateKeyspace", Cluster(Manage)),
             ("UpdateKeyspace", Cluster(Manage)),
             ("DeleteKeyspace", Cluster(Manage)),
+            // They copy all keys to where the caller says.
+            ("CreateBackupSchedule", Cluster(Manage)),
+            ("DeleteBackupSchedule", Cluster(Manage)),
         ],
     ),
     (

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kv_proto::pb::access::v1::{Role, Tenant, User};
-use kv_proto::pb::admin::v1::{Action, Catalog, Keyspace, Node, Shard};
+use kv_proto::pb::admin::v1::{Action, BackupSchedule, Catalog, Keyspace, Node, Shard};
 use kv_proto::pb::raft::v1::CatalogDifference;
 use prost::Message as _;
 
@@ -78,6 +78,7 @@ impl Changes {
             users: take(&mut keys, &newest.users),
             roles: take(&mut keys, &newest.roles),
             tenants: take(&mut keys, &newest.tenants),
+            backup_schedules: take(&mut keys, &newest.backup_schedules),
         };
         let removed = keys.into_iter().map(RecordKey::encode).collect();
         Some(CatalogDifference { since_version: version, changed: Some(changed), removed, checksum: self.checksum })
@@ -99,6 +100,7 @@ pub(super) fn apply(base: &Catalog, difference: CatalogDifference) -> Option<Enc
         users: merge(&base.users, changed.users, &removed),
         roles: merge(&base.roles, changed.roles, &removed),
         tenants: merge(&base.tenants, changed.tenants, &removed),
+        backup_schedules: merge(&base.backup_schedules, changed.backup_schedules, &removed),
         ..changed
     });
     (newest.checksum == checksum).then_some(newest)
@@ -114,6 +116,7 @@ pub(super) fn compare(before: &Catalog, after: &Catalog) -> Vec<RecordKey> {
         differing(&before.users, &after.users),
         differing(&before.roles, &after.roles),
         differing(&before.tenants, &after.tenants),
+        differing(&before.backup_schedules, &after.backup_schedules),
     ]
     .concat()
 }
@@ -134,7 +137,7 @@ macro_rules! listed {
 }
 
 listed!(Node by node_id, Keyspace by keyspace_id, Shard by shard_id, Action by action_id);
-listed!(User by user_id, Role by role_id, Tenant by tenant_id);
+listed!(User by user_id, Role by role_id, Tenant by tenant_id, BackupSchedule by schedule_id);
 
 fn differing<T: Listed>(before: &[T], after: &[T]) -> Vec<RecordKey> {
     let mut rest: BTreeMap<RecordKey, &T> = before.iter().map(|record| (record.key(), record)).collect();
@@ -172,7 +175,7 @@ mod tests {
 
     /// A field that is forgotten here does not compile, and a kind of record that a difference forgets fails.
     fn catalog(texts: &[Texts], counters: u32) -> Catalog {
-        let [nodes, keyspaces, shards, actions, users, roles, tenants] = texts else {
+        let [nodes, keyspaces, shards, actions, users, roles, tenants, schedules] = texts else {
             unreachable!("one of each kind")
         };
         Catalog {
@@ -190,11 +193,16 @@ mod tests {
             users: records(users, |id, name| User { user_id: id.into(), name, ..Default::default() }),
             roles: records(roles, |id, name| Role { role_id: id.into(), name, ..Default::default() }),
             tenants: records(tenants, |id, name| Tenant { tenant_id: id.into(), name, ..Default::default() }),
+            backup_schedules: records(schedules, |id, name| BackupSchedule {
+                schedule_id: id.into(),
+                name,
+                ..Default::default()
+            }),
         }
     }
 
     fn any_catalog() -> impl Strategy<Value = Catalog> {
-        let texts = vec(vec(proptest::option::of(0..3_u8), 5), 7);
+        let texts = vec(vec(proptest::option::of(0..3_u8), 5), 8);
         (texts, 0..3_u32).prop_map(|(texts, counters)| catalog(&texts, counters))
     }
 

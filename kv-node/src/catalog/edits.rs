@@ -18,6 +18,7 @@ pub mod nodes;
 pub mod splits;
 pub mod tenants;
 pub mod balance;
+pub mod backups;
 pub mod voters;
 
 use kv_proto::errors::{Outcome, ServiceError};

@@ -1,7 +1,7 @@
 //! The records of the catalog as keys and values of the system keyspace.
 //!
 //! Key = the system keyspace's prefix, then `cluster`, `node/<id>`, `keyspace/<id>`, `shard/<id>`, `action/<id>`, `user/<id>`,
-//! `role/<id>` or `tenant/<id>`, ids big endian. Value = the protobuf message of kv.admin.v1 or kv.access.v1. `Cluster.format` versions all of them together.
+//! `role/<id>`, `tenant/<id>` or `backup/<id>`, ids big endian. Value = the protobuf message of kv.admin.v1 or kv.access.v1. `Cluster.format` versions all of them together.
 //!
 //! Invariants: what is encoded decodes to the same record; a key of another form is an error, never skipped.
 //!
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::access::v1::{Role, Tenant, User};
-use kv_proto::pb::admin::v1::{Action, ActionState, Catalog, Cluster, Keyspace, Node, Shard};
+use kv_proto::pb::admin::v1::{Action, ActionState, BackupSchedule, Catalog, Cluster, Keyspace, Node, Shard};
 use kv_proto::timestamp::Timestamp;
 use prost::Message as _;
 
@@ -39,6 +39,8 @@ pub enum RecordKey {
     Role(u64),
     /// By tenant id.
     Tenant(u64),
+    /// By schedule id.
+    BackupSchedule(u64),
 }
 
 /// A record.
@@ -60,6 +62,8 @@ pub enum Record {
     Role(Role),
     /// Under `tenant/`.
     Tenant(Tenant),
+    /// Under `backup/`.
+    BackupSchedule(BackupSchedule),
 }
 
 /// Why a stored record cannot be read: damage, or a newer version.
@@ -78,6 +82,7 @@ const ACTION: &[u8] = b"action/";
 const USER: &[u8] = b"user/";
 const ROLE: &[u8] = b"role/";
 const TENANT: &[u8] = b"tenant/";
+const BACKUP_SCHEDULE: &[u8] = b"backup/";
 
 impl RecordKey {
     /// The encoded key.
@@ -93,6 +98,7 @@ impl RecordKey {
             Self::User(id) => join(USER, &id.to_be_bytes()),
             Self::Role(id) => join(ROLE, &id.to_be_bytes()),
             Self::Tenant(id) => join(TENANT, &id.to_be_bytes()),
+            Self::BackupSchedule(id) => join(BACKUP_SCHEDULE, &id.to_be_bytes()),
         };
         keys::encode(SYSTEM_KEYSPACE, Layout::Range, &user)
     }
@@ -115,6 +121,7 @@ impl RecordKey {
                 .or_else(|| id(USER).map(Self::User))
                 .or_else(|| id(ROLE).map(Self::Role))
                 .or_else(|| id(TENANT).map(Self::Tenant))
+                .or_else(|| id(BACKUP_SCHEDULE).map(Self::BackupSchedule))
         };
         node().or_else(|| id(SHARD).map(Self::Shard)).or_else(others)
     }
@@ -133,6 +140,7 @@ impl Record {
             Self::User(user) => RecordKey::User(user.user_id),
             Self::Role(role) => RecordKey::Role(role.role_id),
             Self::Tenant(tenant) => RecordKey::Tenant(tenant.tenant_id),
+            Self::BackupSchedule(schedule) => RecordKey::BackupSchedule(schedule.schedule_id),
         }
     }
 
@@ -148,6 +156,7 @@ impl Record {
             Self::User(record) => record.encode_to_vec(),
             Self::Role(record) => record.encode_to_vec(),
             Self::Tenant(record) => record.encode_to_vec(),
+            Self::BackupSchedule(record) => record.encode_to_vec(),
         }
     }
 
@@ -165,6 +174,7 @@ impl Record {
             RecordKey::User(_) => User::decode(bytes).map(Self::User),
             RecordKey::Role(_) => Role::decode(bytes).map(Self::Role),
             RecordKey::Tenant(_) => Tenant::decode(bytes).map(Self::Tenant),
+            RecordKey::BackupSchedule(_) => BackupSchedule::decode(bytes).map(Self::BackupSchedule),
         };
         let record = record.map_err(|error| fail(&error.to_string()))?;
         if record.key() != key {
@@ -195,6 +205,8 @@ pub struct Records {
     pub roles: BTreeMap<u64, Role>,
     /// By id.
     pub tenants: BTreeMap<u64, Tenant>,
+    /// By id.
+    pub backup_schedules: BTreeMap<u64, BackupSchedule>,
     /// When each was written.
     pub commits: BTreeMap<RecordKey, Timestamp>,
 }
@@ -212,6 +224,7 @@ impl Records {
             Record::User(record) => _ = self.users.insert(record.user_id, record),
             Record::Role(record) => _ = self.roles.insert(record.role_id, record),
             Record::Tenant(record) => _ = self.tenants.insert(record.tenant_id, record),
+            Record::BackupSchedule(record) => _ = self.backup_schedules.insert(record.schedule_id, record),
         }
     }
 
@@ -227,6 +240,7 @@ impl Records {
             RecordKey::User(id) => _ = self.users.remove(&id),
             RecordKey::Role(id) => _ = self.roles.remove(&id),
             RecordKey::Tenant(id) => _ = self.tenants.remove(&id),
+            RecordKey::BackupSchedule(id) => _ = self.backup_schedules.remove(&id),
         }
     }
 
@@ -249,6 +263,7 @@ impl Records {
             users: self.users.into_values().collect(),
             roles: self.roles.into_values().collect(),
             tenants: self.tenants.into_values().collect(),
+            backup_schedules: self.backup_schedules.into_values().collect(),
         }
     }
 
@@ -281,6 +296,7 @@ mod tests {
             Record::User(User { user_id: 6, name: "ann".into(), ..Default::default() }),
             Record::Role(Role { role_id: 7, name: "reads".into(), ..Default::default() }),
             Record::Tenant(Tenant { tenant_id: 8, name: "acme".into(), ..Default::default() }),
+            Record::BackupSchedule(BackupSchedule { schedule_id: 9, name: "daily".into(), ..Default::default() }),
         ];
         for record in records {
             let value = Bytes::from(record.encode());

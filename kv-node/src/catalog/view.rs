@@ -21,6 +21,7 @@ use kv_proto::pb::v1::{RouteReplica, ShardRoute};
 
 use super::access::Access;
 use super::leaders::Leaders;
+use super::links::Links;
 use super::newborn::{self, Newborn};
 use super::policies::Policies;
 use super::records::runs;
@@ -87,6 +88,7 @@ pub struct CatalogView {
     by_start: BTreeMap<Bytes, Arc<ShardInfo>>,
     access: Access,
     policies: Policies,
+    links: Links,
     /// Where nodes are that are elsewhere than the catalog says.
     moved: BTreeMap<NodeId, Moved>,
     /// Shards that it does not show yet.
@@ -118,7 +120,8 @@ impl CatalogView {
         let by_start = by_start(&shards);
         let access = Access::new(catalog.security(), &catalog.users, &catalog.roles);
         let policies = Policies::new(&catalog.keyspaces, &catalog.tenants);
-        Ok(Self { catalog: Arc::new(catalog), keyspaces, shards, by_start, access, policies, ..Self::default() })
+        let links = Links::new(&catalog.keyspaces);
+        Ok(Self { catalog: Arc::new(catalog), keyspaces, shards, by_start, access, policies, links, ..Self::default() })
     }
 
     /// With what is known of nodes that moved, as far as this catalog does not say where they went since.
@@ -187,6 +190,12 @@ impl CatalogView {
     #[must_use]
     pub fn policies(&self) -> &Policies {
         &self.policies
+    }
+
+    /// Which keyspaces are tied to those of other clusters.
+    #[must_use]
+    pub fn links(&self) -> &Links {
+        &self.links
     }
 
     /// Who may do what.

@@ -25,6 +25,11 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
         "data_dir",
         "is needed: the folder of this node (--data-dir)".to_owned(),
     );
+    need(
+        config.backup_folder.as_os_str().is_empty() || config.backup_folder.is_absolute(),
+        "backup_folder",
+        "must begin with /: wherever a node is started, it is the same folder".to_owned(),
+    );
     address(&mut need, "advertise", &config.advertise, PORT);
     address(&mut need, "http_advertise", &config.http_advertise, HTTP_PORT);
     need(

@@ -103,6 +103,8 @@ pub struct Config {
     pub node_silence_max: Duration,
     /// Neighbouring shards that the cluster has cut, and that stayed small for this long, are merged; zero never.
     pub merge_after: Duration,
+    /// The cluster's own backups go below this folder, which all nodes share; none if it is empty.
+    pub backup_folder: PathBuf,
 
     /// Threads that serve requests and consensus; 0 means half of the cores, at least one.
     pub worker_threads: u32,
@@ -190,6 +192,7 @@ impl Default for Config {
             clock_offset_max: Duration::from_millis(500),
             node_silence_max: Duration::from_secs(600),
             merge_after: Duration::from_secs(2 * 3600),
+            backup_folder: PathBuf::new(),
             worker_threads: 0,
             memory_budget: 512 << 20,
             log_cache: 0,

@@ -137,6 +137,12 @@ pub(super) const SETTINGS: &[Setting] = &[
         "DURATION",
         "Neighbouring shards that stayed small for this long are merged; 0: never"
     ),
+    setting!(
+        backup_folder,
+        path,
+        "FOLDER",
+        "Scheduled backups may be written below this folder, which all nodes share"
+    ),
     setting!(worker_threads, plain, "NUMBER", "Threads for requests and consensus; 0: half of the cores"),
     setting!(memory_budget, size, "SIZE", "What the process may use in all"),
     setting!(log_cache, size, "SIZE", "Memory for the log; 0: an eighth of the budget"),

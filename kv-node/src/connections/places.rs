@@ -57,6 +57,12 @@ pub struct Peer {
 }
 
 impl Peer {
+    /// Whether others could read on the way what is said.
+    #[must_use]
+    pub fn is_overheard(peer: Option<&Self>) -> bool {
+        peer.is_some_and(|peer| !peer.is_secured && !peer.address.ip().is_loopback())
+    }
+
     /// Where a request comes from, for the audit log; empty if that is not known.
     #[must_use]
     pub fn origin(peer: Option<&Self>) -> String {

@@ -70,7 +70,11 @@ impl Picture<'_> {
             let is_small = bytes <= self.most_bytes(taker)? / SMALL && copied <= COPIED_BYTES;
             (is_small && cores(taker) + cores(giver) <= IDLE_CORES).then_some((bytes, taker))
         };
-        let pairs = quiet.iter().filter(|giver| giver.joinable).filter_map(joined);
+        // Of keys that went over nobody can tell what changed before, and whoever watches such a keyspace may have been away for long.
+        let has_past = |shard: &Shard| {
+            self.records.keyspaces.get(&shard.keyspace_id).is_some_and(|keyspace| keyspace.retention_seconds > 0)
+        };
+        let pairs = quiet.iter().filter(|giver| giver.joinable && !has_past(giver)).filter_map(joined);
         let (bytes, taker) = pairs.min_by_key(|(bytes, _)| *bytes)?;
         let request = MergeShardsRequest { shard_id: taker.shard_id, epoch: taker.epoch };
         let why = format!("it and the next one hold {} MiB together", bytes.div_ceil(MEBIBYTE));

@@ -40,12 +40,20 @@ use crate::catalog::{Records, view};
 use crate::host::Host;
 use crate::peers::Peers;
 
-/// Between rounds while nothing is to do; balance and the end of an outage are noticed this late. Each asks every node for
-/// an account of all its replicas, which is most of what a thousand idle shards cost.
+/// Between rounds while nothing is to do; balance and the end of an outage are noticed this late.
 const IDLE: Duration = Duration::from_secs(2);
+
+/// Each round asks every node for an account of all its replicas, which is most of what a thousand idle shards cost. So where rounds
+/// take long, there are so many times that between them, up to [`IDLE_MAX`].
+const IDLE_REST: u32 = 100;
+const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// Between rounds while something goes on.
 const BUSY: Duration = Duration::from_millis(150);
+
+/// A change of the catalog begins the next round at once, but after so many times what the last one took, or [`BUSY`] if that is less: a
+/// thousand new shards elect their leaders one after the other, and each round reads all there are.
+const REST: u32 = 4;
 
 /// Between looks whether shard 1 is led here.
 const LOOK: Duration = Duration::from_millis(100);
@@ -168,18 +176,24 @@ impl Controller {
                 self.sight.store(None);
                 tracing::info!(leads, "placement controller");
             }
+            let begun = Instant::now();
             let pause = match replica {
                 None => LOOK,
                 Some(replica) => match cancel.run_until_cancelled(self.round(&replica)).await {
                     Some(true) => BUSY,
-                    Some(false) => IDLE,
+                    Some(false) => (begun.elapsed() * IDLE_REST).clamp(IDLE, IDLE_MAX),
                     None => return,
                 },
+            };
+            let rest = (begun.elapsed() * REST).min(BUSY);
+            let changed = async {
+                tokio::time::sleep(rest).await;
+                version.changed().await
             };
             tokio::select! {
                 () = cancel.cancelled() => {}
                 () = tokio::time::sleep(pause) => {}
-                changed = version.changed(), if leads => {
+                changed = changed, if leads => {
                     if changed.is_err() {
                         return;
                     }

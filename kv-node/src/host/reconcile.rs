@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
+use kv_proto::pb::admin::v1::Keyspace;
 use kv_raft::data_engine::ReplicaRecord;
 use kv_raft::replica::ReplicaSpec;
 
@@ -46,7 +47,8 @@ pub fn plan(
     };
     let create = wanted.filter(|(info, _)| !held.contains_key(&info.id()) && !is_stored(info));
     let create = create.map(|(info, replica)| {
-        let retention = view.keyspace_by_id(info.keyspace()).map_or(0, |keyspace| keyspace.retention_seconds);
+        let first = |keyspace: &Keyspace| keyspace.first_retention_seconds.unwrap_or(keyspace.retention_seconds);
+        let retention = view.keyspace_by_id(info.keyspace()).map_or(0, first);
         let (range, range_epoch) = first_range(info);
         HostStep::Create(ReplicaSpec {
             shard: info.id(),

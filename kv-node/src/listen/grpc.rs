@@ -84,6 +84,7 @@ impl Grpc {
         let admission = Arc::clone(&shared.admission);
         let ends = services.server.clone().end_transactions(grpc.serving.stop().clone());
         grpc.serving.tasks().spawn(ends);
+        grpc.serving.tasks().spawn(services.server.clone().end_leases(grpc.serving.stop().clone()));
         let api = KvApi::new(services.server, grpc.streams.clone(), grpc.stop_streams.clone());
         let api = KvServiceServer::new(api)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

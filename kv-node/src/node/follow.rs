@@ -165,6 +165,7 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
         wait_ms,
         from_node_id: shared.node().0,
         takes_difference: true,
+        followed_shards: shared.followed.lock().clone(),
     };
     let fetch = |request| async move {
         let response = shared.peers.fetch_catalog(node, request).await?;

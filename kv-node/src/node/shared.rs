@@ -9,7 +9,10 @@ use arc_swap::ArcSwap;
 use kv_client::connection::NodePool;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::pb::access::v1::Tenant;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::access::caller::{Caller, Standing};
@@ -30,8 +33,10 @@ use crate::lock_queue::LockQueue;
 use crate::peers::Peers;
 use crate::readiness::Readiness;
 use crate::reservations::Reservations;
+use crate::router::Situation;
 use crate::tenants::quotas::Quotas;
 use crate::tenants::ring::Ring;
+use crate::tenants::sealer::Sealer;
 use crate::turns::Turns;
 
 /// Reads that wait for the disk at once. Far fewer than the threads of the runtime's pool (512), since consensus must
@@ -40,6 +45,9 @@ pub(super) const DISK_READS_MAX: usize = 128;
 
 /// Another connection may end soon.
 const CONNECTION: Duration = Duration::from_secs(1);
+
+/// A node that lacks a tenant's key asks others for it at once.
+const KEYS: Duration = Duration::from_millis(200);
 
 /// The shared parts of a running node.
 pub struct NodeShared {
@@ -89,6 +97,8 @@ pub struct NodeShared {
     pub readiness: Arc<Readiness>,
     /// What the placement controller observes while it runs here.
     pub sight: Sight,
+    /// Shards whose changes are followed here.
+    pub followed: Mutex<Vec<u64>>,
 }
 
 /// A connection among those of a tenant, while it lasts.
@@ -103,7 +113,49 @@ impl Drop for Counted {
     }
 }
 
+/// What a tenant's keys make, if they are here and may be used.
+fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
+    if tenant.is_erased {
+        let why = format!("tenant {:?} was erased: nobody can read its keys any more", tenant.name);
+        return Err(ServiceError::Refused { why, force: String::new() });
+    }
+    made.ok_or_else(|| {
+        let why = format!("it asks other nodes for the key of tenant {:?}", tenant.name);
+        ServiceError::NotReady { why, retry_after: KEYS }
+    })
+}
+
 impl NodeShared {
+    /// What requests are routed by, with this catalog.
+    #[must_use]
+    pub fn situation<'a>(&'a self, view: &'a CatalogView) -> Situation<'a> {
+        Situation { view, leaders: &self.leaders, node: self.node() }
+    }
+
+    /// What a client is told that it has seen; 0 if that is the time of a wild clock, which nobody follows.
+    #[must_use]
+    pub fn told(&self, seen: Timestamp) -> u64 {
+        if self.clock.observe(seen).is_ok() { seen.0 } else { 0 }
+    }
+
+    /// Notes whose changes are followed here, which other nodes are told.
+    pub fn note_followed(&self, shards: impl Iterator<Item = ShardId>) {
+        *self.followed.lock() = shards.map(|shard| shard.0).collect();
+    }
+
+    /// What opens the values of a keyspace; None if they are not sealed.
+    pub fn sealer(&self, keyspace: u32) -> Result<Option<Arc<Sealer>>, ServiceError> {
+        let view = self.view.load();
+        let tenant = view.policies().of(keyspace).and_then(|policy| policy.tenant.as_ref());
+        let Some(tenant) = tenant.filter(|tenant| tenant.is_sealed) else { return Ok(None) };
+        ready(tenant, self.ring.sealer(tenant.tenant_id, &tenant.key_ids, keyspace)).map(Some)
+    }
+
+    /// What seals keys of files for a sealed tenant, and opens them.
+    pub fn sealer_of_files(&self, tenant: &Tenant) -> Result<Sealer, ServiceError> {
+        ready(tenant, self.ring.sealer_of_files(tenant.tenant_id, &tenant.key_ids))
+    }
+
     /// Counts a connection among those of its user's tenant, if it has one; refuses it if there are too many.
     pub fn count_connection(self: &Arc<Self>, caller: &Caller) -> Result<Option<Counted>, ServiceError> {
         let view = self.view.load();

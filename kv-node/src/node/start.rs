@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kv_client::connection::{ConnectionOptions, NodePool};
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
@@ -22,6 +22,7 @@ use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, Past, Registry, Transport, TransportConfig};
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::distances::watch_distances;
@@ -239,6 +240,7 @@ impl Node {
             strangers: Strangers::default(),
             readiness: Arc::clone(&readiness),
             sight: Sight::default(),
+            followed: parking_lot::Mutex::default(),
         });
         let node =
             Self { transport, _folder: folder, controller: Owned::default(), background: Owned::default(), shared };
@@ -302,7 +304,11 @@ async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
     members.follow(&cancel).await;
 }
 
-/// Tells the cluster this node's address and version, in case they changed while it was stopped.
+/// Before the cluster is told again.
+const TOLD_AGAIN: Duration = Duration::from_secs(1);
+
+/// Tells the cluster this node's address and version, in case they changed while it was stopped; and again if it is told others: a copy of the
+/// data folder may have been taken for this node before it was refused.
 async fn announce(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let is_known = || {
         let (view, config) = (shared.view.load(), &shared.config);
@@ -318,26 +324,40 @@ async fn announce(shared: Arc<NodeShared>, cancel: CancellationToken) {
             return;
         }
     }
-    if is_known() {
-        return;
+    loop {
+        while is_known() {
+            if !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {
+                return;
+            }
+        }
+        if !tell(&shared, &cancel).await || cancel.run_until_cancelled(sleep(TOLD_AGAIN)).await.is_none() {
+            return;
+        }
     }
+}
+
+/// Whether the cluster was told.
+async fn tell(shared: &NodeShared, cancel: &CancellationToken) -> bool {
     let addresses: Vec<String> = {
         let view = shared.view.load();
         let own = [shared.config.advertise.clone()];
         let members = view.members().filter_map(|node| view.address(NodeId(node.node_id)));
         members.map(str::to_owned).chain(shared.config.join.iter().cloned()).chain(own).collect()
     };
-    match membership::join(&shared.peers, &addresses, &shared.identity, (&shared.config, &shared.keyring), &cancel)
-        .await
+    match membership::join(&shared.peers, &addresses, &shared.identity, (&shared.config, &shared.keyring), cancel).await
     {
         Ok(answer) => {
             if let Some(catalog) = answer.catalog {
                 shared.current.publish(catalog).await;
             }
             tracing::info!(address = shared.config.advertise, "the cluster knows this node's address");
+            true
         }
-        Err(JoinError::Stopped) => {}
-        Err(JoinError::Refused(error)) => tracing::error!(%error, "the cluster refuses this node"),
+        Err(JoinError::Stopped) => false,
+        Err(JoinError::Refused(error)) => {
+            tracing::error!(%error, "the cluster refuses this node");
+            false
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Versioned;
 use kv_raft::data_engine::{Among, DataError};
 
-use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes, key_value};
+use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
 use crate::requests::local::Call;
 use crate::requests::validate::Faults;
 
@@ -56,12 +56,12 @@ pub(super) async fn read(
     call: &Call<'_>,
 ) -> Result<BatchGetResponse, ServiceError> {
     let (mut found, at) = find(batch, keys, call).await?;
-    let expires = found.iter().flatten().filter_map(|found| found.expires).min();
+    let expires = found.iter().flatten().filter_map(|found| found.ends.at()).min();
     if call.has_expired(at, expires).await? {
         found = find(batch, keys, call).await?.0;
     }
     let entries = batch.keys.iter().zip(found);
-    let entries = entries.filter_map(|(key, found)| Some(key_value(key.clone(), found?))).collect();
+    let entries = entries.filter_map(|(key, found)| Some(call.key_value(key.clone(), found?))).collect();
     Ok(BatchGetResponse { header: Some(call.header()), entries })
 }
 

@@ -5,7 +5,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, GetResponse, ReadOptions};
 use kv_raft::data_engine::Among;
 
-use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes, key_value};
+use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Faults};
 
@@ -53,10 +53,10 @@ pub(super) async fn read(get: &GetRequest, key: &Bytes, call: &Call<'_>) -> Resu
             Box::pin(call.blocking(get)).await?.map_err(|error| call.failed(error, at))?
         }
     };
-    let expires = found.as_ref().and_then(|found| found.expires);
+    let expires = found.as_ref().and_then(|found| found.ends.at());
     if expires.is_some() && Box::pin(call.has_expired(at, expires)).await? {
         return Box::pin(read(get, key, call)).await;
     }
-    let entry = found.map(|found| key_value(get.key.clone(), found));
+    let entry = found.map(|found| call.key_value(get.key.clone(), found));
     Ok(GetResponse { header: Some(call.header()), entry })
 }

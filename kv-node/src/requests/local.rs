@@ -8,18 +8,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
-use kv_proto::pb::v1::{Consistency, ReadOptions, ResponseHeader};
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::{Consistency, KeyValue, ReadOptions, RequestHeader, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::{EncodedCommand, Reply};
+use kv_raft::command::{EncodedCommand, Ends, Reply, Versioned};
 use kv_raft::data_engine::{Among, DataError, ReadView, Waits};
 use kv_raft::replica::{ProposeResult, ProposeResults, ReadMode, Replica};
 use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
 
+use super::key_value;
 use crate::catalog::{CatalogView, ShardInfo};
 use crate::errors::{self, internal};
 use crate::node::NodeShared;
 use crate::router::{Situation, Space};
+
+/// A node follows what the catalog says within this time.
+const TAKES_UP: Duration = Duration::from_millis(20);
 
 /// What a request is served with.
 pub struct Call<'a> {
@@ -38,11 +43,16 @@ pub struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Of the response.
+    /// Of a response that shows what was committed up to this timestamp.
+    fn header_at(&self, seen: Timestamp) -> ResponseHeader {
+        let (shard, node_id) = (self.shard, self.shared.node().0);
+        ResponseHeader { shard_id: shard.id().0, epoch: shard.epoch().0, node_id, timestamp: self.shared.told(seen) }
+    }
+
+    /// Of a response to what was read up to now.
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
-        let (shard, node_id) = (self.shard, self.shared.node().0);
-        ResponseHeader { shard_id: shard.id().0, epoch: shard.epoch().0, node_id }
+        self.header_at(self.replica.last_commit())
     }
 
     /// Whether the shard holds all of these keys, as far as its log is applied here.
@@ -54,7 +64,7 @@ impl Call<'_> {
     /// What the request was routed by.
     #[must_use]
     pub fn situation(&self) -> Situation<'_> {
-        Situation { view: self.catalog, leaders: &self.shared.leaders, node: self.shared.node() }
+        self.shared.situation(self.catalog)
     }
 
     /// Whether there is room for a write. A leader that hands over because of its disk still writes meanwhile: half of the
@@ -70,11 +80,27 @@ impl Call<'_> {
         if needed <= level {
             return Ok(());
         }
+        if needed <= self.catalog.feature_levels().0 {
+            let why = "it is taking up a new feature level".to_owned();
+            return Err(ServiceError::NotReady { why, retry_after: TAKES_UP });
+        }
         let why = format!(
             "the cluster is at feature level {level}, and this needs {needed}: once every node runs the new build, \
              `kvctl upgrade finish` raises it"
         );
         Err(ServiceError::Refused { why, force: String::new() })
+    }
+
+    /// Refuses what would change a keyspace that takes no writes of this caller. That is judged by the newest catalog there is here, as the last
+    /// thing before the log: whatever a request had to wait for, and whichever node it came to.
+    pub fn check_link(&self, request: &Request) -> Result<(), ServiceError> {
+        let (view, number) = (self.shared.view.load(), super::header(request).link);
+        if (number == 0 && view.links().is_none()) || !super::changes_keys(request) {
+            return Ok(());
+        }
+        let Some(why) = view.links().refusal(self.space.id.0, number) else { return Ok(()) };
+        let name = view.keyspace_by_id(self.space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
+        Err(ServiceError::KeyspaceClosed { name, why })
     }
 
     /// Proposes a write now; its answer comes later, under a number.
@@ -88,9 +114,16 @@ impl Call<'_> {
         proposed.map_err(|error| errors::propose(error, &self.situation(), self.shard))
     }
 
-    /// What became of a write that was proposed.
-    pub fn reply(&self, answer: ProposeResult) -> Result<Reply, ServiceError> {
-        answer.map_err(|error| errors::propose(error, &self.situation(), self.shard))
+    /// What became of a write that was proposed, and the header of its response.
+    pub fn reply(&self, answer: ProposeResult) -> Result<(ResponseHeader, Reply), ServiceError> {
+        let reply = answer.map_err(|error| errors::propose(error, &self.situation(), self.shard))?;
+        Ok((reply.commit().map_or_else(|| self.header(), |commit| self.header_at(commit)), reply))
+    }
+
+    /// Has what is written next come after all that the caller has seen.
+    pub fn follow(&self, header: &RequestHeader) {
+        // What is too far ahead comes from a wild clock.
+        let _ = self.shared.clock.observe(Timestamp(header.seen_timestamp));
     }
 
     /// The state to read these keys from, and the timestamp to read at if one was asked for. Transactions over several shards that may
@@ -122,6 +155,18 @@ impl Call<'_> {
             Ok(Ok(view)) => Ok((by_clock(view).heeding_locks(), at)),
             Ok(Err(error)) => Err(errors::read(error, &self.situation(), self.shard, asked(at))),
             Err(_) => Err(errors::locked(self.shard.id())),
+        }
+    }
+
+    /// A key that was read, as it is told. Of a lease what is left, by this replica's clock.
+    #[must_use]
+    pub fn key_value(&self, key: Bytes, found: Versioned) -> KeyValue {
+        let ends = found.ends;
+        let told = key_value(key, found);
+        if let Ends::Lease(until) = ends {
+            KeyValue { ttl_ms: Some(self.replica.lease_left(until)), ..told }
+        } else {
+            told
         }
     }
 

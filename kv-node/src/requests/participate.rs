@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::TRANSACTIONS;
+use kv_proto::levels::{SCHEDULES, TRANSACTIONS};
 use kv_proto::limits::{KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, ResponseHeader, TransactionState, TransactionStep};
@@ -11,6 +11,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{Operation, Versioned};
 use kv_raft::transaction::{Commit, Prepared, Step};
 
+use super::take_snapshot::cut;
 use super::writes::Writes;
 use super::{
     Changes, Keys, Kind, KindResponse, Reach, Routed, Stepped, Touch, Verb, Way, Write, entry_bytes, key_value,
@@ -80,7 +81,7 @@ impl Kind for ParticipateRequest {
     }
 
     fn level(&self) -> u32 {
-        writes(self).level().max(TRANSACTIONS)
+        writes(self).level().max(if self.since == 0 { TRANSACTIONS } else { SCHEDULES })
     }
 
     /// What was prepared holds locks until it ends, which takes no more room than it has.
@@ -118,9 +119,9 @@ impl Write for ParticipateRequest {
             }
             TransactionStep::Forget => Step::Forget,
         };
-        let mut operations = Vec::with_capacity(3 + self.operations.len() + self.otherwise.len());
+        let mut operations = Vec::with_capacity(4 + self.operations.len() + self.otherwise.len());
         operations.push(Operation::Step(step));
-        operations.extend((self.keep_ms > 0).then_some(Operation::Cut { keep_ms: self.keep_ms }));
+        operations.extend(cut(self.keep_ms, self.since));
         writes(self).changes(keys, operations, self.has_otherwise)
     }
 

@@ -15,8 +15,8 @@ use kv_proto::keys;
 use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::{
-    BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, ResponseHeader, TransactionState,
-    WriteOperation,
+    BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, ResponseHeader, TakeSnapshotRequest,
+    TransactionState, WriteOperation,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::transaction::Commit;
@@ -36,6 +36,8 @@ pub struct Part {
     pub otherwise: Option<Vec<WriteOperation>>,
     /// If not 0: changes of all keys wait, and the state is kept for so long.
     pub keep_ms: u64,
+    /// Since an earlier moment, if this is not 0.
+    pub since: u64,
     /// The keys it is kept of.
     pub kept: Option<KeptRange>,
 }
@@ -108,10 +110,15 @@ fn no_others(space: &Space, range: &KeyRange) -> Condition {
 
 /// The parts of a snapshot: all shards of a keyspace.
 #[must_use]
-pub fn parts_of_snapshot(keep_ms: u64, situation: &Situation<'_>, space: &Space) -> Vec<(ShardId, Part)> {
+pub fn parts_of_snapshot(
+    &TakeSnapshotRequest { keep_ms, since, .. }: &TakeSnapshotRequest,
+    situation: &Situation<'_>,
+    space: &Space,
+) -> Vec<(ShardId, Part)> {
     let shards = situation.view.shards_of(space.id);
     let kept = |range: &KeyRange| Some(KeptRange { start: range.start().clone(), end: range.end().clone() });
-    shards.iter().map(|shard| (shard.id(), Part { keep_ms, kept: kept(&shard.range), ..Part::default() })).collect()
+    let part = |range: &KeyRange| Part { keep_ms, since, kept: kept(range), ..Part::default() };
+    shards.iter().map(|shard| (shard.id(), part(&shard.range))).collect()
 }
 
 /// What became of a transaction, from what its participants say.

@@ -2,6 +2,8 @@
 //!
 //! Invariants: every kind is named: a new one does not compile before it says where its values are.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::VALUE_BYTES_MAX;
@@ -103,14 +105,18 @@ pub fn open(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceError
     Ok(())
 }
 
-/// Has what a request writes cease to exist after this many milliseconds at the latest.
-pub fn limit_age(request: &mut Request, max_ms: u64, now_ms: u64) {
-    let limit = |expiry: &mut Option<Expiry>| match expiry.as_ref().and_then(|expiry| expiry.when.as_ref()) {
+/// Has what a request writes cease to exist after this many milliseconds at the latest; refuses what nobody could say that of.
+pub fn limit_age(request: &mut Request, max_ms: u64, now_ms: u64) -> Result<(), ServiceError> {
+    let mut is_leased = false;
+    let mut limit = |expiry: &mut Option<Expiry>| match expiry.as_ref().and_then(|expiry| expiry.when.as_ref()) {
+        // A lease itself holds the name of its owner.
+        Some(When::LeaseMs(_)) => {}
+        Some(When::LeaseId(_)) => is_leased = true,
         Some(When::AfterMs(after)) if *after <= max_ms => {}
         Some(When::AtMs(at)) if at.saturating_sub(now_ms) <= max_ms => {}
         Some(When::AtMs(_) | When::AfterMs(_)) | None => *expiry = Some(Expiry { when: Some(When::AfterMs(max_ms)) }),
     };
-    let limit_all = |operations: &mut Vec<WriteOperation>| {
+    let mut limit_all = |operations: &mut Vec<WriteOperation>| {
         for operation in operations {
             match &mut operation.operation {
                 Some(Operation::Put(put)) => limit(&mut put.expiry),
@@ -136,6 +142,14 @@ pub fn limit_age(request: &mut Request, max_ms: u64, now_ms: u64) {
         | Request::TakeSnapshot(_)
         | Request::TakeTurn(_) => {}
     }
+    if is_leased {
+        let most = Duration::from_millis(max_ms);
+        let why = format!(
+            "is that of a lease, which may last for ever: nothing in this keyspace exists for longer than {most:?}"
+        );
+        return Err(ServiceError::invalid("expiry", why));
+    }
+    Ok(())
 }
 
 /// Whether a write may leave more than there was.

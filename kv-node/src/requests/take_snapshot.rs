@@ -3,7 +3,7 @@
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::keys;
-use kv_proto::levels::TRANSACTIONS;
+use kv_proto::levels::{SCHEDULES, TRANSACTIONS};
 use kv_proto::limits::SNAPSHOT_MS_MAX;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ResponseHeader, TakeSnapshotRequest, TakeSnapshotResponse};
@@ -45,7 +45,7 @@ impl Kind for TakeSnapshotRequest {
     }
 
     fn level(&self) -> u32 {
-        TRANSACTIONS
+        if self.since == 0 { TRANSACTIONS } else { SCHEDULES }
     }
 
     fn asks_for_values(&self) -> bool {
@@ -53,9 +53,15 @@ impl Kind for TakeSnapshotRequest {
     }
 }
 
+/// Keeps this moment, or all since an earlier one; nothing without a time.
+pub(super) fn cut<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operation<'k>> {
+    let since = (keep_ms > 0 && since > 0).then_some(Operation::Since { at: Timestamp(since) });
+    (keep_ms > 0).then_some(Operation::Cut { keep_ms }).into_iter().chain(since)
+}
+
 impl Write for TakeSnapshotRequest {
     fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-        Ok((Vec::new(), vec![Operation::Cut { keep_ms: self.keep_ms }]))
+        Ok((Vec::new(), cut(self.keep_ms, self.since).collect()))
     }
 
     fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Response {

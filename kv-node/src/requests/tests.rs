@@ -113,7 +113,7 @@ fn each_bad_field_is_named_with_its_limit() {
         (session(16, 0, 0), &["header.session.sequence: is 0; the first is 1"]),
         (session(16, 2, 3), &["header.session.lowest_unfinished: is 3, above the sequence 2"]),
         (batch(vec![], vec![]), &["operations: is empty"]),
-        (expiring(None), &["expiry: says neither after_ms nor at_ms"]),
+        (expiring(None), &["expiry: says neither after_ms nor at_ms nor lease_ms nor lease_id"]),
         (expiring(Some(When::AfterMs(0))), &["expiry.after_ms: is 0; between 1 and 3162240000000"]),
         (
             expiring(Some(When::AfterMs(u64::MAX))),

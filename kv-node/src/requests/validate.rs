@@ -45,6 +45,8 @@ static NO_HEADER: RequestHeader = RequestHeader {
     hops: 0,
     began: 0,
     reserve: 0,
+    seen_timestamp: 0,
+    link: 0,
 };
 
 /// What `grpc-timeout` said.
@@ -117,6 +119,15 @@ pub struct Faults {
     more: usize,
 }
 
+/// A caller of another cluster has nothing to learn from its other faults.
+fn check_cluster(header: &RequestHeader, cluster_id: &str) -> Result<(), ServiceError> {
+    if header.cluster_id.is_empty() || header.cluster_id == cluster_id {
+        return Ok(());
+    }
+    let theirs = header.cluster_id.clone();
+    Err(ServiceError::ClusterMismatch { ours: cluster_id.to_owned(), theirs })
+}
+
 impl Faults {
     /// A fault of a field.
     pub fn add(&mut self, field: impl Into<String>, description: impl Into<String>) {
@@ -133,7 +144,9 @@ impl Faults {
         let (name, given, most) = match expiry.when {
             Some(When::AfterMs(ms)) => ("after_ms", ms, TTL_MS_MAX),
             Some(When::AtMs(ms)) => ("at_ms", ms, EXPIRES_MS_MAX),
-            None => return self.add(field.to_string(), "says neither after_ms nor at_ms"),
+            Some(When::LeaseMs(ms)) => ("lease_ms", ms, TTL_MS_MAX),
+            Some(When::LeaseId(id)) => ("lease_id", id, u64::MAX),
+            None => return self.add(field.to_string(), "says neither after_ms nor at_ms nor lease_ms nor lease_id"),
         };
         if !(1..=most).contains(&given) {
             self.add(format!("{field}.{name}"), format!("is {given}; between 1 and {most}"));
@@ -147,11 +160,7 @@ impl Faults {
         cluster_id: &str,
         grpc: GrpcTimeout,
     ) -> Result<Duration, ServiceError> {
-        // A caller of another cluster has nothing to learn from its other faults.
-        if !header.cluster_id.is_empty() && header.cluster_id != cluster_id {
-            let theirs = header.cluster_id.clone();
-            return Err(ServiceError::ClusterMismatch { ours: cluster_id.to_owned(), theirs });
-        }
+        check_cluster(header, cluster_id)?;
         self.header(header);
         match timeout(header, grpc, &mut self) {
             None if self.violations.is_empty() => Err(ServiceError::DeadlineMissing),
@@ -162,6 +171,13 @@ impl Faults {
             Some(_) if !self.violations.is_empty() => Err(self.into_error()),
             Some(timeout) => Ok(timeout),
         }
+    }
+
+    /// The same for what goes on until somebody ends it.
+    pub fn finish_without_deadline(mut self, header: &RequestHeader, cluster_id: &str) -> Result<(), ServiceError> {
+        check_cluster(header, cluster_id)?;
+        self.header(header);
+        if self.violations.is_empty() { Ok(()) } else { Err(self.into_error()) }
     }
 
     fn into_error(mut self) -> ServiceError {

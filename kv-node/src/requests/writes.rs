@@ -110,7 +110,7 @@ impl<'a> Writes<'a> {
     pub(super) fn level(&self) -> u32 {
         let of = |operation: &WriteOperation| match &operation.operation {
             Some(WireOperation::Put(put)) => level_of(put.expiry.as_ref()),
-            Some(WireOperation::Expire(_)) => EXPIRY,
+            Some(WireOperation::Expire(expire)) => level_of(expire.expiry.as_ref()).max(EXPIRY),
             Some(WireOperation::Delete(_)) | None => FIRST,
         };
         let goes_by = self.conditions.iter().map(level_of_condition).max().unwrap_or(FIRST);

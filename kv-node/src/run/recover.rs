@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::LocalBoxFuture;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::words::list;
 use kv_raft::log_store::LogMetrics;
@@ -77,7 +78,17 @@ impl From<IdentityError> for RecoverError {
 }
 
 /// Makes this folder's replica the only voter of its shard. `kept` are nodes that are not gone.
-pub async fn recover(config: &Config, shard: ShardId, kept: &[NodeId]) -> Result<Recovered, RecoverError> {
+/// Boxed here for the same reason as the run of a node.
+#[must_use]
+pub fn recover<'a>(
+    config: &'a Config,
+    shard: ShardId,
+    kept: &'a [NodeId],
+) -> LocalBoxFuture<'a, Result<Recovered, RecoverError>> {
+    Box::pin(recover_here(config, shard, kept))
+}
+
+async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Result<Recovered, RecoverError> {
     let no_member = || RecoverError::NotAMember(config.data_dir.display().to_string());
     let folder = DataFolder::open_existing(&config.data_dir)?.ok_or_else(no_member)?;
     let identity = folder.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;

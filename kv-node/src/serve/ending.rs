@@ -105,7 +105,7 @@ impl Server {
     /// Counts for how many looks the transactions of the shards led here have not ended.
     fn look(&self, seen: HashMap<(ShardId, TransactionId), u32>) -> HashMap<(ShardId, TransactionId), u32> {
         let mut now = HashMap::new();
-        for replica in self.shared.host.replicas() {
+        for replica in self.shared.host.context().awake() {
             if replica.is_unlocked() || !replica.is_leader() {
                 continue;
             }

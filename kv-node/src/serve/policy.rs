@@ -26,9 +26,6 @@ use crate::tenants::sealer::Sealer;
 /// Deletes free space within about this time, and nodes tell each other of it.
 const SPACE: Duration = Duration::from_secs(10);
 
-/// A node that lacks a tenant's key asks others for it at once.
-const KEYS: Duration = Duration::from_millis(200);
-
 impl Server {
     /// Applies the policy of the request's keyspace, if it has one; what its answer is to be opened with.
     pub(super) fn apply_policy(
@@ -42,23 +39,16 @@ impl Server {
             return Ok(None);
         }
         // A keyspace that is not known here is looked for when the call is placed.
-        let Ok(space) = self.situation(view).space(requests::header(request)) else { return Ok(None) };
+        let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
         let spent = self.spend(policy, request);
         self.record(caller, view, (policy, &spent), request);
         spent?;
-        if let Some(max_age) = policy.max_age {
-            sealed::limit_age(request, max_age, now_ms());
+        // What is copied from another cluster ends when it does there.
+        if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
+            sealed::limit_age(request, max_age, now_ms())?;
         }
-        let Some(tenant) = policy.tenant.as_ref().filter(|tenant| tenant.is_sealed) else { return Ok(None) };
-        if tenant.is_erased {
-            let why = format!("tenant {:?} was erased: nobody can read its keys any more", tenant.name);
-            return Err(ServiceError::Refused { why, force: String::new() });
-        }
-        let sealer = self.shared.ring.sealer(tenant.tenant_id, &tenant.key_ids, space.id.0).ok_or_else(|| {
-            let why = format!("it asks other nodes for the key of tenant {:?}", tenant.name);
-            ServiceError::NotReady { why, retry_after: KEYS }
-        })?;
+        let Some(sealer) = self.shared.sealer(space.id.0)? else { return Ok(None) };
         sealed::seal(request, &sealer)?;
         Ok(Some(sealer))
     }

@@ -69,6 +69,8 @@ struct Tried {
     verdict: Verdict,
     transaction: Named,
     began: Timestamp,
+    /// What its participants told was committed up to here, and itself if it was.
+    seen: u64,
 }
 
 impl Server {
@@ -107,10 +109,10 @@ impl Server {
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let view = self.shared.view.load_full();
-        let situation = self.situation(&view);
+        let situation = self.shared.situation(&view);
         let space = situation.space(header)?;
         if let Request::TakeSnapshot(wanted) = request {
-            let parts = parts_of_snapshot(wanted.keep_ms, &situation, &space);
+            let parts = parts_of_snapshot(wanted, &situation, &space);
             return Box::pin(self.take_snapshot(header, &parts, deadline)).await;
         }
         let changes = match request {
@@ -127,13 +129,14 @@ impl Server {
             | Request::TakeTurn(_) => return Err(internal("only writes span shards", Outcome::NotApplied)),
         };
         let parts = parts(changes, &situation, &space)?;
-        let Tried { verdict, transaction, began } = Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
+        let Tried { verdict, transaction, began, seen } =
+            Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;
         if let Verdict::Committed { commit, .. } = &verdict {
             succeeded = !commit.otherwise;
             self.spawn_end(transaction.clone(), Ending::Commit(*commit));
         }
-        let answered_by = self.header_of(&transaction);
+        let answered_by = self.header_of(&transaction, seen);
         let done = response(verdict, answered_by, (transaction.session.sequence, began))?;
         if matches!(request, Request::BatchWrite(_)) {
             return Ok(Response::BatchWrite(done));
@@ -149,18 +152,18 @@ impl Server {
         parts: &[(ShardId, Part)],
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
-        let Tried { verdict, transaction, began } = self.try_to_commit(header, parts, deadline).await?;
+        let Tried { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
         let Verdict::Committed { commit, .. } = verdict else {
             // It changes nothing: its parts are dropped, whatever became of it elsewhere.
             self.spawn_end(transaction.clone(), Ending::Abort);
-            let answered_by = self.header_of(&transaction);
+            let answered_by = self.header_of(&transaction, seen);
             response(verdict, answered_by, (transaction.session.sequence, began))?;
             return Err(yielded(began));
         };
         // It can be read at that moment once each shard's time has come to it. None must have dropped its part before.
         match timeout_at(deadline, self.end(&transaction, Ending::Commit(commit))).await {
             Ok(Ok(true)) => Ok(Response::TakeSnapshot(TakeSnapshotResponse {
-                header: Some(self.header_of(&transaction)),
+                header: Some(self.header_of(&transaction, seen)),
                 snapshot_timestamp: commit.at.0,
             })),
             Ok(Ok(false)) => Err(yielded(began)),
@@ -169,9 +172,9 @@ impl Server {
         }
     }
 
-    fn header_of(&self, transaction: &Named) -> ResponseHeader {
+    fn header_of(&self, transaction: &Named, timestamp: u64) -> ResponseHeader {
         let home = transaction.participants.first().map_or(0, |home| home.0);
-        ResponseHeader { shard_id: home, epoch: 0, node_id: self.shared.node().0 }
+        ResponseHeader { shard_id: home, epoch: 0, node_id: self.shared.node().0, timestamp }
     }
 
     /// Has all shards prepare their parts. What did not commit is ended.
@@ -207,16 +210,20 @@ impl Server {
                 // It counts from when this part is prepared, which may be long before the last one is.
                 keep_ms: if part.keep_ms == 0 { 0 } else { part.keep_ms + ahead },
                 kept: part.kept.clone().map(Box::new),
+                since: part.since,
                 ..transaction.step(*shard, TransactionStep::Prepare)
             };
             let mut request = Request::Participate(request);
-            requests::header_mut(&mut request).reserve = header.reserve;
+            let own = requests::header_mut(&mut request);
+            (own.reserve, own.seen_timestamp, own.link) = (header.reserve, header.seen_timestamp, header.link);
             self.prepare(request, part, by)
         });
         let answers = join_all(prepares).await;
         failpoint!("transact.prepared");
         let missing: Vec<ShardId> =
             parts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|((shard, _), _)| *shard).collect();
+        let told = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
+        let seen = told.map(|header| header.timestamp).max().unwrap_or(0);
         let mut verdict = judge(answers);
         if let Verdict::Open { error, prepared: true } = verdict {
             verdict = self.give_up(&transaction, &missing, (error, began), deadline).await;
@@ -226,7 +233,8 @@ impl Server {
         }
         self.metrics.transactions.get_or_create(&[("outcome", verdict.label())]).inc();
         // What is open is ended by whoever finds a part of it, unless its client sends it again before.
-        Ok(Tried { verdict, transaction, began })
+        let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
+        Ok(Tried { verdict, transaction, began, seen: seen.max(committed) })
     }
 
     /// Has one participant prepare its part. A condition that does not hold is told by its position in the batch.

@@ -5,6 +5,7 @@
 //! Not here: what is decided (catalog, edits, access); who may call what (access, methods).
 
 mod tenants;
+mod keys;
 
 use std::time::Duration;
 
@@ -15,14 +16,16 @@ use kv_proto::limits::NAME_BYTES_MAX;
 use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::access::v1::access_service_server::AccessService;
 use kv_proto::pb::access::v1::{
-    CreateKeyRequest, CreateKeyResponse, CreateNodeTokenRequest, CreateNodeTokenResponse, DeleteKeyRequest,
-    DeleteKeyResponse, DeleteRoleRequest, DeleteRoleResponse, DeleteTenantRequest, DeleteTenantResponse,
-    DeleteUserRequest, DeleteUserResponse, EraseTenantRequest, EraseTenantResponse, GetCallerRequest,
-    GetCallerResponse, ListRolesRequest, ListRolesResponse, ListTenantsRequest, ListTenantsResponse, ListUsersRequest,
-    ListUsersResponse, LoginRequest, LoginResponse, QueryAuditRequest, QueryAuditResponse, RotateTenantKeyRequest,
-    RotateTenantKeyResponse, SaveRoleRequest, SaveRoleResponse, SaveTenantRequest, SaveTenantResponse, SaveUserRequest,
-    SaveUserResponse, SecurityMode, SetSecurityRequest, SetSecurityResponse, User, VerifyAuditRequest,
-    VerifyAuditResponse,
+    CreateDataKeyRequest, CreateDataKeyResponse, CreateKeyRequest, CreateKeyResponse, CreateNodeTokenRequest,
+    CreateNodeTokenResponse, DeleteKeyRequest, DeleteKeyResponse, DeleteRoleRequest, DeleteRoleResponse,
+    DeleteTenantRequest, DeleteTenantResponse, DeleteUserRequest, DeleteUserResponse, EraseTenantRequest,
+    EraseTenantResponse, ExportTenantKeysRequest, ExportTenantKeysResponse, ExportUsersRequest, ExportUsersResponse,
+    GetCallerRequest, GetCallerResponse, ImportTenantKeysRequest, ImportTenantKeysResponse, ListRolesRequest,
+    ListRolesResponse, ListTenantsRequest, ListTenantsResponse, ListUsersRequest, ListUsersResponse, LoginRequest,
+    LoginResponse, OpenDataKeyRequest, OpenDataKeyResponse, QueryAuditRequest, QueryAuditResponse,
+    RotateTenantKeyRequest, RotateTenantKeyResponse, SaveRoleRequest, SaveRoleResponse, SaveTenantRequest,
+    SaveTenantResponse, SaveUserRequest, SaveUserResponse, SecurityMode, SetSecurityRequest, SetSecurityResponse, User,
+    VerifyAuditRequest, VerifyAuditResponse,
 };
 use tokio::sync::Semaphore;
 use tonic::transport::Channel;
@@ -95,6 +98,16 @@ impl AccessApi {
         let version = version_of(&response);
         *response.get_mut().unreached() = self.admin.spread(version).await;
         Ok(response)
+    }
+
+    /// Records that something was given which is no change.
+    async fn record<M: Sync>(&self, request: &Request<M>, does: &str, on: String) {
+        let shared = self.admin.shared();
+        let who = request.extensions().get::<Caller>().cloned().unwrap_or_default().name(shared.view.load().access());
+        let from = Peer::origin(request.extensions().get());
+        let (does, outcome) = (does.to_owned(), "ok".to_owned());
+        let event = Event { time_ms: now_ms(), who, from, does, on, outcome, ..Event::default() };
+        shared.audit.record_durably(event).await;
     }
 
     async fn log_in(&self, LoginRequest { user, password }: LoginRequest) -> Result<LoginResponse, ServiceError> {
@@ -182,8 +195,7 @@ fn public(mut user: User) -> User {
 #[tonic::async_trait]
 impl AccessService for AccessApi {
     async fn login(&self, request: Request<LoginRequest>) -> Result<Response<LoginResponse>, Status> {
-        let is_open = |peer: &Peer| !peer.is_secured && !peer.address.ip().is_loopback();
-        if request.extensions().get::<Peer>().is_some_and(is_open) {
+        if Peer::is_overheard(request.extensions().get()) {
             return Err(unknown("a password goes over TLS alone: connect with it, and change the password").into());
         }
         let from = Peer::origin(request.extensions().get());
@@ -330,6 +342,44 @@ impl AccessService for AccessApi {
         self.deleted(request).await
     }
 
+    async fn create_data_key(
+        &self,
+        request: Request<CreateDataKeyRequest>,
+    ) -> Result<Response<CreateDataKeyResponse>, Status> {
+        Ok(Response::new(self.new_data_key(&request)?))
+    }
+
+    async fn open_data_key(
+        &self,
+        request: Request<OpenDataKeyRequest>,
+    ) -> Result<Response<OpenDataKeyResponse>, Status> {
+        Ok(Response::new(self.opened_data_key(&request).await?))
+    }
+
+    async fn export_tenant_keys(
+        &self,
+        request: Request<ExportTenantKeysRequest>,
+    ) -> Result<Response<ExportTenantKeysResponse>, Status> {
+        Ok(Response::new(self.exported_keys(&request).await?))
+    }
+
+    async fn import_tenant_keys(
+        &self,
+        request: Request<ImportTenantKeysRequest>,
+    ) -> Result<Response<ImportTenantKeysResponse>, Status> {
+        self.imported_keys(request).await
+    }
+
+    async fn export_users(
+        &self,
+        request: Request<ExportUsersRequest>,
+    ) -> Result<Response<ExportUsersResponse>, Status> {
+        keys::refuse_overheard(&request)?;
+        self.record(&request, "ExportUsers", String::new()).await;
+        let users = self.admin.shared().view.load().catalog().users.clone();
+        Ok(Response::new(ExportUsersResponse { users }))
+    }
+
     async fn create_node_token(
         &self,
         request: Request<CreateNodeTokenRequest>,
@@ -348,11 +398,7 @@ impl AccessService for AccessApi {
         let authority = Authority::of(secret).map_err(|_| no_randomness())?.fingerprint().to_string();
         let expires_ms = now_ms().saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
         let invitation = Invitation::draw(authority, expires_ms).ok_or_else(no_randomness)?;
-        let shared = self.admin.shared();
-        let who = request.extensions().get::<Caller>().cloned().unwrap_or_default().name(shared.view.load().access());
-        let from = Peer::origin(request.extensions().get());
-        let (does, outcome) = ("CreateNodeToken".to_owned(), "ok".to_owned());
-        shared.audit.record_durably(Event { time_ms: now_ms(), who, from, does, outcome, ..Event::default() }).await;
+        self.record(&request, "CreateNodeToken", String::new()).await;
         Ok(Response::new(CreateNodeTokenResponse { token: invitation.text(secret), expires_ms }))
     }
 

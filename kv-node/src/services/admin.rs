@@ -11,6 +11,7 @@ mod gather;
 mod audit;
 mod security;
 mod placement;
+mod backups;
 mod loads;
 mod subjects;
 
@@ -24,17 +25,19 @@ use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::pb::admin::v1::admin_service_server::AdminService;
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, AddLearnerResponse, CancelActionRequest, CancelActionResponse, ChangeVotersRequest,
-    ChangeVotersResponse, CheckShardRequest, CheckShardResponse, CreateKeyspaceRequest, CreateKeyspaceResponse,
-    DeleteKeyspaceRequest, DeleteKeyspaceResponse, DrainNodeRequest, DrainNodeResponse, FinishUpgradeRequest,
-    FinishUpgradeResponse, GetBalanceRequest, GetBalanceResponse, GetCatalogRequest, GetCatalogResponse,
-    GetNodeStatusRequest, GetNodeStatusResponse, Keyspace, KeyspaceListing, KeyspaceState, ListActionsRequest,
-    ListActionsResponse, ListKeyspacesRequest, ListKeyspacesResponse, ListLoadsRequest, ListLoadsResponse,
-    ListNodesRequest, ListNodesResponse, ListShardsRequest, ListShardsResponse, MergeShardsRequest,
-    MergeShardsResponse, MoveReplicaRequest, MoveReplicaResponse, NodeStatus, PromoteLearnerRequest,
-    PromoteLearnerResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveReplicaRequest, RemoveReplicaResponse,
-    SetBalanceRequest, SetBalanceResponse, SplitShardRequest, SplitShardResponse, TransferLeaderRequest,
-    TransferLeaderResponse, UndrainNodeRequest, UndrainNodeResponse, UpdateKeyspaceRequest, UpdateKeyspaceResponse,
-    UpdateNodeRequest, UpdateNodeResponse,
+    ChangeVotersResponse, CheckShardRequest, CheckShardResponse, CreateBackupScheduleRequest,
+    CreateBackupScheduleResponse, CreateKeyspaceRequest, CreateKeyspaceResponse, DeleteBackupScheduleRequest,
+    DeleteBackupScheduleResponse, DeleteKeyspaceRequest, DeleteKeyspaceResponse, DrainNodeRequest, DrainNodeResponse,
+    FinishUpgradeRequest, FinishUpgradeResponse, GetBalanceRequest, GetBalanceResponse, GetCatalogRequest,
+    GetCatalogResponse, GetNodeStatusRequest, GetNodeStatusResponse, Keyspace, KeyspaceListing, KeyspaceState,
+    ListActionsRequest, ListActionsResponse, ListBackupSchedulesRequest, ListBackupSchedulesResponse,
+    ListKeyspacesRequest, ListKeyspacesResponse, ListLoadsRequest, ListLoadsResponse, ListNodesRequest,
+    ListNodesResponse, ListShardsRequest, ListShardsResponse, MergeShardsRequest, MergeShardsResponse,
+    MoveReplicaRequest, MoveReplicaResponse, NodeStatus, PromoteLearnerRequest, PromoteLearnerResponse,
+    RemoveNodeRequest, RemoveNodeResponse, RemoveReplicaRequest, RemoveReplicaResponse, SetBalanceRequest,
+    SetBalanceResponse, SplitShardRequest, SplitShardResponse, TransferLeaderRequest, TransferLeaderResponse,
+    UndrainNodeRequest, UndrainNodeResponse, UpdateKeyspaceRequest, UpdateKeyspaceResponse, UpdateNodeRequest,
+    UpdateNodeResponse,
 };
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{CheckStep, ReplicaStepRequest, TransferLeaderStep};
@@ -385,6 +388,27 @@ impl AdminService for AdminApi {
         refuse_dry(&request)?;
         let checked = self.check(request.get_ref(), until(&request)).await;
         checked.map(Response::new).map_err(|error| self.explained(error))
+    }
+
+    async fn list_backup_schedules(
+        &self,
+        request: Request<ListBackupSchedulesRequest>,
+    ) -> Result<Response<ListBackupSchedulesResponse>, Status> {
+        Ok(Response::new(self.schedules(request.get_ref())))
+    }
+
+    async fn create_backup_schedule(
+        &self,
+        request: Request<CreateBackupScheduleRequest>,
+    ) -> Result<Response<CreateBackupScheduleResponse>, Status> {
+        self.schedule(request).await
+    }
+
+    async fn delete_backup_schedule(
+        &self,
+        request: Request<DeleteBackupScheduleRequest>,
+    ) -> Result<Response<DeleteBackupScheduleResponse>, Status> {
+        self.unschedule(request).await
     }
 
     async fn list_actions(

@@ -17,10 +17,11 @@ use kv_proto::pb::v1::{
     CompareAndSetResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, ListRoutesRequest,
     ListRoutesResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, ScanRequest, ScanResponse,
     ScanStreamRequest, ScanStreamResponse, TakeSnapshotRequest, TakeSnapshotResponse, TransactRequest,
-    TransactResponse,
+    TransactResponse, WatchRequest, WatchResponse,
 };
 use kv_raft::replica::{ProposeResult, ProposeResults};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
@@ -33,11 +34,14 @@ use crate::requests;
 use crate::requests::validate::{self, GrpcTimeout};
 use crate::serve::{Begun, Running, Served, Server, Write};
 use crate::services::malformed::described;
+use crate::watch::stream::UNSENT;
+use crate::watch::{self, Feeds};
 
 /// The service.
 pub struct KvApi {
     server: Server,
     limits: StreamLimits,
+    feeds: Arc<Feeds>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -51,7 +55,9 @@ impl KvApi {
             calls: usize::try_from(config.stream_calls_max).unwrap_or(usize::MAX),
             bytes: config.stream_bytes_max,
         };
-        Self { server, limits, tasks, stop }
+        let feeds =
+            Feeds::new((Arc::clone(server.shared()), Arc::clone(server.metrics())), tasks.clone(), stop.clone());
+        Self { server, limits, feeds, tasks, stop }
     }
 }
 
@@ -90,6 +96,7 @@ type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl KvService for KvApi {
     type ScanStreamStream = Messages<ScanStreamResponse>;
     type PipelineStream = Messages<PipelineResponse>;
+    type WatchStream = Messages<WatchResponse>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         answer!(self, request, Get)
@@ -180,6 +187,18 @@ impl KvService for KvApi {
             drop((stranger, counted));
         });
         Ok(Response::new(Box::pin(Unread::new(messages))))
+    }
+
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        let caller = caller(&request);
+        let counted = self.server.shared().count_connection(&caller)?;
+        let (out, messages) = mpsc::channel(UNSENT);
+        let (feeds, requests) = (Arc::clone(&self.feeds), request.into_inner());
+        self.tasks.spawn(async move {
+            watch::stream::run(feeds, caller, requests, out).await;
+            drop(counted);
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(messages).map(Ok))))
     }
 
     async fn list_routes(&self, request: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {

@@ -38,7 +38,6 @@ use crate::host::report::replica_status;
 use crate::membership::members;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
-use crate::router::Situation;
 use crate::tenants::ring::RingError;
 
 /// Longest time an answer is held for a newer catalog.
@@ -155,6 +154,11 @@ impl PeerApi {
 
     async fn newer(&self, request: &FetchCatalogRequest) -> Result<FetchCatalogResponse, ServiceError> {
         self.check_cluster(&request.cluster_id)?;
+        if !request.followed_shards.is_empty() {
+            let (data, shards) = (self.shared.host.context().data().clone(), request.followed_shards.clone());
+            let expect = move || data.expect_followers(shards.into_iter().map(ShardId));
+            kv_raft::blocking::spawn_blocking(expect).await.map_err(|error| lost(&error))?;
+        }
         let wait = Duration::from_millis(u64::from(request.wait_ms)).min(WAIT_MAX);
         let mut version = self.shared.current.watch();
         let is_newer = |version: &u64| *version > request.have_version;
@@ -194,7 +198,7 @@ impl PeerApi {
         if let Some(Step::Check(step)) = &request.step {
             let outcome = replica.check(Duration::from_millis(step.wait_ms.into())).await;
             let view = self.shared.view.load();
-            let situation = Situation { view: &view, leaders: &self.shared.leaders, node: self.shared.node() };
+            let situation = self.shared.situation(&view);
             let outcome = outcome.map_err(|error| crate::errors::propose(error, &situation, &info))?;
             return Ok(ReplicaStepResponse { check: Some(check_shard(&outcome)), ..Default::default() });
         }

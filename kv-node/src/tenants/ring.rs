@@ -173,18 +173,28 @@ impl Ring {
         if let Some(made) = made {
             return Some(Arc::clone(&made.sealer));
         }
-        let in_use = *key_ids.last()?;
-        if !key_ids.iter().all(|id| keys.contains_key(&(tenant, *id))) {
-            return None;
-        }
-        // All that are here: another node may have heard sooner that the next one is in use.
-        let others = keys.range((tenant, 0)..=(tenant, u32::MAX)).map(|((_, id), _)| *id).filter(|id| *id != in_use);
-        let ready = others.chain([in_use]).map(|id| SealingKey::new(id, keys.get(&(tenant, id))?));
-        let sealer = Arc::new(Sealer::new(keyspace, ready.collect::<Option<_>>()?));
+        let sealer = Arc::new(make_sealer(&keys, (tenant, key_ids), keyspace)?);
         let made = Made { key_ids: key_ids.to_vec(), keys: Arc::clone(&keys), sealer: Arc::clone(&sealer) };
         sealers.insert(keyspace, made);
         Some(sealer)
     }
+
+    /// Seals keys of files by the last of a tenant's keys; None while one of them is missing here.
+    #[must_use]
+    pub fn sealer_of_files(&self, tenant: u64, key_ids: &[u32]) -> Option<Sealer> {
+        make_sealer(&self.keys.load(), (tenant, key_ids), 0)
+    }
+}
+
+fn make_sealer(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> Option<Sealer> {
+    let in_use = *key_ids.last()?;
+    if !key_ids.iter().all(|id| keys.contains_key(&(tenant, *id))) {
+        return None;
+    }
+    // All that are here: another node may have heard sooner that the next one is in use.
+    let others = keys.range((tenant, 0)..=(tenant, u32::MAX)).map(|((_, id), _)| *id).filter(|id| *id != in_use);
+    let ready = others.chain([in_use]).map(|id| SealingKey::new(id, keys.get(&(tenant, id))?));
+    Some(Sealer::new(keyspace, ready.collect::<Option<_>>()?))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Seals values of a tenant, so that logs, tables, snapshots and backups hold none in the clear. Pure.
 //!
-//! A sealed value = id of the tenant's key (4 bytes, big endian), then AES-256-GCM-SIV of the value, bound to its key and keyspace.
+//! A sealed value, or key of files = id of the tenant's key (4 bytes, big endian), then AES-256-GCM-SIV of the value, bound to its key and keyspace.
 //!
 //! Invariants: one value at one key is sealed to the same bytes again, so that conditions on values compare bytes; the same value at two
 //! keys is not.
@@ -17,6 +17,9 @@ pub const SEAL_BYTES: usize = 20;
 
 const ID_BYTES: usize = 4;
 const NONCE_BYTES: usize = 12;
+
+/// Where keys of files belong: shorter than the place of any value.
+const FILES: &[u8] = b"dat";
 
 /// One of a tenant's keys, ready for use.
 pub struct SealingKey {
@@ -83,6 +86,18 @@ impl Sealer {
         self.keys.last()?.seal(&self.place(key), value)
     }
 
+    /// Seals a key of files by the key in use.
+    #[must_use]
+    pub fn seal_data_key(&self, key: &[u8]) -> Option<Bytes> {
+        self.keys.last()?.seal(FILES, key)
+    }
+
+    /// None if it was sealed by a key that is not here.
+    #[must_use]
+    pub fn open_data_key(&self, sealed: &[u8]) -> Option<Bytes> {
+        self.sealed_by(sealed)?.open(FILES, sealed)
+    }
+
     /// What the value is known by in a condition, under every key that it may have been sealed by.
     #[must_use]
     pub fn marks(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
@@ -94,8 +109,12 @@ impl Sealer {
     /// None if it was not sealed for this key, or by a key that is gone.
     #[must_use]
     pub fn open(&self, key: &[u8], sealed: &[u8]) -> Option<Bytes> {
+        self.sealed_by(sealed)?.open(&self.place(key), sealed)
+    }
+
+    fn sealed_by(&self, sealed: &[u8]) -> Option<&SealingKey> {
         let id = u32::from_be_bytes(sealed.get(..ID_BYTES)?.try_into().ok()?);
-        self.keys.iter().find(|own| own.id == id)?.open(&self.place(key), sealed)
+        self.keys.iter().find(|own| own.id == id)
     }
 }
 
@@ -123,6 +142,15 @@ mod tests {
         assert_eq!(sealer(4, &[1]).open(b"a", &sealed), None);
         assert_eq!(sealer(3, &[2]).open(b"a", &sealed), None);
         assert_eq!(own.open(b"a", b"sec"), None);
+    }
+
+    #[test]
+    fn a_key_of_files_opens_by_the_tenants_keys_whatever_the_keyspace_and_is_no_value() {
+        let sealed = sealer(0, &[1]).seal_data_key(&[7; 32]).unwrap();
+        assert_eq!(sealer(0, &[2, 1, 3]).open_data_key(&sealed).as_deref(), Some(&[7; 32][..]));
+        assert_eq!(sealer(0, &[2]).open_data_key(&sealed), None);
+        let value = sealer(0, &[1]).seal(b"", &[7; 32]).unwrap();
+        assert_eq!((sealer(0, &[1]).open_data_key(&value), sealer(0, &[1]).open(b"", &sealed)), (None, None));
     }
 
     #[test]

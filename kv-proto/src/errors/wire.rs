@@ -178,6 +178,13 @@ impl ServiceError {
     pub fn from_status(status: &Status) -> Self {
         Explained::from_status(status).error
     }
+
+    /// Whether it is no answer of a node, but what a client makes of a connection that broke.
+    #[must_use]
+    pub fn is_broken_connection(&self) -> bool {
+        let breaks = [Code::Unknown, Code::Unavailable, Code::Internal, Code::Cancelled];
+        if let Self::Foreign { code, .. } = self { breaks.contains(code) } else { false }
+    }
 }
 
 impl Explained {

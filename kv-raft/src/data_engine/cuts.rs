@@ -29,8 +29,17 @@ impl Cuts {
 
     /// Keeps a moment, which is that of a commit, for so long; forgets those whose time is over.
     pub(crate) fn keep(&mut self, at: Timestamp, keep_ms: u64) {
-        let until = Timestamp::from_millis(at.millis().saturating_add(keep_ms));
-        self.0.retain(|cut| cut.until > at);
+        self.keep_since(None, at, keep_ms);
+    }
+
+    /// The same of all since an earlier moment, if that is kept still.
+    pub(crate) fn keep_since(&mut self, since: Option<Timestamp>, commit: Timestamp, keep_ms: u64) {
+        let until = Timestamp::from_millis(commit.millis().saturating_add(keep_ms));
+        self.0.retain(|cut| cut.until > commit);
+        let since = since.filter(|since| self.0.iter().any(|cut| cut.at <= *since));
+        let at = since.map_or(commit, |since| since.min(commit));
+        // Whoever has it kept for longer needs one place.
+        self.0.retain(|cut| since != Some(cut.at) || cut.until > until);
         let shared = if self.0.len() < CUTS_MAX { None } else { self.0.pop() };
         let (at, until) = shared.map_or((at, until), |last| (last.at.min(at), last.until.max(until)));
         self.0.push(Cut { at, until });
@@ -70,5 +79,16 @@ mod tests {
             cuts.keep(at(second), 1_000_000);
         }
         assert_eq!((cuts.0.len(), cuts.first(at(1_100))), (CUTS_MAX, Some(at(83))));
+    }
+
+    #[test]
+    fn what_is_prolonged_lasts_and_what_is_gone_does_not_come_back() {
+        let at = |second: u64| Timestamp::from_millis(second * 1000);
+        let mut cuts = Cuts::default();
+        cuts.keep(at(12), 60_000);
+        cuts.keep_since(Some(at(12)), at(70), 10_000);
+        assert_eq!((cuts.0.len(), cuts.first(at(79)), cuts.first(at(80))), (1, Some(at(12)), None));
+        cuts.keep_since(Some(at(12)), at(90), 10_000);
+        assert_eq!(cuts.first(at(90)), Some(at(90)));
     }
 }

@@ -78,6 +78,8 @@ impl From<&RecordRow> for rows::RecordRow {
             range_epoch: 0,
             frozen: false,
             birth: None,
+            past: Vec::new(),
+            retention_epoch: 0,
         }
     }
 }
@@ -103,6 +105,7 @@ impl From<&AppliedRow> for rows::AppliedRow {
             session_time: row.session_clock.now().0,
             session_stamp: row.session_clock.last_stamp(),
             cuts: Vec::new(),
+            joined_at: None,
         }
     }
 }
@@ -159,6 +162,8 @@ impl From<SummaryRow> for rows::SummaryRow {
             end: row.end,
             range_epoch: 0,
             frozen: false,
+            retention_ms: None,
+            retention_epoch: 0,
         }
     }
 }

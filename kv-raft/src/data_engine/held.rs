@@ -127,7 +127,12 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Delete { key }
         | Operation::PutUntil { key, .. }
         | Operation::Expire { key, .. } => Some(key),
-        Operation::Collect { .. } | Operation::Step(_) | Operation::Cut { .. } | Operation::Otherwise => None,
+        Operation::Collect { .. }
+        | Operation::Release { .. }
+        | Operation::Step(_)
+        | Operation::Cut { .. }
+        | Operation::Since { .. }
+        | Operation::Otherwise => None,
     });
     reads.chain(changed.map(|key| (key, Access::Write)))
 }

@@ -23,12 +23,15 @@ use super::error::DataError;
 use super::expired::NextExpiry;
 use super::extents::{Extents, Journal};
 use super::keys;
+use super::leased::Leased;
 use super::locks::Locks;
 use super::options::Table;
+use super::past::Past;
 use super::row_cache::Gate;
 use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, damaged};
 use super::session_clock::SessionClock;
 use super::store::Store;
+use super::tail::Tail;
 use super::unwritten::Unwritten;
 use crate::clock::millis;
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
@@ -83,12 +86,21 @@ pub(crate) struct Progress {
     pub(crate) safepoint: Timestamp,
     pub(crate) session_clock: SessionClock,
     pub(crate) cuts: Cuts,
+    /// What changed before the shard was cut off another one.
+    pub(crate) past: Past,
+    /// The place at which it took over keys of another shard last: of those it is not noted what changed before.
+    pub(crate) joined_at: Timestamp,
 }
 
 impl Progress {
     /// Of its extents and its journal.
     pub(crate) fn ids(&self) -> Vec<u64> {
-        self.areas.extents().map(|extent| extent.0).chain([self.journal.id().0]).collect()
+        self.areas
+            .extents()
+            .map(|extent| extent.0)
+            .chain([self.journal.id().0])
+            .chain(self.past.journals().map(|journal| journal.0))
+            .collect()
     }
 
     /// See [`ReplicaRecord::is_newborn`].
@@ -104,6 +116,7 @@ impl Progress {
             session_time: self.session_clock.now().0,
             session_stamp: self.session_clock.last_stamp(),
             cuts: self.cuts.rows(),
+            joined_at: Some(self.joined_at.0),
         }
     }
 }
@@ -112,7 +125,10 @@ impl Progress {
 pub(crate) struct Holding {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
-    pub(crate) retention: Duration,
+    /// How long old versions stay readable, in milliseconds. Changed by the log alone.
+    retention_ms: AtomicU64,
+    /// As of which epoch of the keyspace that was changed last.
+    retention_epoch: AtomicU64,
     progress: ArcSwap<Progress>,
     /// What is on disk for certain.
     durable: ArcSwap<Progress>,
@@ -125,10 +141,14 @@ pub(crate) struct Holding {
     pub(crate) gate: Gate,
     /// When the next key expires.
     pub(crate) expiries: Arc<NextExpiry>,
+    /// Keys that live by a lease.
+    pub(crate) leased: Arc<Leased>,
     /// Of transactions that have not ended.
     pub(crate) locks: Arc<Locks>,
     /// Applied, and not in RocksDB.
     pub(crate) unwritten: Unwritten,
+    /// What was changed lately, while somebody follows.
+    pub(crate) tail: Arc<Tail>,
     writer: Mutex<Writer>,
 }
 
@@ -144,7 +164,8 @@ impl Holding {
         Self {
             shard,
             replica,
-            retention,
+            retention_ms: AtomicU64::new(millis(retention)),
+            retention_epoch: AtomicU64::new(0),
             floor: AtomicU64::new(progress.safepoint.0),
             quarantined: watch::Sender::new(None),
             durable: ArcSwap::new(Arc::clone(&progress)),
@@ -152,8 +173,10 @@ impl Holding {
             progress: ArcSwap::new(progress),
             gate: Gate::default(),
             expiries: Arc::default(),
+            leased: Arc::default(),
             locks: Arc::default(),
             unwritten: Unwritten::default(),
+            tail: Arc::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }
     }
@@ -180,9 +203,12 @@ impl Holding {
             safepoint: Timestamp(applied.safepoint),
             session_clock: applied.session_clock(),
             cuts: Cuts::load(&applied.cuts),
+            past: Past::load(&record.past, extents),
+            joined_at: applied.noted_since(),
         };
         let retention = Duration::from_millis(record.retention_ms);
         let holding = Self::new(shard, ReplicaId(record.replica), retention, progress);
+        holding.set_retention(record.retention_ms, record.retention_epoch);
         if let Some(checked) = row(keys::meta_quarantine(shard))? {
             let checked = checked.as_slice().try_into().map_err(|_| damaged("quarantine mark"))?;
             holding.quarantine(u64::from_be_bytes(checked));
@@ -196,6 +222,11 @@ impl Holding {
 
     pub(crate) fn progress(&self) -> Arc<Progress> {
         self.progress.load_full()
+    }
+
+    /// Of the last command applied.
+    pub(crate) fn last_commit(&self) -> Timestamp {
+        self.progress.load().last_commit
     }
 
     pub(crate) fn durable(&self) -> Arc<Progress> {
@@ -225,18 +256,29 @@ impl Holding {
         batch.put_cf(store.table(Table::Meta), keys::meta_quarantine(self.shard), checked.to_be_bytes());
     }
 
+    /// How long old versions stay readable.
+    pub(crate) fn retention(&self) -> Duration {
+        Duration::from_millis(self.retention_ms.load(Ordering::Relaxed))
+    }
+
+    /// By an entry of the log, or the snapshot that stands for it.
+    pub(crate) fn set_retention(&self, retention_ms: u64, epoch: u64) {
+        self.retention_ms.store(retention_ms, Ordering::Relaxed);
+        self.retention_epoch.store(epoch, Ordering::Relaxed);
+    }
+
+    pub(crate) fn retention_epoch(&self) -> u64 {
+        self.retention_epoch.load(Ordering::Relaxed)
+    }
+
     /// Whether versions are kept that a commit ends.
     pub(crate) fn keeps_history(&self, cuts: &Cuts, commit: Timestamp) -> bool {
-        !self.retention.is_zero() || cuts.first(commit).is_some()
+        !self.retention().is_zero() || cuts.first(commit).is_some()
     }
 
     /// The safepoint as of a commit, never falling: what is older than the retention and than every moment that is to stay readable.
     pub(crate) fn safepoint_at(&self, cuts: &Cuts, commit: Timestamp, before: Timestamp) -> Timestamp {
-        let own = match self.retention {
-            Duration::ZERO => commit,
-            retention => Timestamp::from_millis(commit.millis().saturating_sub(millis(retention))),
-        };
-        before.max(cuts.first(commit).map_or(own, |cut| cut.min(own)))
+        safepoint(self.retention(), cuts, commit, before)
     }
 
     /// Timestamps before this one are not readable, or may cease to be while they are read.
@@ -287,7 +329,7 @@ impl Holding {
             range_epoch: progress.range_epoch,
             frozen: progress.frozen,
             birth: progress.birth,
-            retention: self.retention,
+            retention: self.retention(),
             applied: progress.applied,
             last_commit: progress.last_commit,
             safepoint: progress.safepoint,
@@ -301,12 +343,14 @@ impl Holding {
             replica: self.replica.0,
             start: progress.range.start().to_vec(),
             end: progress.range.end().to_vec(),
-            retention_ms: millis(self.retention),
+            retention_ms: millis(self.retention()),
             areas: progress.areas.rows(),
             journal: progress.journal.id().0,
             range_epoch: progress.range_epoch,
             birth: progress.birth.map(BirthRow::from),
             frozen: progress.frozen,
+            past: progress.past.rows(),
+            retention_epoch: self.retention_epoch(),
         };
         batch.put_cf(meta, keys::meta_record(self.shard), rows::encode(&record));
         self.put_membership(store, progress, batch);
@@ -324,4 +368,13 @@ impl Holding {
         let row = rows::encode(&progress.applied_row());
         batch.put_cf(store.table(Table::Meta), keys::meta_applied(self.shard), row);
     }
+}
+
+/// The safepoint by a retention, as of a commit.
+pub(crate) fn safepoint(retention: Duration, cuts: &Cuts, commit: Timestamp, before: Timestamp) -> Timestamp {
+    let own = match retention {
+        Duration::ZERO => commit,
+        retention => Timestamp::from_millis(commit.millis().saturating_sub(millis(retention))),
+    };
+    before.max(cuts.first(commit).map_or(own, |cut| cut.min(own)))
 }

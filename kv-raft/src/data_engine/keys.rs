@@ -129,6 +129,16 @@ pub(crate) fn change(journal: JournalId, commit: Timestamp, index: u64, place: u
     out
 }
 
+/// From a changes key on, what came after a place.
+pub(crate) fn after_place(start: &[u8], place: Timestamp) -> Vec<u8> {
+    changes_from(JournalId(id_of(start).unwrap_or_default()), place.next()).max(start.to_vec())
+}
+
+/// Before all changes keys of commits from this one on, whoever wrote them.
+pub(crate) fn changes_from(journal: JournalId, commit: Timestamp) -> Vec<u8> {
+    [journal.0.to_be_bytes(), commit.0.to_be_bytes()].concat()
+}
+
 /// The commit of a changes key.
 pub(crate) fn change_commit(key: &[u8]) -> Option<Timestamp> {
     key.get(ID_BYTES..)?.first_chunk().map(|bytes| Timestamp(u64::from_be_bytes(*bytes)))

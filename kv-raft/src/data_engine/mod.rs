@@ -10,6 +10,7 @@
 //! Not here: what an entry does (state machine); the log (log store).
 
 mod areas;
+mod changes;
 pub(crate) mod checksum;
 mod collect;
 mod cuts;
@@ -19,6 +20,7 @@ mod extents;
 mod held;
 pub(crate) mod format1;
 mod holding;
+mod leased;
 pub(crate) mod keys;
 mod levels;
 mod locks;
@@ -26,6 +28,7 @@ mod middle;
 mod migrate;
 mod options;
 mod parts;
+mod past;
 mod piece;
 mod read;
 mod row_cache;
@@ -34,6 +37,7 @@ mod scan;
 pub(crate) mod session_clock;
 mod store;
 mod unwritten;
+mod tail;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -62,15 +66,19 @@ pub(crate) use self::expired::NextExpiry;
 pub(crate) use self::extents::{Extent, Journal};
 pub(crate) use self::held::{Held, accesses, ranges};
 pub use self::holding::ReplicaRecord;
-pub(crate) use self::holding::{Holding, Progress};
+pub(crate) use self::holding::{Holding, Progress, safepoint};
+pub(crate) use self::leased::Leased;
 pub(crate) use self::locks::{Access, Locks};
 pub use self::locks::{Among, Waits};
 pub use self::options::DataOptions;
 pub(crate) use self::options::{Table, snapshot_file};
 pub(crate) use self::parts::Part;
+pub(crate) use self::past::Past;
 pub use self::read::ReadView;
 pub use self::scan::{ScanEntry, ScanPage, ScanSpec, Turn};
 pub(crate) use self::store::{Pinned, Store};
+pub(crate) use self::tail::Noted;
+pub use self::tail::{Change, Changes, Follower, Gap};
 pub(crate) use self::unwritten::{Changed, LatestRow};
 use crate::types::{LogId, StoredMembership};
 
@@ -226,6 +234,8 @@ impl DataEngine {
             safepoint: Timestamp(0),
             session_clock: SessionClock::default(),
             cuts: Cuts::default(),
+            past: Past::default(),
+            joined_at: Timestamp(0),
         };
         let holding = Arc::new(Holding::new(shard, replica, retention, progress));
         let mut batch = WriteBatch::default();
@@ -257,6 +267,7 @@ impl DataEngine {
         self.0.store.write(batch)?;
         failpoint!("data.destroy");
         writer.destroyed = true;
+        holding.tail.end();
         drop(writer);
         self.0.store.flush()?;
         failpoint!("data.destroyed");
@@ -311,6 +322,7 @@ impl DataEngine {
             holding.note_durable(progress);
         }
         drop(replaced);
+        holdings.iter().for_each(|holding| holding.tail.forget_old());
         self.publish_safepoints();
         Ok(durable)
     }

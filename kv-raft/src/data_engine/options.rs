@@ -58,6 +58,9 @@ const UNWRITTEN_PART: usize = 4;
 /// And at most so much: a third of it is one write, for which others wait, and more of it gains nothing.
 const UNWRITTEN_BYTES_MAX: usize = 24 << 20;
 
+/// As much as this part of the memory for what is written is for changes that somebody follows, while somebody does.
+const TAIL_PART: usize = 4;
+
 /// Write buffers of one table before its writers wait: one that fills, three that are flushed.
 const WRITE_BUFFERS: u16 = 4;
 
@@ -259,6 +262,11 @@ pub(super) fn unwritten_bytes(options: &DataOptions) -> usize {
     // In the simulation so little that it fills up again and again.
     let bytes_max = if cfg!(kv_sim) { 8 << 10 } else { UNWRITTEN_BYTES_MAX };
     (options.write_buffer_bytes / UNWRITTEN_PART).min(bytes_max)
+}
+
+/// Memory for changes that somebody follows, in bytes.
+pub(super) fn tail_bytes(options: &DataOptions) -> usize {
+    options.write_buffer_bytes / TAIL_PART
 }
 
 fn write_buffers(options: &DataOptions) -> usize {

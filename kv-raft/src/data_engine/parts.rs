@@ -83,7 +83,8 @@ impl Part {
         match self {
             Self::Latest => stretches.map(|(extent, keys)| keys::latest_range(extent, &keys)).collect(),
             Self::History => stretches.map(|(extent, keys)| keys::history_range(extent, &keys)).collect(),
-            Self::Changes | Self::Sessions | Self::Transactions => vec![self.in_journal(progress)],
+            Self::Changes => progress.past.changes().chain([self.in_journal(progress)]).collect(),
+            Self::Sessions | Self::Transactions => vec![self.in_journal(progress)],
             Self::Expiries => {
                 progress.areas.extents().map(|extent| (self.start(extent.0), self.end(extent.0))).collect()
             }

@@ -25,6 +25,7 @@ use super::locks::Access;
 use super::options::Table;
 use super::parts::Part;
 use super::rows::{self, read_version, to_shared, to_versioned};
+use super::session_clock::SessionClock;
 use super::store::Store;
 use crate::command::Versioned;
 use crate::types::LogId;
@@ -78,6 +79,10 @@ impl ReadView {
         self.progress.last_commit
     }
 
+    pub(crate) fn session_clock(&self) -> SessionClock {
+        self.progress.session_clock
+    }
+
     /// The oldest timestamp that was readable when the view was taken.
     #[must_use]
     pub fn safepoint(&self) -> Timestamp {
@@ -105,7 +110,7 @@ impl ReadView {
     /// Whether a row of the latest state exists that may be one of a later state than this view's. By the view's own time: in a later
     /// state the key may have been written again before it expired.
     fn is_alive(&self, row: &Versioned) -> bool {
-        rows::is_alive(row.expires, self.now)
+        row.ends.is_alive(self.now)
     }
 
     /// The row that is not written yet, or the one that is remembered, or what RocksDB finds; None if the options keep it from asking the disk.
@@ -230,7 +235,12 @@ impl ReadView {
         (self.store.db().snapshot(), rows)
     }
 
-    fn version_at(&self, snapshot: &Snapshot<'_>, key: &[u8], at: Timestamp) -> Result<Option<Versioned>, DataError> {
+    pub(super) fn version_at(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        at: Timestamp,
+    ) -> Result<Option<Versioned>, DataError> {
         if let Some(row) = self.latest(snapshot, key)?
             && let (stamp, _) = read_version(&row)?
             && stamp.commit <= at
@@ -245,7 +255,7 @@ impl ReadView {
         match (rows.key(), rows.value()) {
             (Some(found), Some(row)) if found.starts_with(&prefix) => {
                 let version = to_versioned(row)?;
-                Ok((version.commit <= at && rows::is_alive(version.expires, at)).then_some(version))
+                Ok((version.commit <= at && version.ends.is_alive(at)).then_some(version))
             }
             (Some(_) | None, Some(_) | None) => Ok(None),
         }
@@ -269,6 +279,10 @@ impl ReadView {
 
     pub(super) fn holding(&self) -> &Holding {
         &self.holding
+    }
+
+    pub(super) fn progress(&self) -> &Progress {
+        &self.progress
     }
 
     pub(super) fn store(&self) -> &Store {

@@ -146,9 +146,10 @@ mod tests {
     use kv_proto::timestamp::Timestamp;
 
     use super::*;
+    use crate::command::Ends;
 
     fn row(commit: u64, bytes: usize) -> Versioned {
-        Versioned { commit: Timestamp(commit), value: Bytes::from(vec![b'v'; bytes]), expires: None }
+        Versioned { commit: Timestamp(commit), value: Bytes::from(vec![b'v'; bytes]), ends: Ends::Never }
     }
 
     fn commit(cache: &RowCache, key: &[u8]) -> Option<u64> {

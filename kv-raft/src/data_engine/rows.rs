@@ -4,10 +4,11 @@
 //! - changes: for each key its length (4), then the key
 //! - meta: protobuf messages, the rows below, to which later feature levels add fields
 //!
-//! Attributes say of a version, beside its value, when it expires, which lease it lives as long as, who holds its lock, where it
-//! came from and which transaction wrote it. Each has a flag, in this order from the lowest bit on. If one is set, the length
+//! Attributes say of a version, beside its value, what ends it. Each has a flag, in this order from the lowest bit on. If one is set, the length
 //! of all attributes (2) comes first, then each in the order of the flags: whoever only wants the value skips them. From feature
-//! level 3 on the first is used: the timestamp (8) from which on the version is gone.
+//! level 3 on the first is used: the timestamp (8) from which on the version is gone. From level 7 on a lease has the second, and what lives as
+//! long as one the third: when the lease ends by the session clock (8), unless it is renewed, or the lease's number (8). No version has
+//! two of them.
 //!
 //! Invariants: a row decodes to what was encoded, or the folder is damaged.
 //!
@@ -16,39 +17,38 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kv_proto::ids::{ReplicaId, ShardId};
+use kv_proto::ids::{LeaseId, ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
 use super::error::DataError;
 use super::session_clock::SessionClock;
-use crate::command::Versioned;
+use crate::command::{Ends, Versioned};
 use crate::types::{Birth, LeaderId, LogId, Member, Membership, StoredMembership};
 
 /// Of a version that ceases to exist by itself.
 const EXPIRES: u8 = 1;
+/// Of a lease.
+const LEASE: u8 = 2;
+/// Of a version that lives as long as a lease.
+const WITH: u8 = 4;
 const VERSION_BYTES: usize = 9;
 /// The length of all attributes, and the only one there is.
 const ATTRIBUTES_BYTES: usize = 2 + 8;
 
-/// When a version was written, and from when on it is gone.
+/// When a version was written, and what ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) commit: Timestamp,
-    pub(crate) expires: Option<Timestamp>,
+    pub(crate) ends: Ends,
 }
 
 impl Stamp {
     /// Whether the version exists at a time of the log.
     pub(crate) fn is_alive(self, at: Timestamp) -> bool {
-        is_alive(self.expires, at)
+        self.ends.is_alive(at)
     }
-}
-
-/// Whether what expires so exists at a time of the log.
-pub(crate) fn is_alive(expires: Option<Timestamp>, at: Timestamp) -> bool {
-    expires.is_none_or(|expires| expires > at)
 }
 
 /// A version as it is stored.
@@ -59,17 +59,23 @@ pub(crate) fn version(stamp: Stamp, value: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn version_bytes(stamp: Stamp, value: &[u8]) -> usize {
-    VERSION_BYTES + stamp.expires.map_or(0, |_| ATTRIBUTES_BYTES) + value.len()
+    VERSION_BYTES + if stamp.ends == Ends::Never { 0 } else { ATTRIBUTES_BYTES } + value.len()
 }
 
-pub(crate) fn write_version(out: &mut Vec<u8>, Stamp { commit, expires }: Stamp, value: &[u8]) {
+pub(crate) fn write_version(out: &mut Vec<u8>, Stamp { commit, ends }: Stamp, value: &[u8]) {
     out.extend_from_slice(&commit.0.to_be_bytes());
-    match expires {
+    let attribute = match ends {
+        Ends::Never => None,
+        Ends::At(at) => Some((EXPIRES, at.0)),
+        Ends::Lease(until) => Some((LEASE, until)),
+        Ends::With(lease) => Some((WITH, lease.0)),
+    };
+    match attribute {
         None => out.push(0),
-        Some(expires) => {
-            out.push(EXPIRES);
+        Some((flag, attribute)) => {
+            out.push(flag);
             out.extend_from_slice(&8_u16.to_be_bytes());
-            out.extend_from_slice(&expires.0.to_be_bytes());
+            out.extend_from_slice(&attribute.to_be_bytes());
         }
     }
     out.extend_from_slice(value);
@@ -81,27 +87,30 @@ pub(crate) fn read_version(bytes: &[u8]) -> Result<(Stamp, &[u8]), DataError> {
     let (commit, rest) = bytes.split_first_chunk::<8>().ok_or_else(version)?;
     let (flags, rest) = rest.split_first().ok_or_else(version)?;
     let commit = Timestamp(u64::from_be_bytes(*commit));
-    match *flags {
-        0 => Ok((Stamp { commit, expires: None }, rest)),
-        EXPIRES => {
-            let (attributes, value) = rest.split_at_checked(ATTRIBUTES_BYTES).ok_or_else(version)?;
-            let expires = attributes.last_chunk().map(|bytes| Timestamp(u64::from_be_bytes(*bytes)));
-            Ok((Stamp { commit, expires }, value))
-        }
-        _ => Err(damaged("flags of a version")),
+    if *flags == 0 {
+        return Ok((Stamp { commit, ends: Ends::Never }, rest));
     }
+    let (attributes, value) = rest.split_at_checked(ATTRIBUTES_BYTES).ok_or_else(version)?;
+    let attribute = attributes.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(version)?;
+    let ends = match *flags {
+        EXPIRES => Ends::At(Timestamp(attribute)),
+        LEASE => Ends::Lease(attribute),
+        WITH => Ends::With(LeaseId(attribute)),
+        _ => return Err(damaged("flags of a version")),
+    };
+    Ok((Stamp { commit, ends }, value))
 }
 
 pub(crate) fn to_versioned(bytes: &[u8]) -> Result<Versioned, DataError> {
-    let (Stamp { commit, expires }, value) = read_version(bytes)?;
-    Ok(Versioned { commit, value: Bytes::copy_from_slice(value), expires })
+    let (Stamp { commit, ends }, value) = read_version(bytes)?;
+    Ok(Versioned { commit, value: Bytes::copy_from_slice(value), ends })
 }
 
 /// As [`to_versioned`], without a copy of the value.
 pub(crate) fn to_shared(row: Bytes) -> Result<Versioned, DataError> {
-    let (Stamp { commit, expires }, value) = read_version(&row)?;
+    let (Stamp { commit, ends }, value) = read_version(&row)?;
     let value = row.slice_ref(value);
-    Ok(Versioned { commit, value, expires })
+    Ok(Versioned { commit, value, ends })
 }
 
 /// Appends a key to the keys of one commit.
@@ -109,6 +118,18 @@ pub(crate) fn write_changed_key(out: &mut Vec<u8>, key: &[u8]) {
     let length = u32::try_from(key.len()).expect("a key is bounded far below u32");
     out.extend_from_slice(&length.to_be_bytes());
     out.extend_from_slice(key);
+}
+
+/// The keys of one commit.
+pub(crate) fn read_changed_keys(mut row: &[u8]) -> Result<Vec<&[u8]>, DataError> {
+    let mut keys = Vec::new();
+    while let Some((length, rest)) = row.split_first_chunk() {
+        let key = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
+        let (key, rest) = key.ok_or_else(|| damaged("list of changed keys"))?;
+        keys.push(key);
+        row = rest;
+    }
+    if row.is_empty() { Ok(keys) } else { Err(damaged("list of changed keys")) }
 }
 
 pub(crate) fn damaged(what: &str) -> DataError {
@@ -147,6 +168,21 @@ pub(crate) struct RecordRow {
     /// Another shard is taking its keys over.
     #[prost(bool, tag = "9")]
     pub(crate) frozen: bool,
+    /// Where it is noted what changed before it was cut off another shard. From feature level 7 on.
+    #[prost(message, repeated, tag = "10")]
+    pub(crate) past: Vec<PastRow>,
+    /// As of which epoch of the keyspace the retention was changed last.
+    #[prost(uint64, tag = "11")]
+    pub(crate) retention_epoch: u64,
+}
+
+/// A journal that another shard's replica wrote, up to a place.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct PastRow {
+    #[prost(uint64, tag = "1")]
+    pub(crate) journal: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) until: u64,
 }
 
 /// Of a replica whose shard was cut off another one.
@@ -227,6 +263,10 @@ pub(crate) struct AppliedRow {
     pub(crate) session_stamp: u64,
     #[prost(message, repeated, tag = "6")]
     pub(crate) cuts: Vec<CutRow>,
+    /// The place at which it took over keys of another shard last: of those it is not noted what changed before.
+    /// Builds that do not say noted nothing of it.
+    #[prost(uint64, optional, tag = "7")]
+    pub(crate) joined_at: Option<u64>,
 }
 
 /// A moment that stays readable until another.
@@ -239,6 +279,11 @@ pub(crate) struct CutRow {
 }
 
 impl AppliedRow {
+    /// Since when all changes are noted, as far as the safepoint permits.
+    pub(crate) fn noted_since(&self) -> Timestamp {
+        Timestamp(self.joined_at.unwrap_or(self.last_commit))
+    }
+
     pub(crate) fn session_clock(&self) -> SessionClock {
         SessionClock::new(self.session_time, self.session_stamp)
     }
@@ -302,6 +347,12 @@ pub(crate) struct SummaryRow {
     pub(crate) range_epoch: u64,
     #[prost(bool, tag = "6")]
     pub(crate) frozen: bool,
+    /// How long old versions stay readable; builds that cannot change that do not say.
+    #[prost(uint64, optional, tag = "7")]
+    pub(crate) retention_ms: Option<u64>,
+    /// As of which epoch of the keyspace.
+    #[prost(uint64, tag = "8")]
+    pub(crate) retention_epoch: u64,
 }
 
 #[cfg(test)]

@@ -337,10 +337,10 @@ impl Page<'_> {
         entries > 0 && (entries >= self.spec.limit_entries || self.bytes >= self.spec.limit_bytes)
     }
 
-    fn add(&mut self, key: Bytes, Stamp { commit, expires }: Stamp, value: &[u8]) {
+    fn add(&mut self, key: Bytes, Stamp { commit, ends }: Stamp, value: &[u8]) {
         let value = if self.spec.keys_only { Bytes::new() } else { Bytes::copy_from_slice(value) };
         self.bytes += key.len() + value.len();
-        self.page.entries.push(ScanEntry { key, versioned: Versioned { commit, value, expires } });
+        self.page.entries.push(ScanEntry { key, versioned: Versioned { commit, value, ends } });
     }
 }
 

@@ -41,6 +41,12 @@ impl SessionClock {
         self.now
     }
 
+    /// What it would show after an entry that is stamped so.
+    pub(crate) fn at(mut self, stamp: Timestamp) -> SessionTime {
+        self.advance(stamp);
+        self.now
+    }
+
     /// An entry stamped so by its leader is applied.
     pub(crate) fn advance(&mut self, stamp: Timestamp) {
         let step = stamp.millis().saturating_sub(self.last_stamp).min(STEP_MAX_MS);

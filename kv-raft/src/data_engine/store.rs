@@ -21,6 +21,7 @@ use super::levels::Levels;
 use super::migrate::{FORMAT, migrate, put_format};
 use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
+use super::tail::TailSpace;
 use super::unwritten::UnwrittenBytes;
 use crate::failure::Failure;
 use crate::{direct, failpoint};
@@ -32,6 +33,7 @@ pub(crate) struct Store {
     failure: Failure,
     rows: RowCache,
     unwritten: UnwrittenBytes,
+    tails: Arc<TailSpace>,
     levels: Levels,
 }
 
@@ -70,8 +72,8 @@ impl Store {
             .map_err(|error| opening(dir, &error).in_manifest(manifest.trim_end()))?;
         let rows = RowCache::new(options::row_cache_bytes(options));
         let unwritten = UnwrittenBytes::new(options::unwritten_bytes(options));
-        let levels = Levels::new(options.known_level);
-        let store = Self { db, dir: dir.to_owned(), failure: Failure::default(), rows, unwritten, levels };
+        let (tails, levels) = (TailSpace::new(options::tail_bytes(options)), Levels::new(options.known_level));
+        let store = Self { db, dir: dir.to_owned(), failure: Failure::default(), rows, unwritten, tails, levels };
         let format = store.check_format()?;
         store.check_level()?;
         store.verify(options.verify_bytes).map_err(|error| opening(dir, &error))?;
@@ -171,6 +173,11 @@ impl Store {
     /// What is applied and not written yet.
     pub(crate) fn unwritten(&self) -> &UnwrittenBytes {
         &self.unwritten
+    }
+
+    /// The memory for changes that somebody follows.
+    pub(crate) fn tails(&self) -> &Arc<TailSpace> {
+        &self.tails
     }
 
     pub(crate) fn table(&self, table: Table) -> &ColumnFamily {

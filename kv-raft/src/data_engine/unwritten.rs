@@ -31,44 +31,86 @@ use super::options::Table;
 use super::rows::Stamp;
 use super::store::Store;
 use super::{keys, rows};
+use crate::command::{Ends, LEASED};
 
 /// What a row takes beside its key and value: its place in the table, what allocations round up to, and its place in key order.
 const ROW_OVERHEAD: usize = 144;
 
 /// What the table of the latest state is to hold under a key. In one piece: rows are made on one thread and freed on another.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LatestRow {
-    /// The key, then the row, which is never empty; nothing behind the key if it is deleted.
+    /// The key, then the row; or when the key was deleted.
     bytes: Bytes,
-    key_bytes: usize,
+    key_bytes: u32,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Written,
+    /// The version is that of before.
+    Renewed,
+    Deleted,
 }
 
 impl LatestRow {
-    /// None if the key is deleted.
-    pub(crate) fn new(extent: ExtentId, key: &[u8], version: Option<(Stamp, &[u8])>) -> Self {
-        let row_bytes = version.map_or(0, |(stamp, value)| rows::version_bytes(stamp, value));
-        let mut bytes = Vec::with_capacity(keys::latest_bytes(key) + row_bytes);
+    /// Of a key that was written.
+    pub(crate) fn new(extent: ExtentId, key: &[u8], (stamp, value): (Stamp, &[u8])) -> Self {
+        let row_bytes = rows::version_bytes(stamp, value);
+        Self::made((extent, key), (Kind::Written, row_bytes), |bytes| rows::write_version(bytes, stamp, value))
+    }
+
+    /// Of one that a command deleted which committed then.
+    pub(crate) fn deleted(extent: ExtentId, key: &[u8], commit: Timestamp) -> Self {
+        let commit = commit.0.to_be_bytes();
+        Self::made((extent, key), (Kind::Deleted, commit.len()), |bytes| bytes.extend_from_slice(&commit))
+    }
+
+    /// Of a lease that lasts longer: nobody who follows the key is told.
+    pub(crate) fn renewed(extent: ExtentId, key: &[u8], version: (Stamp, &[u8])) -> Self {
+        Self { kind: Kind::Renewed, ..Self::new(extent, key, version) }
+    }
+
+    fn made((extent, key): (ExtentId, &[u8]), (kind, rest): (Kind, usize), write: impl FnOnce(&mut Vec<u8>)) -> Self {
+        let mut bytes = Vec::with_capacity(keys::latest_bytes(key) + rest);
         keys::write_latest(&mut bytes, extent, key);
-        let key_bytes = bytes.len();
-        if let Some((stamp, value)) = version {
-            rows::write_version(&mut bytes, stamp, value);
-        }
-        Self { bytes: bytes.into(), key_bytes }
+        let key_bytes = u32::try_from(bytes.len()).expect("a key is bounded far below u32");
+        write(&mut bytes);
+        Self { bytes: bytes.into(), key_bytes, kind }
+    }
+
+    pub(super) fn is_renewed(&self) -> bool {
+        self.kind == Kind::Renewed
+    }
+
+    /// When it was deleted, if it was.
+    pub(super) fn deleted_at(&self) -> Option<Timestamp> {
+        let commit = self.parts().1.first_chunk().filter(|_| self.kind == Kind::Deleted);
+        commit.map(|commit| Timestamp(u64::from_be_bytes(*commit)))
     }
 
     fn parts(&self) -> (&[u8], &[u8]) {
-        self.bytes.split_at(self.key_bytes)
+        self.bytes.split_at(self.key_bytes as usize)
     }
 
-    fn key(&self) -> &[u8] {
+    pub(super) fn key(&self) -> &[u8] {
         self.parts().0
     }
 
-    fn row(&self) -> Option<&[u8]> {
-        Some(self.parts().1).filter(|row| !row.is_empty())
+    pub(super) fn shared_key(&self) -> Bytes {
+        self.bytes.slice(..self.key_bytes as usize)
     }
 
-    fn shared_row(&self) -> Option<Bytes> {
+    /// Of key and row.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn row(&self) -> Option<&[u8]> {
+        (self.kind != Kind::Deleted).then(|| self.parts().1)
+    }
+
+    pub(super) fn shared_row(&self) -> Option<Bytes> {
         self.row().map(|row| self.bytes.slice_ref(row))
     }
 }
@@ -103,12 +145,23 @@ pub(crate) struct Changed {
     pub(crate) once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
     /// When the first of the keys written expires that do.
     pub(crate) first_expiry: Option<Timestamp>,
+    /// Encoded keys that live by a lease, and what ends them.
+    pub(crate) leased: Vec<(Bytes, Ends)>,
     /// None for those that are forgotten.
     pub(crate) sessions: Vec<(ClientId, Option<Vec<u8>>)>,
     /// Whether the membership did.
     pub(crate) membership: bool,
     /// The first check that found the content different.
     pub(crate) quarantined: Option<u64>,
+}
+
+impl Changed {
+    /// A key was written that ends so.
+    pub(crate) fn note_leased(&mut self, key: &[u8], ends: Ends) {
+        if ends.marked() == Some(LEASED) {
+            self.leased.push((Bytes::copy_from_slice(key), ends));
+        }
+    }
 }
 
 /// What several chunks changed.
@@ -126,7 +179,7 @@ struct Gathered {
 
 impl Gathered {
     fn add(&mut self, changed: Changed, progress: Arc<Progress>) {
-        let Changed { latest, once, first_expiry: _, sessions, membership, quarantined } = changed;
+        let Changed { latest, once, first_expiry: _, leased: _, sessions, membership, quarantined } = changed;
         for row in latest {
             self.bytes += row.bytes.len();
             match self.latest.replace(row) {
@@ -363,7 +416,7 @@ mod tests {
             common in proptest::collection::vec(any::<u8>(), 0..20),
             ends in proptest::collection::vec(proptest::collection::vec(0_u8..3, 0..40), 0..60),
         ) {
-            let row = |end: Vec<u8>| LatestRow::new(ExtentId(1), &[common.as_slice(), &end].concat(), None);
+            let row = |end: Vec<u8>| LatestRow::deleted(ExtentId(1), &[common.as_slice(), &end].concat(), Timestamp(1));
             let rows: HashSet<_, RandomState> = ends.into_iter().map(row).collect();
             let mut expected: Vec<_> = rows.iter().map(LatestRow::key).collect();
             expected.sort_unstable();

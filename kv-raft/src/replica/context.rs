@@ -233,6 +233,12 @@ impl RaftContext {
         *self.shared.cores_used.lock()
     }
 
+    /// The running replicas that do not sleep: only these can have transactions that go on.
+    #[must_use]
+    pub fn awake(&self) -> Vec<Arc<Replica>> {
+        self.shared.awake()
+    }
+
     /// Ends the scheduled work; replicas are stopped before, transport and engines after.
     pub async fn shutdown(&self) {
         self.shared.cancel.cancel();

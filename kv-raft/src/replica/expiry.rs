@@ -44,25 +44,37 @@ impl Replica {
         let (view, now) = (self.view().map_err(|_| ProposeError::Stopped)?, self.context.clock.now());
         let found = spawn_blocking(move || view.expired(now, KEYS_FOUND)).await;
         let Ok(Ok(expired)) = found else { return Err(ProposeError::Stopped) };
-        for expired in expired.chunks(KEYS_AT_ONCE) {
+        let operations: Vec<_> =
+            expired.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
+        self.collect(&operations).await?;
+        // Those that a transaction goes by stay until it has ended.
+        Ok(expired.len() == KEYS_FOUND && self.is_unlocked())
+    }
+
+    /// Has keys removed whose time is over, many at once.
+    pub(super) async fn collect(&self, operations: &[Operation<'_>]) -> Result<(), ProposeError> {
+        for operations in operations.chunks(KEYS_AT_ONCE) {
             let begun = Instant::now();
-            let operations =
-                expired.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
-            self.propose(EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations })).await?;
-            self.context.metrics.expired.inc_by(expired.len() as u64);
+            let command = Command { session: None, conditions: Vec::new(), operations: operations.to_vec() };
+            self.propose(EncodedCommand::new(&command)).await?;
+            self.context.metrics.expired.inc_by(operations.len() as u64);
             // Some of the time is for others.
             sleep(begun.elapsed() / 4).await;
         }
-        // Those that a transaction goes by stay until it has ended.
-        Ok(expired.len() == KEYS_FOUND && self.is_unlocked())
+        Ok(())
     }
 
     /// Has the log reach a time that this leader's clock has reached.
     pub async fn reach(&self, at: Timestamp) -> Result<(), ReadError> {
         if self.view()?.last_commit() < at {
-            let nothing = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
-            self.propose(EncodedCommand::new(&nothing)).await?;
+            self.propose_nothing().await?;
         }
         Ok(())
+    }
+
+    /// Has the log's time come to what this leader's clock shows.
+    pub(super) async fn propose_nothing(&self) -> Result<(), ProposeError> {
+        let nothing = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
+        self.propose(EncodedCommand::new(&nothing)).await.map(drop)
     }
 }

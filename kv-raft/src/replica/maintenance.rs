@@ -99,11 +99,15 @@ pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
     repeat(&shared, period, || shared.replicas().iter().for_each(|replica| replica.consider_check(check))).await;
 }
 
-/// Has the shards led here remove keys that have expired.
+/// Has the shards led here remove keys that have expired, and leases that were not renewed, and keep the past for as long as is wanted.
 pub(super) async fn expire(shared: Arc<Shared>) {
     let look = || {
         let now = Timestamp::from_millis(shared.clock.wall_millis());
-        shared.replicas().iter().for_each(|replica| replica.consider_expired(now));
+        for replica in shared.replicas() {
+            replica.consider_expired(now);
+            replica.consider_leases(now);
+            replica.consider_retention(now);
+        }
     };
     repeat(&shared, EXPIRY_LOOK, look).await;
 }

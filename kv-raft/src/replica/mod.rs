@@ -36,6 +36,8 @@ mod merge;
 mod split;
 
 mod expiry;
+mod leases;
+mod retention;
 
 mod membership;
 
@@ -81,8 +83,9 @@ use self::load::Load;
 use self::proposals::Proposals;
 use self::quorum::Silence;
 use self::reads::Reads;
+use self::retention::Wanted;
 use self::sleep::Sleep;
-use crate::data_engine::{CreateError, DataEngine, DataError, Locks, NewReplica, NextExpiry, ReplicaRecord};
+use crate::data_engine::{CreateError, DataEngine, DataError, Leased, Locks, NewReplica, NextExpiry, ReplicaRecord};
 use crate::failpoint;
 use crate::held::Holds;
 use crate::log_store::{LogEngine, LogStore};
@@ -127,9 +130,15 @@ pub struct Replica {
     candidacy: Candidacy,
     handover: Handover,
     expiries: Arc<NextExpiry>,
+    /// Keys that live by a lease.
+    leased: Arc<Leased>,
     locks: Arc<Locks>,
     /// A task removes keys that have expired.
     removes_expired: AtomicBool,
+    ends_leases: AtomicBool,
+    /// Since when its leader knows of leases.
+    led_since: parking_lot::Mutex<Option<std::time::Instant>>,
+    retention: Wanted,
     /// Last index known to be applied durably.
     durable: AtomicU64,
     checks: Checks,
@@ -161,6 +170,7 @@ impl Replica {
         let (views, needed) = (machine.checks(), machine.needed());
         let holding = shared.data.holding(shard)?;
         let (quarantined, expiries) = (holding.watch_quarantine(), Arc::clone(&holding.expiries));
+        let leased = Arc::clone(&holding.leased);
         let locks = Arc::clone(&holding.locks);
 
         // A process that just began does not know to whom its former self gave a lease; a new replica has none.
@@ -193,8 +203,12 @@ impl Replica {
             candidacy: Candidacy::new(votes_from),
             handover: Handover::default(),
             expiries,
+            leased,
             locks,
             removes_expired: AtomicBool::new(false),
+            ends_leases: AtomicBool::new(false),
+            led_since: parking_lot::Mutex::default(),
+            retention: Wanted::default(),
             durable: AtomicU64::new(record.applied.map_or(0, |applied| applied.index)),
             checks: Checks::new(),
             quarantined,

@@ -4,7 +4,7 @@
 //! wait for the next. Clocks are trusted only where the caller asked for a lease.
 //!
 //! A snapshot read at T must see every commit at or before T, now and for ever. Commit timestamps rise in log order,
-//! so it suffices that some applied commit is at or after T; if none is, a command that does nothing makes one.
+//! so it suffices that some applied commit is at or after T, on any replica; if none is, the leader has a command that does nothing make one.
 //!
 //! A follower tells how old its state is at most by asking: what it has applied up to the index that the leader
 //! confirmed is no older than the moment at which it asked. The answer serves every read whose bound reaches back to
@@ -155,6 +155,7 @@ impl Replica {
                 self.recent_view(index).await
             }
             ReadMode::Stale { max_staleness: None } => self.view(),
+            ReadMode::Snapshot { at } if !self.is_leader() => Box::pin(self.snapshot_here(at)).await,
             ReadMode::Snapshot { at } => {
                 self.check_reads_here()?;
                 self.touch_and_wake();
@@ -202,6 +203,18 @@ impl Replica {
             Some(index) => Ok(index),
             None => self.confirmed(Witness::Leader).await,
         }
+    }
+
+    /// What a follower has that has applied a commit at or after a timestamp: no other comes before that any more.
+    async fn snapshot_here(&self, at: Timestamp) -> Result<ReadView, ReadError> {
+        self.check_runs()?;
+        let view = self.view()?;
+        if view.last_commit() >= at {
+            return Ok(view);
+        }
+        let index = self.confirmed(Witness::Leader).await?;
+        let view = self.recent_view(index).await?;
+        if view.last_commit() >= at { Ok(view) } else { Err(ReadError::NotLeader { leader: self.leader() }) }
     }
 
     /// A follower asks for [`Replica::read_index`].
@@ -364,6 +377,12 @@ impl Replica {
             Err(_) if self.stopping.is_cancelled() => Err(ReadError::Stopped),
             Err(_) => Err(ReadError::Fatal("consensus has ended".to_owned())),
         }
+    }
+
+    /// The commit timestamp of what was applied here last; 0 if the replica is gone.
+    #[must_use]
+    pub fn last_commit(&self) -> Timestamp {
+        self.context.data.holding(self.shard).map_or(Timestamp(0), |held| held.last_commit())
     }
 
     pub(super) fn view(&self) -> Result<ReadView, ReadError> {

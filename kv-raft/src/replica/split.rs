@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
+use kv_proto::levels::LEASES;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{MembershipError, ProposeError, ReadError, Replica};
@@ -61,7 +62,8 @@ impl Replica {
             failpoint!("split.propose");
             let (key, leader) = (key.to_vec(), self.replica.0);
             let split = Split { key, child: child.0, range_epoch, leader };
-            self.order(&Order::Split(split)).await?;
+            let has_past = self.context.data.level() >= LEASES;
+            self.order(&if has_past { Order::SplitWithPast(split) } else { Order::Split(split) }).await?;
         }
         self.is_split(key, range_epoch)?.ok_or(MembershipError::Busy)
     }

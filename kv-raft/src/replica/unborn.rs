@@ -42,7 +42,7 @@ pub(super) async fn expected(
             while let Some(entry) = entries.next().await {
                 let entry = entry.map_err(|error| failed(shard, error))?;
                 let EntryPayload::Normal(batch) = &entry.payload else { continue };
-                if let Some((_, Order::Split(split))) = batch.changes_range()
+                if let Some((_, Order::Split(split) | Order::SplitWithPast(split))) = batch.changes_range()
                     && orphans.contains_key(&ShardId(split.child))
                     // What was proposed again may never have been committed.
                     && expected.insert(ShardId(split.child))

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kv_proto::ids::{JournalId, ShardId};
 use kv_proto::timestamp::Timestamp;
 use openraft::EntryPayload;
@@ -20,10 +21,10 @@ use super::overlay::Overlay;
 use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
-use crate::command::{Command, Operation, Replies, Reply};
+use crate::command::{Command, Ends, LEASED, Operation, Replies, Reply};
 use crate::data_engine::rows::Stamp;
 use crate::data_engine::{
-    Areas, Changed, DataEngine, DataError, Held, Holding, LatestRow, Part, Progress, Store, Table, keys, rows,
+    Areas, Changed, DataEngine, DataError, Held, Holding, LatestRow, Noted, Part, Progress, Store, Table, keys, rows,
 };
 use crate::order::Order;
 use crate::types::{Entry, LogId, StoredMembership};
@@ -93,6 +94,8 @@ impl Core {
         holding.locks.clear();
         let mut transactions = load_transactions(engine.store(), &holding, &holding.progress())?;
         transactions.release()?;
+        // Who followed at a node that is lost now may come here, for what the log is about to bring back.
+        holding.tail.begin(engine.store().tails(), &holding.progress());
         let mut core = Self { engine, holding, sessions: Sessions::default(), transactions };
         core.reload_sessions()?;
         Ok(core)
@@ -172,6 +175,8 @@ impl Core {
         let mut changed = Changed::default();
         changed.latest.reserve(chunk.operations);
         let mut replies = Vec::with_capacity(chunk.entries.len());
+        // For those who follow: the place of each command that changed keys, and where its rows end.
+        let mut followed = holding.tail.is_kept().then(Vec::new);
         for (log_id, content) in &chunk.entries {
             assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
             progress.applied = Some(*log_id);
@@ -207,7 +212,11 @@ impl Core {
                         };
                         let commit = commit.max(written);
                         let place = Place { areas: &areas, journal, commit, index: log_id.index, place };
+                        let before = changed.latest.len();
                         put(&mut changed, &place, written, edits, &mut overlay)?;
+                        if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
+                            ends.push((commit, changed.latest.len()));
+                        }
                         progress.last_commit = commit;
                         progress.safepoint = holding.safepoint_at(overlay.cuts_mut(), commit, progress.safepoint);
                         answers.push(reply);
@@ -220,12 +229,18 @@ impl Core {
         changed.sessions = self.sessions.take_changed();
         progress.session_clock = self.sessions.clock();
         let (quarantined, first_expiry) = (changed.quarantined, changed.first_expiry);
-        let progress = Arc::new(progress);
+        let leased = std::mem::take(&mut changed.leased);
+        let (last_commit, progress) = (progress.last_commit, Arc::new(progress));
+        let followed = followed.map(|ends| Noted::new(&changed.latest, &ends));
         holding.raise_floor(progress.safepoint);
         holding.unwritten.add(&store, changed, Arc::clone(&progress));
         holding.publish(progress);
+        if let Some(noted) = followed {
+            holding.tail.push(noted, last_commit);
+        }
         self.transactions.release()?;
         first_expiry.into_iter().for_each(|expires| holding.expiries.came(expires));
+        holding.leased.came(leased);
         if let Some(checked) = quarantined {
             holding.quarantine(checked);
         }
@@ -285,15 +300,21 @@ fn put<'a>(
                 let row = rows::version(stamp, &value);
                 changed.once.push((Table::History, keys::history(at.areas.of(key), key, commit), Some(row)));
             }
-            Edit::Put { key, value, expires } => {
-                let stamp = Stamp { commit, expires };
-                changed.latest.push(LatestRow::new(at.areas.of(key), key, Some((stamp, &value))));
-                changed.first_expiry = changed.first_expiry.into_iter().chain(expires).min();
+            Edit::Put { key, value, ends } => {
+                let stamp = Stamp { commit, ends };
+                changed.latest.push(LatestRow::new(at.areas.of(key), key, (stamp, &value)));
+                changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
+                changed.note_leased(key, ends);
                 overlay.record(key, || Some((stamp, value)));
                 note(key);
             }
+            Edit::Renew { key, value, stamp } => {
+                changed.latest.push(LatestRow::renewed(at.areas.of(key), key, (stamp, &value)));
+                changed.note_leased(key, stamp.ends);
+                overlay.record(key, || Some((stamp, value)));
+            }
             Edit::Delete { key } => {
-                changed.latest.push(LatestRow::new(at.areas.of(key), key, None));
+                changed.latest.push(LatestRow::deleted(at.areas.of(key), key, commit));
                 overlay.record(key, || None);
                 note(key);
             }
@@ -301,10 +322,13 @@ fn put<'a>(
                 changed.once.push((Table::Meta, keys::meta_expiry(at.areas.of(key), expires, key), Some(Vec::new())));
             }
             Edit::Unmark { key, expires } => {
+                if expires == LEASED {
+                    changed.leased.push((Bytes::copy_from_slice(key), Ends::Never));
+                }
                 changed.once.push((Table::Meta, keys::meta_expiry(at.areas.of(key), expires, key), None));
             }
             Edit::Settle { tag, outcome } => overlay.sessions_mut().settle(&tag, outcome),
-            Edit::Cut { keep_ms } => overlay.cuts_mut().keep(commit, keep_ms),
+            Edit::Cut { keep_ms, since } => overlay.cuts_mut().keep_since(since, commit, keep_ms),
             Edit::Hold { id, held } => {
                 let row = held.as_deref().map(Held::encode);
                 changed.once.push((Table::Meta, keys::meta_transaction(at.journal, id), row));

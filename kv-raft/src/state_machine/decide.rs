@@ -2,7 +2,8 @@
 //!
 //! Invariants: nothing but its arguments decides; a refusal changes no key; the first condition that does not hold is
 //! the one reported; a write that was refused once is never applied later; within a command a later operation sees an
-//! earlier one; a key has expired once a command commits at or after that time, for all replicas alike, and does not come back;
+//! earlier one; a key has expired once a command commits at or after that time, for all replicas alike, and does not come back; a lease ends by the
+//! shard's session clock, in which time that nobody could write does not count;
 //! what a prepared transaction has locked is not touched.
 //!
 //! Not here: where the state is read from (overlay); how edits are written (apply); steps of transactions over several shards (steps).
@@ -11,15 +12,17 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kv_proto::ids::ShardId;
+use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::key_range::KeyRange;
+use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::timestamp::Timestamp;
 
 use super::session::{Admission, Outcome, Remembered, Sessions};
 use super::steps;
 use super::transactions::Transactions;
 use crate::command::{
-    Command, Condition, Expected, Operation, Reply, SEAL_MARK_BYTES, SessionTag, Versioned, seal_mark,
+    Command, Condition, Ends, Expected, Expiry, LEASED, Operation, Reply, SEAL_MARK_BYTES, SessionTag, Versioned,
+    seal_mark,
 };
 use crate::data_engine::rows::Stamp;
 use crate::data_engine::{Access, Held};
@@ -57,8 +60,10 @@ pub(crate) trait View {
 pub(crate) enum Edit<'a> {
     /// Keeps a version that ends with this commit.
     Keep { key: &'a [u8], stamp: Stamp, value: Vec<u8> },
-    /// Writes a key; None for one that does not expire.
-    Put { key: &'a [u8], value: Cow<'a, [u8]>, expires: Option<Timestamp> },
+    /// Writes a key.
+    Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends },
+    /// Has a lease last longer: its version stays what it is.
+    Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: Stamp },
     /// Deletes a key that exists.
     Delete { key: &'a [u8] },
     /// Marks a key, so that it is found once it has expired.
@@ -67,8 +72,8 @@ pub(crate) enum Edit<'a> {
     Unmark { key: &'a [u8], expires: Timestamp },
     /// Records the write in its session: what became of it, or that it came again.
     Settle { tag: SessionTag, outcome: Option<Outcome> },
-    /// Keeps the state as of this commit readable for a while.
-    Cut { keep_ms: u64 },
+    /// Keeps the state as of this commit readable for a while, and since an earlier moment if there is one.
+    Cut { keep_ms: u64, since: Option<Timestamp> },
     /// What is held of a transaction from now on.
     Hold { id: TransactionId, held: Option<Box<Held>> },
 }
@@ -120,8 +125,12 @@ pub(crate) fn decide<'a, V: View>(
 
 /// That the moment of this command stays readable, if it asks for that.
 pub(super) fn cut<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
+    let since = command
+        .operations
+        .iter()
+        .find_map(|operation| if let Operation::Since { at } = operation { Some(*at) } else { None });
     command.operations.iter().find_map(|operation| {
-        if let Operation::Cut { keep_ms } = operation { Some(Edit::Cut { keep_ms: *keep_ms }) } else { None }
+        if let Operation::Cut { keep_ms } = operation { Some(Edit::Cut { keep_ms: *keep_ms, since }) } else { None }
     })
 }
 
@@ -140,10 +149,10 @@ pub(super) fn refusal<V: View>(
             }
         } else if !holds(view, at, condition)? {
             let current = view.version(condition.key)?.filter(|version| version.stamp.is_alive(at));
-            let current = current.map(|Version { stamp: Stamp { commit, expires }, value }| Versioned {
+            let current = current.map(|Version { stamp: Stamp { commit, ends }, value }| Versioned {
                 commit,
                 value: Bytes::from(value.into_owned()),
-                expires,
+                ends,
             });
             return Ok(Some(Reply::Refused { condition: position, current }));
         }
@@ -163,17 +172,21 @@ pub(super) fn operate<'a, V: View>(
     let mut deleted = 0;
     for operation in operations {
         match *operation {
-            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), None)?,
+            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), Ends::Never)?,
             Operation::PutUntil { key, value, expiry } => {
                 changes.unmark(key)?;
-                changes.put(key, Cow::Borrowed(value), Some(expiry.of(commit)))?;
+                changes.put(key, Cow::Borrowed(value), changes.ends(expiry))?;
             }
             Operation::Delete { key } => deleted += u32::from(changes.delete(key)?),
-            Operation::Expire { key, expiry } => changes.expire(key, expiry.map(|expiry| expiry.of(commit)))?,
+            Operation::Expire { key, expiry } => {
+                changes.expire(key, expiry.map(|expiry| changes.ends(expiry)).unwrap_or_default())?;
+            }
             // What a transaction goes by stays as it is.
-            Operation::Collect { key, .. } if view.transactions().is_locked(key, Access::Write) => {}
-            Operation::Collect { key, expired } => changes.collect(key, expired)?,
-            Operation::Step(_) | Operation::Cut { .. } | Operation::Otherwise => {}
+            Operation::Collect { key, .. } | Operation::Release { key, .. }
+                if view.transactions().is_locked(key, Access::Write) => {}
+            Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
+            Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
+            Operation::Step(_) | Operation::Cut { .. } | Operation::Since { .. } | Operation::Otherwise => {}
         }
     }
     Ok((changes.edits, deleted))
@@ -219,6 +232,11 @@ fn has_others<V: View>(
     Ok(found)
 }
 
+/// A moment as a timestamp can have it.
+fn within_time(ms: u64) -> Timestamp {
+    Timestamp::from_millis(ms.min(EXPIRES_MS_MAX))
+}
+
 /// The edits of one command so far.
 struct Changes<'a, 'v, V> {
     view: &'v V,
@@ -229,6 +247,21 @@ struct Changes<'a, 'v, V> {
 }
 
 impl<'a, V: View> Changes<'a, '_, V> {
+    /// What ends a version that is written now.
+    fn ends(&self, expiry: Expiry) -> Ends {
+        match expiry {
+            Expiry::After(ms) => Ends::At(within_time(self.commit.millis().saturating_add(ms))),
+            Expiry::At(ms) => Ends::At(within_time(ms)),
+            Expiry::Lease(ms) => Ends::Lease(self.lived().saturating_add(ms)),
+            Expiry::With(lease) => Ends::With(lease),
+        }
+    }
+
+    /// What leases end by.
+    fn lived(&self) -> u64 {
+        self.view.sessions().clock().now().0
+    }
+
     fn touch(&mut self, key: &'a [u8], left: Option<Stamp>) {
         if let Some(touched) = &mut self.touched {
             touched.insert(key, left);
@@ -244,11 +277,11 @@ impl<'a, V: View> Changes<'a, '_, V> {
         self.touched(key).map_or_else(|| self.view.stamp(key), Ok)
     }
 
-    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, expires: Option<Timestamp>) -> Result<(), V::Error> {
+    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Ends) -> Result<(), V::Error> {
         self.keep(key)?;
-        self.touch(key, Some(Stamp { commit: self.commit, expires }));
-        self.edits.extend(expires.map(|expires| Edit::Mark { key, expires }));
-        self.edits.push(Edit::Put { key, value, expires });
+        self.touch(key, Some(Stamp { commit: self.commit, ends }));
+        self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
+        self.edits.push(Edit::Put { key, value, ends });
         Ok(())
     }
 
@@ -262,10 +295,8 @@ impl<'a, V: View> Changes<'a, '_, V> {
         Ok(found.is_alive(self.commit))
     }
 
-    fn expire(&mut self, key: &'a [u8], expires: Option<Timestamp>) -> Result<(), V::Error> {
-        if !self.found(key)?.is_some_and(|found| found.is_alive(self.commit)) {
-            return Ok(());
-        }
+    fn expire(&mut self, key: &'a [u8], ends: Ends) -> Result<(), V::Error> {
+        let Some(found) = self.found(key)?.filter(|found| found.is_alive(self.commit)) else { return Ok(()) };
         let written = self.edits.iter().rev().find_map(|edit| {
             let Edit::Put { key: written, value, .. } = edit else { return None };
             (*written == key).then(|| value.clone())
@@ -274,16 +305,29 @@ impl<'a, V: View> Changes<'a, '_, V> {
             Some(value) => Some(value),
             None => self.view.version(key)?.map(|version| Cow::Owned(version.value.into_owned())),
         };
+        let Some(value) = value else { return Ok(()) };
+        if let (Ends::Lease(_), Ends::Lease(_)) = (found.ends, ends) {
+            let stamp = Stamp { ends, ..found };
+            self.touch(key, Some(stamp));
+            self.edits.push(Edit::Renew { key, value, stamp });
+            return Ok(());
+        }
         self.unmark(key)?;
-        value.map_or(Ok(()), |value| self.put(key, value, expires))
+        self.put(key, value, ends)
     }
 
-    /// A key that was written again since has another mark, or none.
-    fn collect(&mut self, key: &'a [u8], expired: Timestamp) -> Result<(), V::Error> {
-        let is_of_mark = self.found(key)?.is_some_and(|found| found.expires == Some(expired));
-        if !is_of_mark {
+    /// A key that was written again since has another mark, or none. `ended` is a lease that has.
+    fn collect(&mut self, key: &'a [u8], expired: Timestamp, ended: Option<LeaseId>) -> Result<(), V::Error> {
+        let ends = self.found(key)?.map(|found| found.ends).unwrap_or_default();
+        let is_over = match ends {
+            Ends::Never => false,
+            Ends::At(at) => at <= self.commit,
+            Ends::Lease(until) => until <= self.lived(),
+            Ends::With(lease) => ended == Some(lease),
+        };
+        if ends.marked() != Some(expired) {
             self.edits.push(Edit::Unmark { key, expires: expired });
-        } else if expired <= self.commit {
+        } else if is_over {
             self.delete(key)?;
         }
         Ok(())
@@ -292,15 +336,16 @@ impl<'a, V: View> Changes<'a, '_, V> {
     /// Removes the mark of what is under a key now. A put that does not expire leaves it, since it does not look: it is found to be
     /// of no key when its time has come.
     fn unmark(&mut self, key: &'a [u8]) -> Result<(), V::Error> {
-        let expires = self.found(key)?.and_then(|found| found.expires);
+        let expires = self.found(key)?.and_then(|found| found.ends.marked());
         self.edits.extend(expires.map(|expires| Edit::Unmark { key, expires }));
         Ok(())
     }
 
-    /// What the command itself wrote before never was a version of its own.
+    /// What the command itself wrote before never was a version of its own. A lease that it renewed still has its version.
     fn keep(&mut self, key: &'a [u8]) -> Result<(), V::Error> {
+        let is_own = |left: Option<Stamp>| left.is_none_or(|left| left.commit == self.commit);
         if self.view.keeps_history()
-            && self.touched(key).is_none()
+            && !self.touched(key).is_some_and(is_own)
             && let Some(Version { stamp, value }) = self.view.version(key)?
         {
             self.edits.push(Edit::Keep { key, stamp, value: value.into_owned() });

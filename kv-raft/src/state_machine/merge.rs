@@ -14,7 +14,8 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::WriteBatch;
 
 use super::apply::Core;
-use crate::data_engine::rows::{CutRow, read_version};
+use crate::command::Ends;
+use crate::data_engine::rows::{CutRow, Stamp, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
 use crate::data_engine::{Cuts, DataError, Part, Progress, Table, keys};
 use crate::order::Piece;
@@ -67,8 +68,16 @@ impl Core {
         let store = self.engine().store();
         let (extent, _) = self.engine().allot()?;
         for (key, row) in &piece.latest {
-            batch.put_cf(store.table(Table::Latest), Part::Latest.under(extent.id().0, key), row);
-            if let Some(expires) = read_version(row)?.0.expires {
+            let latest = Part::Latest.under(extent.id().0, key);
+            let (stamp, value) = read_version(row)?;
+            if let Ends::Lease(until) = stamp.ends {
+                // What is left of it is the same by this shard's clock.
+                let ends = Ends::Lease(progress.session_clock.now().0 + until.saturating_sub(piece.session_time));
+                batch.put_cf(store.table(Table::Latest), latest, version(Stamp { ends, ..stamp }, value));
+            } else {
+                batch.put_cf(store.table(Table::Latest), latest, row);
+            }
+            if let Some(expires) = stamp.ends.marked() {
                 batch.put_cf(store.table(Table::Meta), keys::meta_expiry(extent.id(), expires, key), []);
             }
         }
@@ -82,6 +91,7 @@ impl Core {
         progress.range = wider;
         progress.range_epoch += 1;
         (progress.last_commit, progress.safepoint, progress.cuts) = (last_commit, safepoint, cuts);
+        progress.joined_at = last_commit;
         Ok(())
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Arguments of `write`: `put.K=V`, `delete=K`, conditions `is.K=V`, `at.K=TIMESTAMP`, `exists=K`, `absent=K`,
 //! `alone.FROM=BEFORE`, a session `client=N seq=N low=N`, and the leader's stamp `time=MILLIS`. After `ttl=MILLIS` what is put expires; `expire=K` changes when, to
-//! never without a `ttl`, and `collect.K=MILLIS` removes what is left. `pass seconds=N` has the leader write every second for so
+//! never without a `ttl`, and `collect.K=MILLIS` removes what is left. After `lease=MILLIS` a key is a lease, which `expire=K` renews and
+//! `collect.K=lease` ends; after `with=N` it lives as long as lease N, whose end `release.K=N` tells. `pass seconds=N` has the leader write every second for so
 //! long. Timestamps are shown as milliseconds and counter.
 //!
 //! Steps of a transaction over several shards, of which this is shard 1, are commands of their own with the same arguments: `prepare`
@@ -16,7 +17,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use goldenscript::{Argument, Context};
-use kv_proto::ids::{ClientId, Sequence, ShardId};
+use kv_proto::ids::{ClientId, LeaseId, Sequence, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
@@ -24,7 +25,7 @@ use super::decide::{Decision, Edit, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::Transactions;
-use crate::command::{Command, Condition, Expected, Expiry, Operation, Reply, SessionTag};
+use crate::command::{Command, Condition, Ends, Expected, Expiry, LEASED, Operation, Reply, SessionTag};
 use crate::data_engine::Held;
 use crate::data_engine::rows::Stamp;
 use crate::transaction::{Commit, Prepared, Step, encode_participants};
@@ -77,6 +78,20 @@ fn stamp(timestamp: Timestamp) -> String {
     format!("{}.{}", timestamp.millis(), timestamp.0 & 0xffff)
 }
 
+/// Under which time a key is marked.
+fn mark(expires: Timestamp) -> String {
+    if expires == LEASED { "its lease".to_owned() } else { stamp(expires) }
+}
+
+fn until(ends: Ends) -> String {
+    match ends {
+        Ends::Never => String::new(),
+        Ends::At(at) => format!(" until {}", stamp(at)),
+        Ends::Lease(until) => format!(" unless renewed until {until}"),
+        Ends::With(lease) => format!(" as long as lease {lease}"),
+    }
+}
+
 fn parse_stamp(text: &str) -> Result<Timestamp, Box<dyn Error>> {
     let (millis, counter) = text.split_once('.').ok_or("a timestamp is MILLIS.COUNTER")?;
     Ok(Timestamp(Timestamp::from_millis(millis.parse()?).0 + counter.parse::<u64>()?))
@@ -100,12 +115,18 @@ impl Model {
                 }),
                 "ttl" => expiry = Some(Expiry::After(value.parse()?)),
                 "until" => expiry = Some(Expiry::At(value.parse()?)),
+                "lease" => expiry = Some(Expiry::Lease(value.parse()?)),
+                "with" => expiry = Some(Expiry::With(LeaseId(value.parse()?))),
+                "release" => {
+                    command.operations.push(Operation::Release { key, lease: LeaseId(value.parse()?) });
+                }
                 "expire" => command.operations.push(Operation::Expire { key, expiry }),
                 "collect" => {
-                    let expired = Timestamp::from_millis(value.parse()?);
+                    let expired = if value == "lease" { LEASED } else { Timestamp::from_millis(value.parse()?) };
                     command.operations.push(Operation::Collect { key, expired });
                 }
                 "otherwise" => command.operations.push(Operation::Otherwise),
+                "since" => command.operations.push(Operation::Since { at: parse_stamp(value)? }),
                 "cut" => command.operations.push(Operation::Cut { keep_ms: value.parse()? }),
                 "delete" => command.operations.push(Operation::Delete { key }),
                 "is" => command.conditions.push(condition(Expected::Value(value.as_bytes()))),
@@ -193,13 +214,16 @@ impl Model {
                 Edit::Keep { key, stamp: Stamp { commit: start, .. }, value } => {
                     writeln!(out, "  keep {}={} of [{}, {})", text(key), text(&value), stamp(start), stamp(commit))
                 }
-                Edit::Put { key, value, expires } => {
-                    self.keys.insert(key.to_vec(), (Stamp { commit, expires }, value.to_vec()));
-                    let until = expires.map(|expires| format!(" until {}", stamp(expires))).unwrap_or_default();
-                    writeln!(out, "  put {}={}{until}", text(key), text(&value))
+                Edit::Put { key, value, ends } => {
+                    self.keys.insert(key.to_vec(), (Stamp { commit, ends }, value.to_vec()));
+                    writeln!(out, "  put {}={}{}", text(key), text(&value), until(ends))
                 }
-                Edit::Mark { key, expires } => writeln!(out, "  mark {} for {}", text(key), stamp(expires)),
-                Edit::Unmark { key, expires } => writeln!(out, "  unmark {} for {}", text(key), stamp(expires)),
+                Edit::Renew { key, value, stamp: renewed } => {
+                    self.keys.insert(key.to_vec(), (renewed, value.to_vec()));
+                    writeln!(out, "  renew {}={}{}", text(key), text(&value), until(renewed.ends))
+                }
+                Edit::Mark { key, expires } => writeln!(out, "  mark {} for {}", text(key), mark(expires)),
+                Edit::Unmark { key, expires } => writeln!(out, "  unmark {} for {}", text(key), mark(expires)),
                 Edit::Delete { key } => {
                     self.keys.remove(key);
                     writeln!(out, "  delete {}", text(key))
@@ -213,7 +237,10 @@ impl Model {
                     };
                     writeln!(out, "  {what} write {} of client {}", tag.sequence, tag.client)
                 }
-                Edit::Cut { keep_ms } => writeln!(out, "  keep this moment for {keep_ms} ms"),
+                Edit::Cut { keep_ms, since: None } => writeln!(out, "  keep this moment for {keep_ms} ms"),
+                Edit::Cut { keep_ms, since: Some(at) } => {
+                    writeln!(out, "  keep all since {} for {keep_ms} ms", at.0)
+                }
                 Edit::Hold { id, held } => {
                     let what = match held.as_deref() {
                         Some(Held::Prepared { .. }) => "hold back",
@@ -335,6 +362,11 @@ proptest::proptest! {
 #[test]
 fn a_key_expires_when_the_log_has_reached_its_time_and_does_not_come_back() {
     run("expiry");
+}
+
+#[test]
+fn a_lease_ends_once_it_was_not_renewed_for_its_time_and_what_it_kept_goes_with_it() {
+    run("leases");
 }
 
 #[test]

@@ -102,7 +102,7 @@ impl SnapshotSink {
         if received.count() != files {
             return refuse(format!("{files} files were announced, {} came", received.count()));
         }
-        Ok(SnapshotData::Received(received))
+        Ok(SnapshotData::Received(Box::new(received)))
     }
 
     async fn run<T: Send + 'static>(
@@ -190,7 +190,7 @@ impl ReceivedSnapshot {
 }
 
 /// Makes and takes all files within one node.
-pub(super) async fn copy(view: SnapshotView, mut sink: SnapshotSink) -> Result<ReceivedSnapshot, DataError> {
+pub(super) async fn copy(view: Box<SnapshotView>, mut sink: SnapshotSink) -> Result<Box<ReceivedSnapshot>, DataError> {
     let mut source = SnapshotSource::new(view, sink.extent())?;
     let mut files = 0;
     while let Some(made) = source.next_file().await? {

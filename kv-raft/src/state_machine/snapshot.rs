@@ -21,21 +21,23 @@ use rocksdb::{ErrorKind, IngestExternalFileOptions, WriteBatch};
 use super::ShardSnapshot;
 use super::apply::{Core, load_transactions};
 use super::sink::ReceivedSnapshot;
+use crate::clock::millis;
 use crate::data_engine::rows::{self, SummaryRow};
 use crate::data_engine::{
-    Areas, Cuts, DataEngine, DataError, Extent, HeldSafepoint, Holding, Journal, Pinned, Progress, Store, Table,
+    Areas, Cuts, DataEngine, DataError, Extent, HeldSafepoint, Holding, Journal, Past, Pinned, Progress, Store, Table,
     format1, keys,
 };
 use crate::failpoint;
 use crate::held::{Held, Holds};
 use crate::types::{LogId, ShardRaft, SnapshotMeta, StoredMembership};
 
-/// What openraft hands around as a snapshot: cheap, holds no data in memory.
+/// What openraft hands around as a snapshot: cheap, holds no data in memory. Small, since every replica has queues with
+/// room for thousands.
 pub enum SnapshotData {
     /// A consistent view of a replica held here; to be sent by a [`SnapshotSource`](super::SnapshotSource).
-    View(SnapshotView),
+    View(Box<SnapshotView>),
     /// Files received by a [`SnapshotSink`](super::SnapshotSink); to be installed.
-    Received(ReceivedSnapshot),
+    Received(Box<ReceivedSnapshot>),
     /// Says only up to where the state is durable.
     Durable,
 }
@@ -47,6 +49,8 @@ pub struct SnapshotView {
     pub(super) scratch: PathBuf,
     /// The replica's content is known to be wrong: nobody must get it.
     pub(super) quarantined: bool,
+    /// In milliseconds, and the epoch that it is of.
+    pub(super) retention: (u64, u64),
     /// Dropped after the view.
     _held: HeldSafepoint,
     /// The log after it, for whoever gets it.
@@ -63,7 +67,9 @@ impl SnapshotView {
             engine.flush_through(holding, progress.applied)?;
         }
         let quarantined = holding.is_quarantined();
-        Ok(Self { pinned, progress, scratch: engine.scratch(), quarantined, _held: held, _log: None })
+        let retention = (millis(holding.retention()), holding.retention_epoch());
+        let scratch = engine.scratch();
+        Ok(Self { pinned, progress, scratch, quarantined, retention, _held: held, _log: None })
     }
 
     /// Holds the log after it.
@@ -85,7 +91,7 @@ impl SnapshotView {
 
 impl From<SnapshotView> for ShardSnapshot {
     fn from(view: SnapshotView) -> Self {
-        Self { meta: view.meta(), snapshot: SnapshotData::View(view) }
+        Self { meta: view.meta(), snapshot: SnapshotData::View(Box::new(view)) }
     }
 }
 
@@ -126,7 +132,7 @@ impl RaftSnapshotBuilder<ShardRaft> for SnapshotBuilder {
 
 impl Core {
     /// Puts a received snapshot in the place of the replica's state; durable when this returns. Blocking.
-    pub(super) fn install(&mut self, meta: &SnapshotMeta, received: ReceivedSnapshot) -> Result<(), DataError> {
+    pub(super) fn install(&mut self, meta: &SnapshotMeta, received: Box<ReceivedSnapshot>) -> Result<(), DataError> {
         let holding = Arc::clone(self.holding());
         received.check_announced(holding.shard, meta)?;
         let store = Arc::clone(self.engine().store());
@@ -136,7 +142,7 @@ impl Core {
         let before = holding.progress();
         let places = received.places();
         let extent = places.0.id();
-        let progress = announced(&store, places, &before, meta)?;
+        let (progress, retention) = announced(&store, places, &before, meta)?;
         let writer = holding.writer();
         if writer.destroyed {
             return Err(DataError::NotHeld(holding.shard));
@@ -144,6 +150,7 @@ impl Core {
         // For those that still read the old extent, and lest it is written after this.
         holding.write_out(&store)?;
         let mut batch = WriteBatch::default();
+        retention.into_iter().for_each(|(retention_ms, epoch)| holding.set_retention(retention_ms, epoch));
         holding.put_rows(&store, &progress, &mut batch);
         for letter in keys::META_SUMMARIES {
             batch.delete_cf(store.table(Table::Meta), keys::meta_summary(letter, extent));
@@ -155,10 +162,12 @@ impl Core {
         // Nobody must read what came before its locks are there.
         let mut transactions = load_transactions(&store, &holding, &progress)?;
         holding.publish(Arc::new(progress));
+        holding.tail.restart(&holding.progress());
         transactions.replace(self.transactions())?;
         self.set_transactions(transactions);
         // The keys that came with the snapshot may expire at any time.
         holding.expiries.came(Timestamp(0));
+        holding.leased.forget();
         drop(writer);
         self.engine().flush_through(&holding, applied)?;
         failpoint!("snapshot.flushed");
@@ -193,13 +202,13 @@ pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), D
     Ok(())
 }
 
-/// The progress a snapshot's summary tells, if that is what was announced and fits the replica.
+/// The progress and the retention that a snapshot's summary tells, if that is what was announced and fits the replica.
 fn announced(
     store: &Store,
     (extent, journal): (Extent, Journal),
     before: &Progress,
     meta: &SnapshotMeta,
-) -> Result<Progress, DataError> {
+) -> Result<(Progress, Option<(u64, u64)>), DataError> {
     let refuse = |what: &str| DataError::BadSnapshot(what.to_owned());
     let summary = summary(store, extent.id())?.ok_or_else(|| refuse("its summary is missing"))?;
     let state = summary.state.unwrap_or_default();
@@ -213,7 +222,7 @@ fn announced(
     if range != before.range && summary.range_epoch <= before.range_epoch && before.applied.is_some() {
         return Err(refuse("it covers another key range than the replica"));
     }
-    Ok(Progress {
+    let progress = Progress {
         areas: Areas::one(extent, &range),
         journal,
         range,
@@ -226,7 +235,11 @@ fn announced(
         safepoint: Timestamp(state.safepoint),
         session_clock: state.session_clock(),
         cuts: Cuts::load(&state.cuts),
-    })
+        past: Past::default(),
+        joined_at: state.noted_since(),
+    };
+    let epoch = summary.retention_epoch;
+    Ok((progress, summary.retention_ms.map(|retention_ms| (retention_ms, epoch))))
 }
 
 /// As builds of any feature level send it.

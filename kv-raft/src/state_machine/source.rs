@@ -79,7 +79,7 @@ pub struct SnapshotSource {
 }
 
 struct Cursor {
-    view: SnapshotView,
+    view: Box<SnapshotView>,
     extent: ExtentId,
     folder: Folder,
     /// Files made so far.
@@ -102,7 +102,7 @@ struct Stretch {
 impl SnapshotSource {
     /// Files are made in a scratch folder of the engine; each is deleted when the next one is asked for, the last one
     /// when the source is dropped.
-    pub fn new(view: SnapshotView, extent: ExtentId) -> Result<Self, DataError> {
+    pub fn new(view: Box<SnapshotView>, extent: ExtentId) -> Result<Self, DataError> {
         if view.quarantined {
             return Err(DataError::BadSnapshot("the sender's content differs from that of its peers".to_owned()));
         }
@@ -213,6 +213,8 @@ impl Cursor {
             end: progress.range.end().to_vec(),
             range_epoch: progress.range_epoch,
             frozen: progress.frozen,
+            retention_ms: Some(self.view.retention.0),
+            retention_epoch: self.view.retention.1,
         };
         if self.has_fields {
             return (keys::meta_summary(keys::META_SUMMARY, self.extent), rows::encode(&summary));

@@ -10,6 +10,7 @@
 //! Not here: who asks for it (replica, split); starting the new half (kv-node, host).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kv_proto::ids::{ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
@@ -17,7 +18,8 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::WriteBatch;
 
 use super::apply::Core;
-use crate::data_engine::{DataError, Holding, Progress, Table, keys};
+use crate::clock::millis;
+use crate::data_engine::{DataError, Holding, Past, Progress, Table, keys, safepoint};
 use crate::failpoint;
 use crate::order::{Order, Split};
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
@@ -40,12 +42,13 @@ impl Core {
         let session_clock = self.sessions_mut().clock();
         let mut progress = Progress { applied: Some(log_id), session_clock, ..Progress::clone(&before) };
         let mut batch = WriteBatch::default();
-        let mut child = None;
+        let (mut child, mut taken) = (None, None);
         match order {
-            Order::Split(split) => {
+            Order::Split(split) | Order::SplitWithPast(split) => {
                 if let Some((left, right)) = self.halves(&before, split) {
                     progress.range_epoch += 1;
-                    child = self.child(&progress, split, &right, &mut batch)?;
+                    let has_past = matches!(order, Order::SplitWithPast(_));
+                    child = self.child(&progress, (split, has_past), &right, &mut batch)?;
                     progress.areas = progress.areas.part(&left);
                     progress.range = left;
                 }
@@ -53,7 +56,18 @@ impl Core {
             Order::Fence { range_epoch } => progress.range_epoch += u64::from(*range_epoch == before.range_epoch),
             Order::Freeze { range_epoch } => self.freeze(&mut progress, *range_epoch),
             Order::Thaw { range_epoch, start } => self.thaw(&mut progress, *range_epoch, start),
-            Order::Absorb(piece) => self.absorb(&mut progress, piece, stamp, &mut batch)?,
+            Order::Absorb(piece) => {
+                self.absorb(&mut progress, piece, stamp, &mut batch)?;
+                let keys = KeyRange::new(piece.start.clone(), piece.end.clone());
+                let is_taken = progress.range_epoch > before.range_epoch;
+                taken = keys.filter(|_| is_taken).map(|keys| (keys, Timestamp(piece.last_commit)));
+            }
+            Order::Retain { epoch, .. } if *epoch <= holding.retention_epoch() => {}
+            Order::Retain { before_ms, retention_ms, epoch } => {
+                let (cuts, last) = (&progress.cuts, progress.last_commit);
+                progress.safepoint = safepoint(Duration::from_millis(*before_ms), cuts, last, progress.safepoint);
+                holding.set_retention(*retention_ms, *epoch);
+            }
             Order::Check { .. } | Order::Verdict { .. } => {}
         }
         holding.put_rows(&store, &progress, &mut batch);
@@ -63,11 +77,14 @@ impl Core {
         // What is read meanwhile is not remembered, nor what was read of the wider range.
         let writing = store.rows().begin_write(&holding.gate);
         store.write(batch)?;
-        if let Some(child) = child {
+        if let Some(mut child) = child {
+            child.tail = Arc::new(holding.tail.part(&child.progress()));
             engine.adopt(child);
         }
         holding.publish(Arc::new(progress));
+        holding.tail.ranged(store.tails(), &holding.progress(), taken);
         holding.expiries.came(Timestamp(0));
+        holding.leased.forget();
         drop((writing, writer));
         failpoint!("split.written");
         engine.note_ranges();
@@ -88,7 +105,7 @@ impl Core {
     fn child(
         &mut self,
         parent: &Progress,
-        split: &Split,
+        (split, has_past): (&Split, bool),
         range: &KeyRange,
         batch: &mut WriteBatch,
     ) -> Result<Option<Holding>, DataError> {
@@ -102,9 +119,17 @@ impl Core {
         #[cfg(kv_sim)]
         crate::simulated::saw(shard, crate::simulated::Event::Born(membership));
         let birth = Birth { parent: holding.shard, range_epoch: parent.range_epoch, leader: ReplicaId(split.leader) };
+        let (past, joined_at) = if has_past {
+            (parent.past.followed_by(&parent.journal, parent.last_commit, parent.safepoint), parent.joined_at)
+        } else {
+            // It knows of nothing before.
+            (Past::default(), parent.last_commit)
+        };
         let progress = Progress {
             areas: parent.areas.part(range),
             journal: engine.allot_journal()?,
+            past,
+            joined_at,
             range: range.clone(),
             birth: Some(birth),
             applied: Some(BIRTH),
@@ -115,7 +140,8 @@ impl Core {
         for (client, row) in self.sessions_mut().rows() {
             batch.put_cf(meta, keys::meta_session(progress.journal.id(), client), row);
         }
-        let child = Holding::new(shard, replica, holding.retention, progress).born(&holding.durable());
+        let child = Holding::new(shard, replica, holding.retention(), progress).born(&holding.durable());
+        child.set_retention(millis(holding.retention()), holding.retention_epoch());
         child.put_rows(engine.store(), &child.progress(), batch);
         if let Some(checked) = *holding.watch_quarantine().borrow() {
             child.put_quarantine(engine.store(), checked, batch);

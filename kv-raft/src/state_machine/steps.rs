@@ -49,7 +49,9 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     let participants = |command: &Command<'_>| {
         if let Some(Step::Prepare { participants, .. }) = command.step() { participants.to_vec() } else { Vec::new() }
     };
-    let is_change = |operation: &&Operation<'_>| !matches!(operation, Operation::Step(_) | Operation::Cut { .. });
+    let is_change = |operation: &&Operation<'_>| {
+        !matches!(operation, Operation::Step(_) | Operation::Cut { .. } | Operation::Since { .. })
+    };
     Command::decode(prepared).is_ok_and(|before| {
         let changes = before.operations.iter().filter(is_change);
         participants(&before) == participants(command)
@@ -113,7 +115,7 @@ fn prepare<'a, V: View>(
     };
     let mut expiring = Vec::new();
     for (condition, position) in command.conditions.iter().zip(0..) {
-        if view.stamp(condition.key)?.is_some_and(|stamp| stamp.expires.is_some()) {
+        if view.stamp(condition.key)?.is_some_and(|stamp| stamp.ends.at().is_some()) {
             expiring.push(position);
         }
     }

@@ -68,6 +68,11 @@ impl Etcd {
         Ok(status(connect(address).await?).await?.version)
     }
 
+    /// HOST:PORT of each member, for clients.
+    pub(crate) fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
     /// Process ids.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.children.iter().filter_map(Child::id).collect()

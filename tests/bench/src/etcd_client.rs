@@ -5,9 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
 use kv_load::{Answer, Operation, Target};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
@@ -15,7 +18,12 @@ use self::pb::kv_client::KvClient;
 use self::pb::lease_client::LeaseClient;
 use self::pb::maintenance_client::MaintenanceClient;
 use self::pb::request_op::Request as Op;
-use self::pb::{LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest};
+use self::pb::watch_client::WatchClient;
+use self::pb::watch_request::RequestUnion;
+use self::pb::{
+    LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest,
+    WatchCreateRequest, WatchRequest,
+};
 
 /// What tonic generates.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -44,6 +52,35 @@ pub(crate) async fn status(channel: Channel) -> Result<StatusResponse> {
 pub(crate) async fn grant_lease(channel: Channel) -> Result<()> {
     LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl: LEASE_SECONDS }).await?;
     Ok(())
+}
+
+/// Begins watches on one stream to this member, and waits until they have. Each is of a key, or of those from it on and before the second. Gives the
+/// values that they are told.
+pub(crate) async fn watch(
+    address: &str,
+    watches: Vec<(Bytes, Bytes)>,
+) -> Result<BoxStream<'static, Result<Vec<Bytes>>>> {
+    let mut client = WatchClient::new(connect(address).await?);
+    let (requests, sent) = mpsc::channel(watches.len());
+    let mut waiting = watches.len();
+    for (key, range_end) in watches {
+        let create = RequestUnion::CreateRequest(WatchCreateRequest { key, range_end });
+        requests.try_send(WatchRequest { request_union: Some(create) })?;
+    }
+    let mut answers = client.watch(ReceiverStream::new(sent)).await?.into_inner();
+    while waiting > 0 {
+        let answer = answers.message().await?.context("the stream ended")?;
+        ensure!(!answer.canceled, "etcd ended a watch: {}", answer.cancel_reason);
+        waiting -= usize::from(answer.created);
+    }
+    // The stream ends once there can be no more requests.
+    let told = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
+        let Some(answer) = answers.message().await? else { return Ok(None) };
+        ensure!(!answer.canceled, "etcd ended a watch: {}", answer.cancel_reason);
+        let values = answer.events.into_iter().filter_map(|event| Some(event.kv?.value)).collect();
+        Ok(Some((values, (answers, requests))))
+    });
+    Ok(told.boxed())
 }
 
 /// One connection.

@@ -122,15 +122,16 @@ pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     tokio::time::sleep(SETTLE).await;
-    let empty = resident(&cluster)?;
+    let pids = pids(&cluster);
+    let empty = resident(&pids)?;
     let client = cluster.client().await?;
     let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
     let mut peak = empty.clone();
-    kv_load::load_keys(&plan(), &target, LOAD_BATCH, |_| raise(&mut peak, resident(&cluster).unwrap_or_default()))
+    kv_load::load_keys(&plan(), &target, LOAD_BATCH, |_| raise(&mut peak, resident(&pids).unwrap_or_default()))
         .await
         .context("loading a million keys")?;
     tokio::time::sleep(SETTLE).await;
-    let million = resident(&cluster)?;
+    let million = resident(&pids)?;
     raise(&mut peak, million.clone());
     client.close().await;
     cluster.discard().await?;
@@ -162,14 +163,18 @@ pub(crate) fn raise(peak: &mut [f64], now: Vec<f64>) {
     }
 }
 
-/// MiB of each node.
-pub(crate) fn resident(cluster: &Cluster) -> Result<Vec<f64>> {
-    Ok(usages(cluster)?.iter().map(|usage| rounded(kibibytes(usage.resident) / KIBIBYTE)).collect())
+/// MiB of each process.
+pub(crate) fn resident(pids: &[u32]) -> Result<Vec<f64>> {
+    pids.iter().map(|pid| Ok(rounded(kibibytes(usage(&pid.to_string())?.resident) / KIBIBYTE))).collect()
+}
+
+/// Process ids of a cluster's nodes.
+pub(crate) fn pids(cluster: &Cluster) -> Vec<u32> {
+    cluster.nodes().filter_map(NodeProcess::pid).collect()
 }
 
 fn usages(cluster: &Cluster) -> Result<Vec<Usage>> {
-    let pids = cluster.nodes().filter_map(NodeProcess::pid);
-    pids.map(|pid| Ok(usage(&pid.to_string())?)).collect()
+    pids(cluster).iter().map(|pid| Ok(usage(&pid.to_string())?)).collect()
 }
 
 #[allow(clippy::cast_precision_loss)]

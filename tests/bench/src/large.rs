@@ -12,7 +12,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::footprint::{raise, resident};
+use crate::footprint::{pids, raise, resident};
 use crate::record::{Large, Sample, rounded};
 use crate::shapes::KEY_BYTES;
 
@@ -34,7 +34,8 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
     let client = cluster.client().await?;
     let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
     let plan = plan(gib);
-    let peak = Mutex::new(resident(&cluster)?);
+    let pids = pids(&cluster);
+    let peak = Mutex::new(resident(&pids)?);
     let work = async {
         let began = Instant::now();
         let mut told = 0;
@@ -52,7 +53,7 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
     };
     let (load_seconds, afterwards) = tokio::select! {
         done = work => done?,
-        ended = watch(&cluster, &peak) => return Err(ended),
+        ended = watch(&pids, &peak) => return Err(ended),
     };
     client.close().await;
     cluster.discard().await?;
@@ -60,12 +61,12 @@ pub(crate) async fn measure(lines: &[String], gib: u64) -> Result<Large> {
 }
 
 /// Ends only if a node does.
-async fn watch(cluster: &Cluster, peak: &Mutex<Vec<f64>>) -> anyhow::Error {
+async fn watch(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
     let mut look = interval(Duration::from_millis(250));
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         look.tick().await;
-        match (resident(cluster), peak.lock()) {
+        match (resident(pids), peak.lock()) {
             (Ok(now), Ok(mut peak)) => raise(&mut peak, now),
             (Err(error), _) => return error.context("a node ended under the load"),
             (Ok(_), Err(_)) => return anyhow::anyhow!("the peak is lost"),

@@ -15,6 +15,8 @@ mod failover;
 mod transactions;
 mod expiring;
 mod splitting;
+mod backups;
+mod watched;
 mod large;
 mod footprint;
 mod awake;

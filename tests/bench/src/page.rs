@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use crate::goals::goals;
 use crate::limits::LIMITS;
 use crate::plot;
-use crate::record::{Limit, Record, Run, Sample, median};
+use crate::record::{Limit, Record, Run, Sample, WatchedSystem, median};
 use crate::shapes::SHAPES;
 
 const BEGIN: &str = "<!-- figures: written by scripts/bench -->";
@@ -43,9 +43,13 @@ fn figures(record: &Record) -> String {
         transaction_table(record),
         expiry_table(record),
         splitting_table(record),
+        backups_table(record),
+        watched_table(record),
         limit_table(record),
     ];
-    sections.each_ref().map(|section| section.trim_end()).join("\n\n")
+    let measured: Vec<&str> =
+        sections.iter().map(|section| section.trim_end()).filter(|text| !text.is_empty()).collect();
+    measured.join("\n\n")
 }
 
 /// The last run first; an earlier one with what of it still stands.
@@ -140,14 +144,11 @@ fn expiry_table(record: &Record) -> String {
         whole(found.loaded_mib),
         whole(found.left_mib)
     );
-    for (when, figures) in [
+    let rows = [
         ("before", [found.before_p50_us, found.before_p99_us]),
         ("while keys expire", [found.during_p50_us, found.during_p99_us]),
-    ] {
-        let mut cells = vec![when.to_owned()];
-        cells.extend(figures.map(whole));
-        line(&mut text, &cells);
-    }
+    ];
+    named(&mut text, rows, whole);
     text
 }
 
@@ -159,16 +160,59 @@ fn splitting_table(record: &Record) -> String {
         found.cuts,
         whole(found.writes_per_second)
     );
-    for (what, figures) in [
+    let rows = [
         ("keys that move to the new shard", [found.moved_p50_ms, found.moved_p99_ms]),
         ("keys that stay", [found.stayed_p50_ms, found.stayed_p99_ms]),
         ("in as much time without a cut", [found.calm_p50_ms, found.calm_p99_ms]),
-    ] {
-        let mut cells = vec![what.to_owned()];
-        cells.extend(figures.map(tenth));
-        line(&mut text, &cells);
-    }
+    ];
+    named(&mut text, rows, tenth);
     text
+}
+
+fn backups_table(record: &Record) -> String {
+    let Some(found) = &record.backups else { return String::new() };
+    let mut text = format!(
+        "### Backups\n\n{} keys of 128 B in one shard: one client wrote {} a second in batches of 100, a backup copied {} and a restore wrote {}. An archive \
+         lacked the writes of {} s at most. Puts of 16 others, in milliseconds:\n\n| | median | p99 |\n|---|--:|--:|\n",
+        whole(found.keys as f64),
+        whole(found.loaded_per_second),
+        whole(found.copied_per_second),
+        whole(found.restored_per_second),
+        tenth(found.behind_seconds)
+    );
+    let rows = [
+        ("alone", [found.alone_p50_ms, found.alone_p99_ms]),
+        ("while one backup follows the other", [found.during_p50_ms, found.during_p99_ms]),
+        ("while changes are archived", [found.archived_p50_ms, found.archived_p99_ms]),
+    ];
+    named(&mut text, rows, tenth);
+    text
+}
+
+fn watched_table(record: &Record) -> String {
+    let Some(found) = &record.watched else { return String::new() };
+    let mut text = format!(
+        "### Watches\n\nKeys were written while {} watches were open, {} of which nobody read. In milliseconds:\n\n\
+         | | kv median | kv p99 | etcd median | etcd p99 |\n|---|--:|--:|--:|--:|\n",
+        whole(found.watches as f64),
+        whole(found.stalled as f64),
+    );
+    let mut row = |name: &str, figures: fn(&WatchedSystem) -> [f64; 2], show: fn(f64) -> String| {
+        let etcd = found.etcd.as_ref().map_or([0.0; 2], figures);
+        let cells = [figures(&found.kv), etcd].concat().into_iter().map(show);
+        line(&mut text, &[name.to_owned()].into_iter().chain(cells).collect::<Vec<_>>());
+    };
+    row("a put without watches", |found| [found.alone_p50_ms, found.alone_p99_ms], tenth);
+    row("a put with them", |found| [found.watched_p50_ms, found.watched_p99_ms], tenth);
+    row("from the begin of a put until its watch is told", |found| [found.told_p50_ms, found.told_p99_ms], tenth);
+    let each = |system: &WatchedSystem| (whole(system.writes_per_second), whole(system.node_mib));
+    let (writes, memory) = each(&found.kv);
+    let _ = write!(text, "\nkv took {writes} puts a second meanwhile, and a node {memory} MiB for the watches");
+    if let Some(etcd) = &found.etcd {
+        let (writes, memory) = each(etcd);
+        let _ = write!(text, "; etcd {writes} puts and {memory} MiB");
+    }
+    text + ".\n"
 }
 
 fn limit_table(record: &Record) -> String {
@@ -180,6 +224,13 @@ fn limit_table(record: &Record) -> String {
         line(&mut text, &[title, &of(|limit| limit.per_second), &of(|limit| limit.p50_us), &of(|limit| limit.p99_us)]);
     }
     text
+}
+
+/// A row for each, with its name in front.
+fn named<const ROWS: usize>(text: &mut String, rows: [(&str, [f64; 2]); ROWS], show: fn(f64) -> String) {
+    for (name, [median, p99]) in rows {
+        line(text, &[name, &show(median), &show(p99)]);
+    }
 }
 
 fn line<T: AsRef<str>>(text: &mut String, cells: &[T]) {
@@ -212,7 +263,7 @@ fn tenth(figure: f64) -> String {
 mod tests {
     use super::*;
     use crate::machine::Machine;
-    use crate::record::Versus;
+    use crate::record::{Versus, Watched};
 
     fn record() -> Record {
         let mut record = Record::default();
@@ -242,6 +293,32 @@ mod tests {
         let lines: Vec<_> = text.lines().collect();
         assert!(lines[1].starts_with("- put-256") && lines[1].contains("medians of 3 rounds"), "{text}");
         assert!(lines[0].starts_with("- idle") && !lines[0].contains("medians"), "{text}");
+    }
+
+    #[test]
+    fn watches_are_shown_beside_those_of_etcd_if_it_was_there() {
+        let system = |told_p99_ms| WatchedSystem {
+            writes_per_second: 5_000.0,
+            alone_p50_ms: 1.0,
+            alone_p99_ms: 2.0,
+            watched_p50_ms: 3.0,
+            watched_p99_ms: 4.0,
+            told: 100,
+            told_p50_ms: 5.0,
+            told_p99_ms,
+            node_mib: 70.0,
+        };
+        let mut record = record();
+        record.watched = Some(Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd: None });
+        let alone = watched_table(&record);
+        assert!(alone.contains("its watch is told | 5.0 | 6.0 |  |  |"), "{alone}");
+        assert!(
+            alone.ends_with("kv took 5,000 puts a second meanwhile, and a node 70 MiB for the watches.\n"),
+            "{alone}"
+        );
+        record.watched = Some(Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd: Some(system(60.0)) });
+        let both = watched_table(&record);
+        assert!(both.contains("its watch is told | 5.0 | 6.0 | 5.0 | 60.0 |"), "{both}");
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub(crate) struct Record {
     pub(crate) transactions: Vec<Transactions>,
     pub(crate) expiring: Option<Expiring>,
     pub(crate) splitting: Option<Splitting>,
+    pub(crate) backups: Option<Backups>,
+    pub(crate) watched: Option<Watched>,
     pub(crate) idle: Option<Idle>,
     pub(crate) memory: Option<Memory>,
     pub(crate) large: Option<Large>,
@@ -129,6 +131,56 @@ pub(crate) struct Splitting {
     pub(crate) calm_p99_ms: f64,
 }
 
+/// Keys of one shard that are backed up and restored, and puts meanwhile.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Backups {
+    pub(crate) keys: u64,
+    /// By one client with batches of 100.
+    pub(crate) loaded_per_second: f64,
+    pub(crate) copied_per_second: f64,
+    pub(crate) restored_per_second: f64,
+    /// Of puts without a backup, ...
+    pub(crate) alone_p50_ms: f64,
+    pub(crate) alone_p99_ms: f64,
+    /// ... while one follows the other, ...
+    pub(crate) during_p50_ms: f64,
+    pub(crate) during_p99_ms: f64,
+    /// ... and while changes are archived.
+    pub(crate) archived_p50_ms: f64,
+    pub(crate) archived_p99_ms: f64,
+    /// Of writes that an archive lacked at most.
+    pub(crate) behind_seconds: f64,
+}
+
+/// Puts while thousands watch, and without them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Watched {
+    pub(crate) watches: u64,
+    /// Of these nobody reads what they are told.
+    pub(crate) stalled: u64,
+    pub(crate) kv: WatchedSystem,
+    pub(crate) etcd: Option<WatchedSystem>,
+}
+
+/// The same of one system.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct WatchedSystem {
+    pub(crate) writes_per_second: f64,
+    pub(crate) alone_p50_ms: f64,
+    pub(crate) alone_p99_ms: f64,
+    pub(crate) watched_p50_ms: f64,
+    pub(crate) watched_p99_ms: f64,
+    /// Changes, each from when its write was sent until its watch was told.
+    pub(crate) told: u64,
+    pub(crate) told_p50_ms: f64,
+    pub(crate) told_p99_ms: f64,
+    /// Memory that a node took for it at most.
+    pub(crate) node_mib: f64,
+}
+
 /// Many shards with nothing to do; figures are by node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -183,6 +235,8 @@ impl Record {
         }
         self.expiring = measured.expiring.or(self.expiring.take());
         self.splitting = measured.splitting.or(self.splitting.take());
+        self.backups = measured.backups.or(self.backups.take());
+        self.watched = measured.watched.or(self.watched.take());
         self.idle = measured.idle.or(self.idle.take());
         self.memory = measured.memory.or(self.memory.take());
         self.large = measured.large.or(self.large.take());

@@ -11,6 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::against::Builds;
 use crate::awake::Awake;
+use crate::backups;
 use crate::etcd::{Etcd, Spread};
 use crate::expiring;
 use crate::failover;
@@ -27,14 +28,18 @@ use crate::splitting;
 use crate::table;
 use crate::transactions;
 use crate::versus::{Rounds, Systems};
+use crate::watched;
+use crate::watched::Extent;
 
 /// What can be selected beside the shapes, and what it is.
-const PARTS: [(&str, &str); 8] = [
+const PARTS: [(&str, &str); 10] = [
     (LIMITS, "what the machine could do at most"),
     (FAILOVER, "the leader is killed under load, 20 times"),
     (TRANSACTIONS, "transactions over one shard and several, few accounts that all want, snapshots"),
     (EXPIRY, "a million keys that expire within a minute"),
+    (BACKUPS, "backups and an archive beside puts, and a restore"),
     (SPLITS, "a shard that is cut in two a hundred times under load"),
+    (WATCHES, "10,000 watches, some of which nobody reads, while keys are written"),
     (IDLE, "1,000 idle shards on each of three nodes"),
     (MEMORY, "nodes without data, then with a million keys"),
     (LARGE, "10 GiB of data; only with --all or by name: it takes long and 50 GiB of disk"),
@@ -44,6 +49,8 @@ const FAILOVER: &str = "failover";
 const TRANSACTIONS: &str = "transactions";
 const EXPIRY: &str = "expiry";
 const SPLITS: &str = "splits";
+const BACKUPS: &str = "backups";
+const WATCHES: &str = "watches";
 const IDLE: &str = "idle";
 const MEMORY: &str = "memory";
 const LARGE: &str = "large";
@@ -88,6 +95,9 @@ pub(crate) struct Arguments {
     /// Kills of the failover part
     #[arg(long, default_value_t = failover::KILLS)]
     kills: usize,
+    /// Streams of the watches part, with a hundred watches each
+    #[arg(long, default_value_t = 100)]
+    streams: u64,
     /// GiB of the large part
     #[arg(long, default_value_t = 10)]
     gib: u64,
@@ -191,6 +201,16 @@ async fn alone(arguments: &Arguments, record: &mut Record) -> Result<()> {
         eprintln!("{SPLITS}");
         record.splitting = Some(splitting::measure(lines).await?);
     }
+    if arguments.measures(BACKUPS) {
+        eprintln!("{BACKUPS}");
+        record.backups = Some(backups::measure(lines).await?);
+    }
+    if arguments.measures(WATCHES) {
+        eprintln!("{WATCHES}");
+        let etcd = arguments.start_etcd().await?;
+        note_etcd(record, etcd.as_ref()).await?;
+        record.watched = Some(watched::measure(lines, arguments.watches(), etcd.as_ref()).await?);
+    }
     if arguments.measures(IDLE) {
         eprintln!("{IDLE}");
         record.idle = Some(footprint::idle(lines).await?);
@@ -206,15 +226,21 @@ async fn alone(arguments: &Arguments, record: &mut Record) -> Result<()> {
     Ok(())
 }
 
+/// Which version it was, if there was one.
+async fn note_etcd(record: &mut Record, etcd: Option<&Etcd>) -> Result<()> {
+    let Some(etcd) = etcd else { return Ok(()) };
+    let version = etcd.version().await?;
+    record.runs.iter_mut().for_each(|run| run.machine.etcd.clone_from(&version));
+    Ok(())
+}
+
 /// Shapes and limits, interleaved.
 async fn versus(arguments: &Arguments, shapes: &[Shape], record: &mut Record) -> Result<()> {
     let limits = arguments.measures(LIMITS);
     let rounds = arguments.rounds();
     let systems = if shapes.is_empty() { None } else { Some(arguments.start().await?) };
-    if let Some(Systems { etcd: Some((etcd, _)), .. }) = &systems {
-        let version = etcd.version().await?;
-        record.runs.iter_mut().for_each(|run| run.machine.etcd.clone_from(&version));
-    }
+    let etcd = systems.as_ref().and_then(|systems| systems.etcd.as_ref());
+    note_etcd(record, etcd.map(|(etcd, _)| etcd)).await?;
     let mut loaded = Vec::new();
     for round in 0..rounds.count {
         eprintln!("round {} of {}", round + 1, rounds.count);
@@ -270,13 +296,22 @@ impl Arguments {
         Rounds { count: self.rounds.unwrap_or(count), warm_up: duration / 4, duration }
     }
 
+    fn watches(&self) -> Extent {
+        let round = Duration::from_secs_f64(self.seconds.unwrap_or(8.0));
+        Extent { streams: self.streams, rounds: self.rounds.unwrap_or(3), round }
+    }
+
     async fn start(&self) -> Result<Systems> {
         let settings = Settings { lines: self.lines.clone(), ..Settings::default().shards(0) };
         let kv = Ours::start(settings, Guard::Open).await?;
-        let etcd = match self.etcd.as_str() {
-            "none" => None,
-            binary => Some((Etcd::start(Path::new(binary)).await?, self.etcd_connections)),
-        };
+        let etcd = self.start_etcd().await?.map(|etcd| (etcd, self.etcd_connections));
         Ok(Systems { kv, etcd })
+    }
+
+    async fn start_etcd(&self) -> Result<Option<Etcd>> {
+        match self.etcd.as_str() {
+            "none" => Ok(None),
+            binary => Etcd::start(Path::new(binary)).await.map(Some),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The one history format: what each process asked, when, and what it was told. A file of JSON lines.
 //!
-//! The first line is `{"history": {"version": 1, ...}}`; each further line is one of `operation`, `transaction`, `replica`
-//! and `fault`. Lines may come in any order: times tell what happened before what.
+//! The first line is `{"history": {"version": 1, ...}}`; each further line is one of `operation`, `transaction`, `feed`, `turn`,
+//! `leased`, `cache`, `replica` and `fault`. Lines may come in any order: times tell what happened before what.
 //!
 //! Invariants:
 //! - times are nanoseconds of one clock that never goes back, from any begin; two events at the same time count as
@@ -27,6 +27,14 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// Transactions, on keys that nothing else writes.
     pub transactions: Vec<Transaction>,
+    /// What those were told who watched.
+    pub feeds: Vec<Feed>,
+    /// Of exclusive locks.
+    pub turns: Vec<Turn>,
+    /// Of leases.
+    pub leases: Vec<Leased>,
+    /// What those saw who kept keys in memory.
+    pub caches: Vec<Cache>,
     /// Content checksums of replicas.
     pub replicas: Vec<Replica>,
     /// For whoever reads a violation.
@@ -85,6 +93,106 @@ pub struct Transaction {
     pub outcome: Outcome,
 }
 
+/// All that one watcher was told, from its first watch to its last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Feed {
+    /// Who watched.
+    pub process: u64,
+    /// Which keys.
+    pub of: Watched,
+    /// In the order in which it came.
+    pub news: Vec<News>,
+}
+
+/// Which keys are watched.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Watched {
+    /// This one.
+    Key(String),
+    /// Those that begin so.
+    Prefix(String),
+}
+
+/// What a watcher is told. Where a watch goes on after the position of an earlier one, nothing is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum News {
+    /// A watch has begun that is of all that is written from then on.
+    Began {
+        /// When that was known.
+        at: u64,
+    },
+    /// What was changed together.
+    Commit {
+        /// Each key once.
+        changes: Vec<Change>,
+    },
+    /// Nobody knows any more what came after the last commit.
+    Collected,
+    /// The watch ended for another reason.
+    Failed {
+        /// Which.
+        reason: String,
+    },
+}
+
+/// What became of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// The key.
+    pub key: String,
+    /// None: it was deleted.
+    pub value: Option<String>,
+    /// Commit timestamp.
+    pub version: u64,
+}
+
+/// One claim of an exclusive lock, and what was written under it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Turn {
+    /// Who claimed it.
+    pub process: u64,
+    /// The lock's name.
+    pub lock: String,
+    /// When it was claimed.
+    pub invoke: u64,
+    /// When its holder knew that it held the lock.
+    pub held: u64,
+    /// What proves it.
+    pub token: u64,
+    /// Keys and their values that it guarded, whatever became of them: that is told by operations.
+    pub writes: Vec<(String, String)>,
+}
+
+/// A key that lived as long as a lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leased {
+    /// Who renewed the lease.
+    pub process: u64,
+    /// The key.
+    pub key: String,
+    /// For how long each renewal was, in nanoseconds.
+    pub ttl: u64,
+    /// When the last one was sent that succeeded.
+    pub renewed: u64,
+    /// When it was known that the key is gone; None if it stayed for long after nobody renewed the lease any more.
+    pub gone: Option<u64>,
+}
+
+/// Keys that were kept in memory and followed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cache {
+    /// Who looked at them.
+    pub process: u64,
+    /// How they begin.
+    pub prefix: String,
+    /// What was there, one look after the other; the last one once nobody wrote any more.
+    pub looks: Vec<Vec<Entry>>,
+    /// What a scan found then.
+    pub scanned: Vec<Entry>,
+}
+
 /// What was asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -138,7 +246,7 @@ pub enum Call {
         /// What was read before.
         from: u64,
     },
-    /// Writes several keys of one shard together; each value is unique for its key.
+    /// Writes several keys together; each value is unique for its key.
     WriteMany {
         /// Keys and values.
         entries: Vec<(String, String)>,
@@ -271,8 +379,30 @@ enum Line {
     History(Header),
     Operation(Operation),
     Transaction(Transaction),
+    Feed(Feed),
+    Turn(Turn),
+    Leased(Leased),
+    Cache(Cache),
     Replica(Replica),
     Fault(Fault),
+}
+
+impl Watched {
+    /// Whether this key is among them.
+    #[must_use]
+    pub fn takes(&self, key: &str) -> bool {
+        match self {
+            Self::Key(own) => own == key,
+            Self::Prefix(prefix) => key.starts_with(prefix),
+        }
+    }
+}
+
+impl Feed {
+    /// All changes, in the order in which they came.
+    pub fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.news.iter().flat_map(|news| if let News::Commit { changes } = news { changes.as_slice() } else { &[] })
+    }
 }
 
 impl Call {
@@ -354,6 +484,17 @@ impl Outcome {
         }
     }
 
+    /// The highest version that was told; 0 if none was.
+    #[must_use]
+    pub fn latest(&self) -> u64 {
+        match self {
+            Self::Written { version } => *version,
+            Self::Refused { current: entry } | Self::Found { entry } => entry.as_ref().map_or(0, |entry| entry.version),
+            Self::Listed { entries } => entries.iter().map(|entry| entry.version).max().unwrap_or(0),
+            Self::NotApplied { .. } | Self::Unknown { .. } => 0,
+        }
+    }
+
     /// The commit timestamp of an acknowledged write.
     #[must_use]
     pub fn written(&self) -> Option<u64> {
@@ -411,6 +552,10 @@ impl History {
         line(&Line::History(self.header.clone()))?;
         self.operations.iter().try_for_each(|operation| line(&Line::Operation(operation.clone())))?;
         self.transactions.iter().try_for_each(|transaction| line(&Line::Transaction(transaction.clone())))?;
+        self.feeds.iter().try_for_each(|feed| line(&Line::Feed(feed.clone())))?;
+        self.turns.iter().try_for_each(|turn| line(&Line::Turn(turn.clone())))?;
+        self.leases.iter().try_for_each(|leased| line(&Line::Leased(leased.clone())))?;
+        self.caches.iter().try_for_each(|cache| line(&Line::Cache(cache.clone())))?;
         self.replicas.iter().try_for_each(|replica| line(&Line::Replica(replica.clone())))?;
         self.faults.iter().try_for_each(|fault| line(&Line::Fault(fault.clone())))
     }
@@ -433,6 +578,10 @@ impl History {
                 }
                 Line::Operation(operation) => history.operations.push(operation),
                 Line::Transaction(transaction) => history.transactions.push(transaction),
+                Line::Feed(feed) => history.feeds.push(feed),
+                Line::Turn(turn) => history.turns.push(turn),
+                Line::Leased(leased) => history.leases.push(leased),
+                Line::Cache(cache) => history.caches.push(cache),
                 Line::Replica(replica) => history.replicas.push(replica),
                 Line::Fault(fault) => history.faults.push(fault),
             }
@@ -465,8 +614,18 @@ mod tests {
             writes: vec![("b".into(), "1".into())],
             outcome: Outcome::Written { version: 4 },
         };
+        let change = Change { key: "b".into(), value: None, version: 4 };
+        let news = vec![News::Began { at: 1 }, News::Commit { changes: vec![change] }, News::Collected];
+        let feed = Feed { process: 5, of: Watched::Prefix("b".into()), news };
+        let writes = vec![("c".into(), "1".into())];
+        let turn = Turn { process: 6, lock: "l".into(), invoke: 1, held: 2, token: 3, writes };
         let (operations, transactions) = (vec![operation], vec![transaction]);
-        History { header, operations, transactions, replicas: vec![replica], faults: vec![fault] }
+        let entry = Entry { key: "d".into(), value: "1".into(), version: 2 };
+        let cache = Cache { process: 7, prefix: "d".into(), looks: vec![vec![entry.clone()]], scanned: vec![entry] };
+        let leases = vec![Leased { process: 8, key: "e".into(), ttl: 3, renewed: 1, gone: Some(5) }];
+        let (feeds, turns, caches) = (vec![feed], vec![turn], vec![cache]);
+        let (replicas, faults) = (vec![replica], vec![fault]);
+        History { header, operations, transactions, feeds, turns, leases, caches, replicas, faults }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What a history tells about the writes to each key: which values were written when, and at which commit timestamp.
 //!
-//! A timestamp is known from the acknowledgement, or from any answer that saw the value.
+//! A timestamp is known from the acknowledgement, or from any answer or watch that saw the value.
 //!
 //! Invariants: counters are left out, since two increments may both have tried to write the same number.
 //!
@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::history::{Call, Fate, History, Operation, Seen};
+use crate::history::{Call, Fate, Feed, History, Operation, Seen};
 
 /// One write of a value to a key, or its deletion.
 #[derive(Clone, Debug)]
@@ -73,12 +73,17 @@ impl<'h> KnownWrites<'h> {
         known
     }
 
-    /// Takes timestamps from answers that saw a value.
+    /// Takes timestamps from answers and watches that saw a value.
     fn complete(&mut self, history: &'h History) {
         let mut versions: HashMap<(&str, &str), u64> = HashMap::new();
         for Seen { key, entry } in history.operations.iter().flat_map(Operation::seen) {
             if let Some((value, version)) = entry.filter(|(_, version)| *version > 0) {
                 versions.insert((key, value), version);
+            }
+        }
+        for change in history.feeds.iter().flat_map(Feed::changes) {
+            if let Some(value) = &change.value {
+                versions.insert((&change.key, value), change.version);
             }
         }
         for (key, writes) in &mut self.keys {
@@ -114,7 +119,7 @@ impl<'h> KnownWrites<'h> {
 }
 
 /// What an operation writes if it takes effect. A refusal writes nothing.
-fn written(operation: &Operation) -> Vec<(&str, Option<&str>)> {
+pub(crate) fn written(operation: &Operation) -> Vec<(&str, Option<&str>)> {
     let refused = matches!(operation.outcome, crate::history::Outcome::Refused { .. });
     match &operation.call {
         _ if refused => vec![],
@@ -126,4 +131,11 @@ fn written(operation: &Operation) -> Vec<(&str, Option<&str>)> {
         }
         Call::Read { .. } | Call::ReadMany { .. } | Call::Scan { .. } | Call::Increment { .. } => vec![],
     }
+}
+
+/// What decides where a key of a hash keyspace lies, if it has such a part: keys that share it share a shard, always.
+pub(crate) fn hash_tag(key: &str) -> Option<&str> {
+    // Between the first `{` and the next `}`.
+    let (tag, _) = key.split_once('{')?.1.split_once('}')?;
+    Some(tag).filter(|tag| !tag.is_empty())
 }

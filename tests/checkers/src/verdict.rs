@@ -8,8 +8,8 @@ use crate::figures::Figures;
 use crate::history::History;
 use crate::violation::Violation;
 use crate::{
-    complete_scans, consistent_cut, equal_replicas, exactly_once, linearizability, monotonic_commits, nothing_lost,
-    serializability,
+    caches_follow, causal_cut, complete_scans, consistent_cut, equal_replicas, exactly_once, feed_complete, fenced,
+    lease_bounds, linearizability, monotonic_commits, nothing_lost, serializability,
 };
 
 /// Shown of the violations of one history; the file has them all.
@@ -30,20 +30,35 @@ pub struct Verdict {
 #[must_use]
 pub fn judge(history: &History) -> Verdict {
     let linear = linearizability::check(history);
+    let causal = causal_cut::check(history);
+    let is_timeless = causal.0 == 0 && !history.faults.is_empty();
     let checks = [
         ("linearizability", (linear.steps, linear.violations)),
         ("exactly_once", exactly_once::check(history)),
         ("nothing_lost", nothing_lost::check(history)),
         ("monotonic_commits", monotonic_commits::check(history)),
         ("consistent_cut", consistent_cut::check(history)),
+        ("causal_cut", causal),
         ("complete_scans", complete_scans::check(history)),
         ("serializability", serializability::check(history)),
+        ("feed_complete", feed_complete::check(history)),
+        ("caches_follow", caches_follow::check(history)),
+        ("fenced", fenced::check(history)),
+        ("lease_bounds", lease_bounds::check(history)),
         ("equal_replicas", equal_replicas::check(history)),
+    ];
+    // A load without transactions, watchers, caches, locks or leases says nothing about them, and one whose clocks were wrong from the first on nothing about time.
+    let absent = [
+        ("causal_cut", is_timeless),
+        ("serializability", history.transactions.is_empty()),
+        ("feed_complete", history.feeds.is_empty()),
+        ("caches_follow", history.caches.is_empty()),
+        ("fenced", history.turns.is_empty()),
+        ("lease_bounds", history.leases.is_empty()),
     ];
     let mut verdict = Verdict { figures: Figures::of(history), ..Verdict::default() };
     for (property, (judged, violations)) in checks {
-        // A load without transactions says nothing about them.
-        if property == "serializability" && history.transactions.is_empty() {
+        if absent.contains(&(property, true)) {
             continue;
         }
         verdict.judged.push((property, judged));

@@ -18,7 +18,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::plan::Shape;
+use crate::plan::{Shape, WATCHED};
 use crate::run;
 
 /// The seed of a simulated process; see libc.c.
@@ -183,7 +183,7 @@ impl Campaign {
             budget: Duration::from_secs(seconds),
             jobs: jobs.max(1),
             seeds: u64::MAX,
-            first: rand::random::<u64>() >> 16,
+            first: WATCHED + (rand::random::<u64>() >> 16),
             step: 1,
             ticks: TICKS,
             until_failure: false,

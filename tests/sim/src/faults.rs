@@ -135,6 +135,7 @@ impl Faults {
             && self.begin(sim, *kind, now)
         {
             *self.counts.entry(*kind).or_default() += 1;
+            self.world.state.lock().history.fault(kind.name());
             tracing::info!(kind = kind.name(), now, "fault");
         }
     }

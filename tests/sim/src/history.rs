@@ -4,8 +4,10 @@
 //!
 //! Not here: the promises (kv-checkers); what a replica may do (oracle).
 
-use kv_checkers::history::{self, Call, Fate, Header, Operation, Outcome, Transaction, Versioned};
-use kv_checkers::verdict;
+use kv_checkers::history::{
+    self, Call, Fate, Fault, Feed, Header, News, Operation, Outcome, Transaction, Versioned, Watched,
+};
+use kv_checkers::{feed_complete, verdict};
 
 /// All of one run.
 #[derive(Debug)]
@@ -59,6 +61,40 @@ impl History {
         if let Some(transaction) = self.recorded.transactions.get_mut(number) {
             (transaction.complete, transaction.reads, transaction.outcome) = (Some(self.at), read, outcome);
         }
+    }
+
+    /// Notes what was done to the cluster.
+    pub(crate) fn fault(&mut self, what: &str) {
+        self.recorded.faults.push(Fault { at: self.at, what: what.to_owned() });
+    }
+
+    /// Begins what somebody is told who watches these keys; its number is for [`History::news`].
+    pub(crate) fn feed(&mut self, process: u64, of: Watched) -> usize {
+        self.recorded.feeds.push(Feed { process, of, news: Vec::new() });
+        self.recorded.feeds.len() - 1
+    }
+
+    /// Notes that a watch has begun which goes on after no other.
+    pub(crate) fn began(&mut self, feed: usize) {
+        self.at += 1;
+        self.news(feed, News::Began { at: self.at });
+    }
+
+    /// Notes what a watch was told.
+    pub(crate) fn news(&mut self, feed: usize, news: News) {
+        if let Some(feed) = self.recorded.feeds.get_mut(feed) {
+            feed.news.push(news);
+        }
+    }
+
+    /// What those were told who watched.
+    pub(crate) fn feeds(&self) -> &[Feed] {
+        &self.recorded.feeds
+    }
+
+    /// Whether everybody who watches was told of everything.
+    pub(crate) fn is_told(&self) -> bool {
+        feed_complete::check(&self.recorded).1.is_empty()
     }
 
     /// Whether some request has no answer yet.

@@ -224,6 +224,8 @@ pub(crate) struct Plan {
     pub(crate) clients: usize,
     /// So many of the clients are none of kv-client's: each asks once, without a session, and takes the answer as it is.
     pub(crate) plain_clients: usize,
+    /// Those who watch keys.
+    pub(crate) watchers: usize,
     pub(crate) shards: u32,
     /// Of each shard that clients use; 3 are those of the keyspace every cluster has.
     pub(crate) replicas: u32,
@@ -252,6 +254,10 @@ pub(crate) struct Plan {
     pub(crate) upgrades: bool,
 }
 
+/// Seeds from here on may have watchers, and fresh ones are drawn from there. Those that were kept before there were any play without: one more
+/// client would make each another run.
+pub(crate) const WATCHED: u64 = 1 << 48;
+
 impl Plan {
     /// What clients use.
     pub(crate) fn keyspace(&self) -> &'static str {
@@ -271,6 +277,7 @@ impl Plan {
             nodes: if rng.random_bool(0.4) { 3 } else { rng.random_range(4..=5) },
             clients: rng.random_range(2..=4),
             plain_clients: rng.random_range(0..=1),
+            watchers: 0,
             shards: rng.random_range(1..=3),
             replicas: 3,
             keys: rng.random_range(2..=8),
@@ -287,6 +294,9 @@ impl Plan {
             log_bytes_held: if rng.random_bool(0.3) { 0 } else { 64 << 20 },
             upgrades: rng.random_bool(0.4),
         };
+        if seed >= WATCHED {
+            plan.watchers = rng.random_range(0..=2);
+        }
         Shape::of(seed).apply(&mut plan);
         plan
     }

@@ -19,6 +19,7 @@ use crate::clients;
 use crate::faults::{self, Faults};
 use crate::node;
 use crate::plan::{Plan, Shape};
+use crate::watchers;
 use crate::world::World;
 
 /// One step.
@@ -31,6 +32,8 @@ const ANSWER_WITHIN: u64 = 6_000;
 const SERVE_WITHIN: u64 = 30_000;
 /// Its replicas agree by then.
 const AGREE_WITHIN: u64 = 60_000;
+/// Those who watch have been told of everything by then.
+const TELL_WITHIN: u64 = 30_000;
 
 struct Run {
     world: World,
@@ -81,6 +84,9 @@ impl Run {
         for client in 0..self.world.plan.clients {
             self.sim.client(format!("c{client}"), clients::run(self.world.clone(), client));
         }
+        for watcher in 0..self.world.plan.watchers {
+            self.sim.client(format!("w{watcher}"), watchers::run(self.world.clone(), watcher));
+        }
         self.sim.client("admin", faults::carry_out(self.world.clone(), orders));
         self.world.state.lock().silent = true;
     }
@@ -109,6 +115,7 @@ impl Run {
             return;
         }
         self.agree();
+        self.tell();
         let mut state = self.world.state.lock();
         state.over = true;
         let broken = state.history.judge();
@@ -186,6 +193,16 @@ impl Run {
         }
     }
 
+    /// Until those who watch have been told of everything; what is missing in the end, the judgement says.
+    fn tell(&mut self) {
+        let end = self.now + TELL_WITHIN;
+        while self.now < end {
+            if self.now.is_multiple_of(100) && self.world.state.lock().history.is_told() || !self.step() {
+                return;
+            }
+        }
+    }
+
     /// Whether all replicas applied the same; an error if they hold different state after it.
     fn compared(&self) -> Result<bool, String> {
         let running = self.world.running();
@@ -218,6 +235,9 @@ impl Run {
         let state = &mut *state;
         for operation in state.history.operations() {
             state.oracle.mix(format!("{operation:?}").as_bytes());
+        }
+        for feed in state.history.feeds() {
+            state.oracle.mix(format!("{feed:?}").as_bytes());
         }
         let (counts, history) = (state.oracle.counts, &state.history);
         let faults: BTreeMap<&str, u64> = faults.counts.iter().map(|(kind, count)| (kind.name(), *count)).collect();

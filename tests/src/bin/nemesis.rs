@@ -13,7 +13,7 @@ use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::report;
 use kv_tests::runs;
-use kv_tests::workload::Workload;
+use kv_tests::workload::{self, Workload};
 use serde_json::{Value, json};
 
 #[derive(Parser)]
@@ -36,6 +36,9 @@ enum Command {
         /// How many nodes.
         #[arg(long, default_value_t = 4)]
         nodes: usize,
+        /// How much load: so many times 24 processes, which a machine with other work may not bear.
+        #[arg(long, default_value_t = workload::CREWS)]
+        crews: usize,
         /// A schedule instead of a drawn one.
         #[arg(long)]
         schedule: Option<PathBuf>,
@@ -69,13 +72,13 @@ fn length(minutes: f64) -> Result<Duration> {
 #[tokio::main]
 async fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Storm { seed, minutes, nodes, schedule, history } => {
+        Command::Storm { seed, minutes, nodes, crews, schedule, history } => {
             let schedule = match schedule {
                 Some(file) => Schedule::parse(&fs::read_to_string(&file)?)
                     .with_context(|| format!("reading {}", file.display()))?,
                 None => Schedule::random(seed, nodes, length(minutes)?),
             };
-            weather(&schedule, history.as_deref()).await
+            weather(&schedule, crews, history.as_deref()).await
         }
         Command::Schedule { seed, minutes, nodes } => {
             print!("{}", Schedule::random(seed, nodes, length(minutes)?));
@@ -86,10 +89,10 @@ async fn main() -> Result<()> {
 }
 
 /// Lets it loose, and enters its figures also if it fails.
-async fn weather(schedule: &Schedule, history: Option<&Path>) -> Result<()> {
+async fn weather(schedule: &Schedule, crews: usize, history: Option<&Path>) -> Result<()> {
     println!("{schedule}");
     let mut run = json!({ "seed": schedule.seed, "nodes": schedule.nodes, "violations": 0 });
-    let ended = let_loose(schedule, history, &mut run).await;
+    let ended = let_loose(schedule, crews, history, &mut run).await;
     if ended.is_err() && run.get("violations").and_then(Value::as_u64) == Some(0) {
         // Not served in time, a node that panicked or ended: no less than a broken promise.
         run.as_object_mut().context("a run is an object")?.insert("violations".to_owned(), 1.into());
@@ -98,9 +101,9 @@ async fn weather(schedule: &Schedule, history: Option<&Path>) -> Result<()> {
     ended
 }
 
-async fn let_loose(schedule: &Schedule, history: Option<&Path>, run: &mut Value) -> Result<()> {
+async fn let_loose(schedule: &Schedule, crews: usize, history: Option<&Path>, run: &mut Value) -> Result<()> {
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
-    let load = Workload::of_storm(schedule.seed, schedule.length);
+    let load = Workload { crews, ..Workload::of_storm(schedule.seed, schedule.length) };
     let after = storm::run(&mut cluster, schedule, load).await?;
     println!("{}", after.storm);
     *run = after.storm.summary();

@@ -24,8 +24,8 @@ use crate::cluster::Cluster;
 use crate::network::Network;
 use crate::network::rules::{Link, Party, Rule};
 
-/// Seconds; far beyond `clock_offset_max`.
-const CLOCK_JUMP: i64 = 600;
+/// Milliseconds; far beyond `clock_offset_max`.
+const CLOCK_JUMP: i64 = 600_000;
 /// Percent; leases allow for a tenth.
 const CLOCK_DRIFT: u32 = 5;
 /// Left of a disk that is filled: too little to take writes, and less than the engines of a node that goes on writing fill.
@@ -78,8 +78,8 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
         }
         Kind::Restart => restart(cluster, number).await,
         Kind::ClockJump => {
-            let seconds = if random.random_bool(0.5) { CLOCK_JUMP } else { -CLOCK_JUMP };
-            set_clock(cluster, number, Some(Wrong::By(seconds))).await?;
+            let milliseconds = if random.random_bool(0.5) { CLOCK_JUMP } else { -CLOCK_JUMP };
+            set_clock(cluster, number, Some(Wrong::By(milliseconds))).await?;
             Ok(Some(Some(Undo::Clock(number))))
         }
         Kind::ClockDrift => {

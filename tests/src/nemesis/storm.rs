@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_checkers::history::History;
+use kv_checkers::history::{Fault, History, Watched};
 use kv_checkers::verdict::{self, Verdict};
 use kv_client::Client;
 use rand::SeedableRng as _;
@@ -22,12 +22,16 @@ use super::action::{self, Undo};
 use super::large::Reader;
 use super::recovery;
 use super::schedule::{Kind, Schedule};
+use crate::cacher::Cacher;
 use crate::cluster::Cluster;
+use crate::holders::{self, Holders};
+use crate::leaseholders::Leaseholders;
 use crate::recorder::Recorder;
 use crate::replicas;
 use crate::settings::Settings;
 use crate::wait;
-use crate::workload::{self, Workload};
+use crate::watchers::{Habit, Post, Watchers};
+use crate::workload::{self, ORDERED, Workload};
 
 /// From the end of all faults, with all processes running, until every shard takes a write.
 pub const SERVES_WITHIN: Duration = Duration::from_secs(10);
@@ -83,12 +87,34 @@ pub fn settings(nodes: usize) -> Settings {
     lines.into_iter().fold(Settings::default().nodes(nodes).breakable(), Settings::line)
 }
 
+/// Who watches: keys of some crews of the load, the accounts of its bank, and what locks guard.
+fn posts() -> Vec<Post> {
+    let prefix = |keyspace, prefix: &str, habit| Post { keyspace, of: Watched::Prefix(prefix.to_owned()), habit };
+    let moves = |seconds| Habit::Moves(Duration::from_secs(seconds));
+    let one = Watched::Key(format!("{}0", holders::guarded(0)));
+    vec![
+        prefix("default", "d/0/", Habit::Stays),
+        prefix("default", "d/", Habit::Sleeps),
+        prefix("default", "d/2/", moves(5)),
+        prefix("default", "bank:", moves(3)),
+        prefix("default", &holders::guarded(0), Habit::Stays),
+        prefix("default", &holders::guarded(1), moves(2)),
+        Post { keyspace: "default", of: one, habit: moves(4) },
+        prefix(ORDERED, "a/0/", Habit::Stays),
+        prefix(ORDERED, "z/1/", moves(7)),
+    ]
+}
+
 /// Lets the schedule loose on the cluster under this load.
 pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> Result<Aftermath> {
     workload::prepare(cluster.admin().await?).await?;
     let recorder = Arc::new(Recorder::new(schedule.seed));
     let client = cluster.client().await?;
+    let watchers = Watchers::start(posts(), &cluster.endpoints(), &recorder);
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
+    let cacher = Cacher::start(&client, holders::GUARDED, &recorder);
+    let holders = Holders::start(&client, &cluster.endpoints(), &recorder);
+    let leaseholders = Leaseholders::start(&client, &recorder);
     let large = Reader::start(&client, cluster.endpoints()).await?;
     let mut faults = Faults::new(schedule.seed, recorder.clone());
     faults.run(cluster, schedule).await?;
@@ -100,7 +126,11 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
     }
     large.finish().await?;
     replicas::check_all(cluster, &recorder).await?;
-    let history = load.stop(&client).await?;
+    holders.stop().await?;
+    leaseholders.stop().await?;
+    let mut history = load.stop(&client).await?;
+    watchers.finish(&mut history).await?;
+    history.caches.push(cacher.finish().await?);
     let Faults { injected, skipped, overlapping, .. } = faults;
     let storm = Storm {
         seed: schedule.seed,
@@ -138,11 +168,13 @@ impl Faults {
         for step in &schedule.steps {
             self.undo_until(cluster, began + step.at).await?;
             sleep_until(began + step.at).await;
+            let at = self.recorder.now();
             let done = action::begin(cluster, step, &mut self.random).await;
             match done.with_context(|| format!("{step} at {:?}", step.at))? {
                 None => self.skipped += 1,
                 Some(undo) => {
-                    self.recorder.fault(step.to_string());
+                    let fault = Fault { at, what: step.to_string() };
+                    self.recorder.with(|history| history.faults.push(fault));
                     *self.injected.entry(step.kind).or_default() += 1;
                     self.overlapping += usize::from(!self.undos.is_empty());
                     self.undos.extend(undo.map(|undo| (Instant::now() + step.lasts, undo)));

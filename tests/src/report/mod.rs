@@ -77,6 +77,10 @@ fn about(page: &mut String, kind: &str, sum: &Sum) {
     for (name, most) in sum.longest() {
         facts.push(format!("{} {most} ms at most", name.trim_start_matches("longest_").replace('_', " ")));
     }
+    for (property, what) in [("feed_complete", "changes told to watches"), ("fenced", "writes guarded by locks")] {
+        let judged = sum.judged.get(property).filter(|judged| **judged > 0);
+        facts.extend(judged.map(|judged| format!("{judged} {what}")));
+    }
     if sum.total("unknown") > 0 {
         facts.push(format!("{} requests of unknown outcome, each followed up", sum.total("unknown")));
     }
@@ -168,13 +172,14 @@ mod tests {
         let runs = [
             r#"{"kind":"cluster","seed":1,"seconds":1800,"operations":10,"faults":{"kill":2},"violations":0,"served_after_ms":5}
             {"kind":"cluster","seed":2,"seconds":1800,"operations":20,"faults":{"kill":1,"pause":1},"violations":1,"served_after_ms":3}"#,
-            r#"{"kind":"simulation","seed":3,"seconds":360,"operations":5,"violations":0}"#,
+            r#"{"kind":"simulation","seed":3,"seconds":360,"operations":5,"judged":{"feed_complete":7,"fenced":0},"violations":0}"#,
         ];
         let sums = sums_of(&runs);
         let page = page(&sums, "today");
         assert!(page.contains("| cluster | 2 | 1.00 | 30 | 0 | 4 | 1 |"), "{page}");
         assert!(page.contains("| simulation | 1 | 0.10 | 5 | 0 | 0 | 0 |"), "{page}");
         assert!(page.contains("- cluster: 2 kinds of faults; served after 5 ms at most; seeds 1, 2."), "{page}");
+        assert!(page.contains("- simulation: 7 changes told to watches; seeds 3."), "{page}");
         let line = line(&sums, "today");
         assert!(line.contains("**35 operations** under 4 faults and found **1 violations** (today)"), "{line}");
     }

@@ -39,6 +39,8 @@ use crate::recorder::Recorder;
 pub const ORDERED: &str = "ordered";
 /// Each role by kv-client, by redirected and by forwarded calls.
 const CREW: usize = 3 * ROLES.len();
+/// Of a storm, as a rule.
+pub const CREWS: usize = 20;
 /// Of one workload: its history is held in memory, some 300 bytes each, until it is judged.
 const OPERATIONS_MAX: u64 = 2_000_000;
 
@@ -64,7 +66,7 @@ impl Workload {
     /// gone.
     #[must_use]
     pub fn of_storm(seed: u64, length: Duration) -> Self {
-        let load = Self { crews: 20, pace: Duration::from_millis(80), seed, client: true };
+        let load = Self { crews: CREWS, pace: Duration::from_millis(80), seed, client: true };
         let processes = u32::try_from(load.crews * CREW).unwrap_or(u32::MAX);
         let least = (length * processes).div_f64(OPERATIONS_MAX as f64);
         Self { pace: load.pace.max(least), ..load }

@@ -11,7 +11,7 @@ use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{replicas, wait};
 
-use crate::table::{Provoked, chosen};
+use super::table::{Provoked, chosen};
 
 /// Whoever leads the shards and the catalog.
 const VICTIM: usize = 3;

@@ -14,7 +14,7 @@ use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{raw, replicas};
 
-use crate::table::{Provoked, chosen};
+use super::table::{Provoked, chosen};
 
 /// Whoever coordinates.
 const VICTIM: usize = 3;

@@ -135,6 +135,15 @@ admin! {
         fake.state.lock().unwrap().administration.is_paused = input.paused;
         Ok(admin::SetBalanceResponse { paused: input.paused })
     };
+    list_backup_schedules(ListBackupSchedulesRequest) -> ListBackupSchedulesResponse = |_fake, _input| {
+        Ok(admin::ListBackupSchedulesResponse::default())
+    };
+    create_backup_schedule(CreateBackupScheduleRequest) -> CreateBackupScheduleResponse = |_fake, input| {
+        Ok(admin::CreateBackupScheduleResponse { schedule: input.schedule })
+    };
+    delete_backup_schedule(DeleteBackupScheduleRequest) -> DeleteBackupScheduleResponse = |_fake, input| {
+        Err(ServiceError::NotFound { what: "schedule".into(), name: input.name })
+    };
     list_actions(ListActionsRequest) -> ListActionsResponse = |fake, _input| {
         let mut state = fake.state.lock().unwrap();
         let actions = Some(state.action.clone()).filter(|action| action.action_id > 0).into_iter().collect();

@@ -40,7 +40,8 @@ type Row = (Bytes, u64, Option<u64>);
 fn ttl_ms(expiry: Option<pb::Expiry>) -> Option<u64> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     match expiry?.when? {
-        When::AfterMs(ms) => Some(ms),
+        When::AfterMs(ms) | When::LeaseMs(ms) => Some(ms),
+        When::LeaseId(_) => None,
         When::AtMs(ms) => Some(ms - u64::try_from(now.as_millis()).unwrap()),
     }
 }
@@ -112,13 +113,14 @@ impl Fake {
     fn answer(&self, call: Call) -> Result<Reply, ServiceError> {
         let mut state = self.state.lock().unwrap();
         let next = FIRST_VERSION + state.writes;
-        let header = Some(pb::ResponseHeader { shard_id: SHARD, epoch: 1, node_id: 1 });
+        let header = Some(pb::ResponseHeader { shard_id: SHARD, epoch: 1, node_id: 1, ..Default::default() });
         let entry = |state: &State, key: &Bytes| {
             state.data.get(key).map(|(value, version, ttl_ms)| pb::KeyValue {
                 key: key.clone(),
                 value: value.clone(),
                 commit_timestamp: *version,
                 ttl_ms: *ttl_ms,
+                lease_id: 0,
             })
         };
         Ok(match call {
@@ -296,6 +298,7 @@ fn unknown<T>(name: &str) -> Result<Response<T>, Status> {
 impl KvService for Fake {
     type ScanStreamStream = futures::stream::Empty<Result<pb::ScanStreamResponse, Status>>;
     type PipelineStream = Replies;
+    type WatchStream = futures::stream::Empty<Result<pb::WatchResponse, Status>>;
 
     async fn pipeline(&self, request: Request<Streaming<pb::PipelineRequest>>) -> Result<Response<Replies>, Status> {
         let fake = self.clone();
@@ -380,6 +383,10 @@ impl KvService for Fake {
     async fn scan(&self, _: Request<pb::ScanRequest>) -> Result<Response<pb::ScanResponse>, Status> {
         unknown("scan")
     }
+    async fn watch(&self, _: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        unknown("watch")
+    }
+
     async fn scan_stream(&self, _: Request<pb::ScanStreamRequest>) -> Result<Response<Self::ScanStreamStream>, Status> {
         unknown("scan stream")
     }

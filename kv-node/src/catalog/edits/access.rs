@@ -44,6 +44,9 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     if !request.password_hash.is_empty() {
         user.password_hash.clone_from(&request.password_hash);
         user.password_version += 1;
+    } else if request.clear_password && !user.password_hash.is_empty() {
+        user.password_hash.clear();
+        user.password_version += 1;
     }
     for name in &request.add_roles {
         if name != ADMIN {

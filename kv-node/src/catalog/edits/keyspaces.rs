@@ -5,7 +5,7 @@ use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
-use kv_proto::levels::SPLITS;
+use kv_proto::levels::{LEASES, SCHEDULES, SPLITS};
 use kv_proto::limits::{KEY_BYTES_MAX, KEYSPACE_SHARDS_MAX, NAME_BYTES_MAX};
 use kv_proto::pb::admin::v1::{
     Cluster, CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard, SplitMode,
@@ -16,6 +16,7 @@ use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
 use super::{REPLICAS_MAX, cluster, needs, refused, tenants};
 use crate::catalog::change::Change;
+use crate::catalog::links;
 use crate::catalog::placement::{Loads, Spread};
 use crate::catalog::records::{Record, RecordKey, Records};
 use crate::catalog::zones;
@@ -91,12 +92,28 @@ pub fn update(records: &Records, request: &UpdateKeyspaceRequest) -> Result<(Cha
     }
     keyspace.max_age_seconds = request.max_age_seconds.unwrap_or(keyspace.max_age_seconds);
     update_placement(records, request, &mut keyspace)?;
+    if let Some(retention) = request.retention_seconds.filter(|retention| *retention != keyspace.retention_seconds) {
+        needs(records, LEASES, "changes of the retention")?;
+        if let Some(why) = retention_fault(retention) {
+            return Err(ServiceError::invalid("retention_seconds", why));
+        }
+        keyspace.first_retention_seconds.get_or_insert(keyspace.retention_seconds);
+        keyspace.retention_seconds = retention;
+    }
+    if let Some(link) = &request.link {
+        needs(records, SCHEDULES, "keyspaces that follow those of other clusters")?;
+        keyspace.link = links::tie(&keyspace, link)?;
+    }
     let mut change = Change::default();
     if keyspace != *known {
         keyspace.epoch += 1;
         change.put(Record::Keyspace(keyspace.clone()));
     }
     Ok((change, keyspace))
+}
+
+fn retention_fault(seconds: u64) -> Option<String> {
+    (seconds > RETENTION_SECONDS_MAX).then(|| format!("must be at most {RETENTION_SECONDS_MAX}"))
 }
 
 /// How its shards are cut, and where they are led.
@@ -251,8 +268,8 @@ fn violations(request: &CreateKeyspaceRequest, nodes: usize) -> Vec<Violation> {
     } else if usize::try_from(request.replicas).is_ok_and(|replicas| replicas > nodes) {
         fault("replicas", format!("is {}, but only {nodes} active nodes answer", request.replicas));
     }
-    if request.retention_seconds > RETENTION_SECONDS_MAX {
-        fault("retention_seconds", format!("must be at most {RETENTION_SECONDS_MAX}"));
+    if let Some(why) = retention_fault(request.retention_seconds) {
+        fault("retention_seconds", why);
     }
     if request.shards > KEYSPACE_SHARDS_MAX || request.split_keys.len() >= KEYSPACE_SHARDS_MAX as usize {
         fault("shards", format!("must be at most {KEYSPACE_SHARDS_MAX}"));

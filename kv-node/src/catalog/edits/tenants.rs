@@ -51,14 +51,18 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
     Ok((change, tenant))
 }
 
-/// A tenant's next key is on every node: it is in use from now on.
-pub fn add_key(records: &Records, tenant_id: u64, key_id: u32) -> Result<(Change, Tenant), ServiceError> {
+/// A tenant's next key is on every node: it is in use from now on, unless it only opens what it sealed before.
+pub fn add_key(
+    records: &Records,
+    tenant_id: u64,
+    (key_id, only_opens): (u32, bool),
+) -> Result<(Change, Tenant), ServiceError> {
     ready(records)?;
     let found = records.tenants.get(&tenant_id).filter(|tenant| tenant.is_sealed && !tenant.is_erased);
     let mut tenant = found.ok_or_else(|| missing("sealed tenant", &tenant_id.to_string()))?.clone();
     let mut change = Change::default();
     if !tenant.key_ids.contains(&key_id) {
-        tenant.key_ids.push(key_id);
+        tenant.key_ids.insert(if only_opens { 0 } else { tenant.key_ids.len() }, key_id);
         change.put(Record::Tenant(tenant.clone()));
     }
     Ok((change, tenant))

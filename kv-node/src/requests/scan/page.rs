@@ -85,7 +85,7 @@ impl Job {
         let mut ranges = Ranges { job: self, range: first, moves: 0, asked: 0 };
         let page = scan(&spec, &mut |key| ranges.turn(key))?;
         Ok(Page {
-            expires: page.entries.iter().filter_map(|entry| entry.versioned.expires).min(),
+            expires: page.entries.iter().filter_map(|entry| entry.versioned.ends.at()).min(),
             entries: page.entries.into_iter().filter_map(|entry| self.key_value(entry)).collect(),
             next: page.next,
         })
@@ -144,7 +144,7 @@ mod tests {
     use kv_proto::limits::{ANSWER_BYTES_MAX, VALUE_BYTES_MAX};
     use kv_proto::pb::v1::ScanRequest;
     use kv_proto::slot::{SLOTS, Slot};
-    use kv_raft::command::Versioned;
+    use kv_raft::command::{Ends, Versioned};
     use prost::Message as _;
 
     use super::*;
@@ -176,7 +176,7 @@ mod tests {
                 return ScanPage { next: Some(key.clone()), ..page };
             }
             bytes += key.len() + value.len();
-            let versioned = Versioned { commit: Timestamp(1), value: value.clone(), expires: None };
+            let versioned = Versioned { commit: Timestamp(1), value: value.clone(), ends: Ends::Never };
             page.entries.push(ScanEntry { key: key.clone(), versioned });
         }
         page

@@ -49,7 +49,9 @@ pub fn user_keys(request: &ScanRequest) -> (Bytes, Bytes) {
     below(Bytes::from(Glob::new(&request.pattern).prefix()))
 }
 
-fn below(prefix: Bytes) -> (Bytes, Bytes) {
+/// The same of keys that begin so.
+#[must_use]
+pub fn below(prefix: Bytes) -> (Bytes, Bytes) {
     let end = keys::prefix_end(&prefix).unwrap_or_default();
     (prefix, end)
 }

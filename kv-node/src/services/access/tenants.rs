@@ -67,7 +67,7 @@ impl AccessApi {
                 extensions.insert::<Caller>(caller.clone().unwrap_or_default());
                 peer.clone().map(|peer| extensions.insert::<Peer>(peer));
             };
-            let mut rotate = Request::new(RotateTenantKeyRequest { name: name.clone(), key_id: 0 });
+            let mut rotate = Request::new(RotateTenantKeyRequest { name: name.clone(), ..Default::default() });
             of_caller(rotate.extensions_mut());
             match self.rotated(rotate).await {
                 Ok(rotated) => saved.get_mut().tenant = rotated.into_inner().tenant,
@@ -117,32 +117,31 @@ impl AccessApi {
             let (mut id, mut key) = ([0; 4], vec![0; 32]);
             rand::fill(&mut id).and_then(|()| rand::fill(&mut key)).map_err(|_| no_randomness())?;
             message.key_id = u32::from_be_bytes(id).max(1);
-            let key = TenantKey { tenant_id: tenant.tenant_id, key_id: message.key_id, key: key.into() };
-            shared
-                .ring
-                .keep(std::slice::from_ref(&key), &shared.keyring.secrets())
-                .map_err(|error| refused(error.to_string()))?;
-            let keys = vec![key];
-            let keep = |peers: Peers, node| {
-                let keys = keys.clone();
-                async move { peers.keep_tenant_keys(node, keys).await }.boxed()
-            };
-            let lacking = self.at_all(keep).await;
-            if !lacking.is_empty() {
-                let why = format!(
-                    "{} did not take the new key, which is used once every node has it",
-                    words::nodes(&lacking)
-                );
-                return Err(refused(why).into());
-            }
+            self.keep(vec![TenantKey { tenant_id: tenant.tenant_id, key_id: message.key_id, key: key.into() }]).await?;
         }
         let decide = |records: &Records, message: &RotateTenantKeyRequest| {
             let tenant_id = tenants::by_name(records, &message.name)?.tenant_id;
-            let (change, tenant) = tenants::add_key(records, tenant_id, message.key_id)?;
+            let (change, tenant) = tenants::add_key(records, tenant_id, (message.key_id, message.only_opens))?;
             Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).rotate_tenant_key(request).await }.boxed();
         self.spread(with(request, message), decide, call).await
+    }
+
+    /// Has every member keep keys.
+    pub(super) async fn keep(&self, keys: Vec<TenantKey>) -> Result<(), ServiceError> {
+        let shared = self.admin.shared();
+        shared.ring.keep(&keys, &shared.keyring.secrets()).map_err(|error| refused(error.to_string()))?;
+        let keep = |peers: Peers, node| {
+            let keys = keys.clone();
+            async move { peers.keep_tenant_keys(node, keys).await }.boxed()
+        };
+        let lacking = self.at_all(keep).await;
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let why = format!("{} did not take the new key, which is used once every node has it", words::nodes(&lacking));
+        Err(refused(why))
     }
 
     /// Has nobody use a tenant's keys any more, then has every node destroy them.
@@ -189,6 +188,6 @@ impl AccessApi {
     }
 }
 
-fn refused(why: String) -> ServiceError {
+pub(super) fn refused(why: String) -> ServiceError {
     ServiceError::Refused { why, force: String::new() }
 }

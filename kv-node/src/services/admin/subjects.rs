@@ -7,10 +7,10 @@ use kv_proto::pb::access::v1::{
     RotateTenantKeyRequest, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, SetSecurityRequest,
 };
 use kv_proto::pb::admin::v1::{
-    AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateKeyspaceRequest, DeleteKeyspaceRequest,
-    DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest,
-    RemoveNodeRequest, RemoveReplicaRequest, SetBalanceRequest, SplitShardRequest, UndrainNodeRequest,
-    UpdateKeyspaceRequest, UpdateNodeRequest,
+    AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateBackupScheduleRequest, CreateKeyspaceRequest,
+    DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest,
+    MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest, RemoveReplicaRequest, SetBalanceRequest,
+    SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest,
 };
 
 /// A request that changes the cluster.
@@ -44,7 +44,7 @@ subjects! {
     CreateKeyRequest "CreateKey": user key_id note valid_seconds;
     DeleteKeyRequest "DeleteKey": key_id;
     SaveTenantRequest "SaveTenant": name create operations_per_second bytes connections sealed;
-    RotateTenantKeyRequest "RotateTenantKey": name key_id;
+    RotateTenantKeyRequest "RotateTenantKey": name key_id only_opens;
     EraseTenantRequest "EraseTenant": name;
     DeleteTenantRequest "DeleteTenant": name;
     SetSecurityRequest "SetSecurity": mode force;
@@ -52,7 +52,7 @@ subjects! {
     UndrainNodeRequest "UndrainNode": node_id;
     RemoveNodeRequest "RemoveNode": node_id force;
     CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit max_age_seconds;
-    UpdateKeyspaceRequest "UpdateKeyspace": name audit max_age_seconds split split_bytes leader_zones;
+    UpdateKeyspaceRequest "UpdateKeyspace": name audit max_age_seconds split split_bytes leader_zones retention_seconds;
     DeleteKeyspaceRequest "DeleteKeyspace": name;
     AddLearnerRequest "AddLearner": shard_id node_id;
     PromoteLearnerRequest "PromoteLearner": shard_id node_id;
@@ -64,5 +64,7 @@ subjects! {
     CancelActionRequest "CancelAction": action_id;
     UpdateNodeRequest "UpdateNode": node_id zone weight;
     SetBalanceRequest "SetBalance": paused;
+    CreateBackupScheduleRequest "CreateBackupSchedule": schedule;
+    DeleteBackupScheduleRequest "DeleteBackupSchedule": name;
     FinishUpgradeRequest "FinishUpgrade": ;
 }

@@ -1,7 +1,11 @@
 //! Keys that expire, as they are stored: read, found again, and removed.
 
+use bytes::Bytes;
+use kv_proto::ids::LeaseId;
+
 use super::reads::spec;
 use super::*;
+use crate::command::Ends;
 
 /// How long the keys of a test live, in milliseconds.
 const TTL: u64 = 100;
@@ -56,4 +60,44 @@ async fn what_has_expired_is_read_by_nobody_and_found_to_be_removed_also_after_a
     let command = Command { session: None, conditions: Vec::new(), operations: collect };
     reply_to(&machine, &batch(5, at(2000), std::slice::from_ref(&command)));
     assert_eq!(expired(at(5000), 9), []);
+}
+
+fn ends_so(key: &[u8], expiry: Expiry) -> Command<'_> {
+    let operation = Operation::PutUntil { key, value: b"v", expiry };
+    Command { session: None, conditions: Vec::new(), operations: vec![operation] }
+}
+
+#[tokio::test]
+async fn keys_that_live_by_a_lease_are_known_after_a_restart_and_renewing_one_tells_nobody() {
+    let (dir, lease) = (tempfile::tempdir().unwrap(), LeaseId(7));
+    let (engine, machine) = replica(dir.path(), HOUR);
+    let mut followed = engine.follow(SHARD).unwrap();
+    let written =
+        [ends_so(b"l", Expiry::Lease(TTL)), ends_so(b"x", Expiry::With(lease)), ends_so(b"y", Expiry::With(lease))];
+    reply_to(&machine, &batch(1, at(1000), &written));
+    reply_to(&machine, &batch(2, at(1000), &[put(b"y", b"for good")]));
+    let before = engine.view(SHARD).unwrap().get(b"l").unwrap().unwrap();
+    let renew = Operation::Expire { key: b"l", expiry: Some(Expiry::Lease(TTL)) };
+    reply_to(
+        &machine,
+        &batch(3, at(1050), &[Command { session: None, conditions: Vec::new(), operations: vec![renew] }]),
+    );
+    let after = engine.view(SHARD).unwrap().get(b"l").unwrap().unwrap();
+    assert_eq!((before.commit, &before.value), (after.commit, &after.value));
+    assert_ne!(before.ends, after.ends);
+    followed.news().await;
+    let told = followed.after(Timestamp(0), None, usize::MAX).unwrap().changes;
+    assert_eq!(told.iter().map(|change| change.key.as_ref()).collect::<Vec<_>>(), [b"l", b"x", b"y", b"y"]);
+
+    drop((machine, followed));
+    engine.close().await;
+    drop(engine);
+    let engine = open(dir.path());
+    let leased = engine.view(SHARD).unwrap().leased().unwrap();
+    let ended = Ends::Lease(0);
+    assert_eq!(
+        leased,
+        [(b"l", after.ends), (b"x", Ends::With(lease)), (b"y", ended)]
+            .map(|(key, ends)| (Bytes::from_static(key), ends))
+    );
 }

@@ -3,12 +3,12 @@
 use super::crash::copy_folder;
 use super::split::{CHILD, KEY, cut, keys_of, order};
 use super::*;
-use crate::command::Reply;
+use crate::command::{Ends, Expiry, Reply};
 use crate::data_engine::DataError;
 use crate::order::{Order, Piece};
 
 /// Has the second half cede to the first, which is at this range epoch; whatever of it is left is thawed.
-async fn join(engine: &DataEngine, halves: &mut [StateMachine; 2], at: [u64; 2], epochs: [u64; 2]) -> Piece {
+pub(super) async fn join(engine: &DataEngine, halves: &mut [StateMachine; 2], at: [u64; 2], epochs: [u64; 2]) -> Piece {
     let [whole, half] = halves;
     apply(half, &[order(at[1], &Order::Freeze { range_epoch: epochs[1] })]).await;
     let piece = engine.piece(CHILD, epochs[0], 0).unwrap().unwrap();
@@ -17,7 +17,7 @@ async fn join(engine: &DataEngine, halves: &mut [StateMachine; 2], at: [u64; 2],
     piece
 }
 
-fn halves(engine: &DataEngine, whole: StateMachine) -> [StateMachine; 2] {
+pub(super) fn halves(engine: &DataEngine, whole: StateMachine) -> [StateMachine; 2] {
     [whole, machine(engine, CHILD)]
 }
 
@@ -129,4 +129,26 @@ async fn many_keys_go_over_piece_by_piece_and_none_is_parted() {
     }
     assert!(pieces > 2, "{pieces}");
     assert_eq!(keys_of(&engine, SHARD), before);
+}
+
+#[tokio::test]
+async fn a_lease_has_as_much_left_in_the_shard_that_takes_it_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut whole) = replica(dir.path(), HOUR);
+    apply(&mut whole, &cut(55, 30)).await;
+    let mut halves = halves(&engine, whole);
+    let lease = Operation::PutUntil { key: b"k7", value: b"owner", expiry: Expiry::Lease(5_000) };
+    let lease = Command { session: None, conditions: Vec::new(), operations: vec![lease] };
+    // One half has lived longer than the other.
+    for second in 0..60 {
+        reply_to(&halves[1], &batch(second + 1, Timestamp::from_millis(3_000_000 + second * 1000), &[]));
+    }
+    reply_to(&halves[1], &batch(61, Timestamp::from_millis(3_060_000), &[lease]));
+    join(&engine, &mut halves, [32, 62], [1, 1]).await;
+    let left = |shard| {
+        let view = engine.view(shard).unwrap();
+        let Ends::Lease(until) = view.leased().unwrap().pop().unwrap().1 else { panic!("it is a lease") };
+        until - view.session_clock().now().0
+    };
+    assert_eq!(left(SHARD), 5_000);
 }

@@ -2,6 +2,7 @@
 //!
 //! Not here: decisions alone (scripts); key encodings (data engine, keys).
 
+mod changes;
 mod conformance;
 mod crash;
 mod engine;
@@ -12,6 +13,7 @@ mod reads;
 mod snapshots;
 mod merge;
 mod split;
+mod feed;
 
 use std::io;
 use std::path::Path;

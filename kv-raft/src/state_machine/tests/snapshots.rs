@@ -13,15 +13,25 @@ use crate::log_store;
 use crate::log_store::tests as logs;
 use crate::types::SnapshotMeta;
 
-pub(super) async fn current(machine: &mut StateMachine) -> (SnapshotMeta, SnapshotView) {
+pub(super) async fn current(machine: &mut StateMachine) -> (SnapshotMeta, Box<SnapshotView>) {
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
     let SnapshotData::View(view) = snapshot.snapshot else { panic!("a view is due") };
     (snapshot.meta, view)
 }
 
-pub(super) async fn receive(engine: &DataEngine, meta: &SnapshotMeta, view: SnapshotView) -> ReceivedSnapshot {
+pub(super) async fn receive(
+    engine: &DataEngine,
+    meta: &SnapshotMeta,
+    view: Box<SnapshotView>,
+) -> Box<ReceivedSnapshot> {
     let sink = engine.receive_snapshot(SHARD, meta.clone()).unwrap();
     super::super::sink::copy(view, sink).await.unwrap()
+}
+
+/// openraft keeps room for 4,096 commands in each replica, which is touched as they come by, and each has room for a snapshot.
+#[test]
+fn what_is_handed_around_as_a_snapshot_is_small() {
+    assert_eq!(size_of::<SnapshotData>(), 2 * size_of::<usize>());
 }
 
 #[tokio::test]

@@ -163,8 +163,8 @@ struct Outgoing<'a> {
 }
 
 impl<'a> Outgoing<'a> {
-    fn new(inner: &'a Inner, sending: &Sending, view: SnapshotView) -> Self {
-        let files = Files::Of(Box::new(view));
+    fn new(inner: &'a Inner, sending: &Sending, view: Box<SnapshotView>) -> Self {
+        let files = Files::Of(view);
         let header = header(inner, sending);
         Self { inner, header, files, current: None, confirmed: Position::default(), made: 0, bytes: 0 }
     }
@@ -207,7 +207,7 @@ impl<'a> Outgoing<'a> {
         let extent = ExtentId(ready.extent_id);
         let have = ready.have.map_or_else(Position::default, Position::from);
         match std::mem::replace(&mut self.files, Files::Nowhere) {
-            Files::Of(view) => self.files = Files::From(SnapshotSource::new(*view, extent)?),
+            Files::Of(view) => self.files = Files::From(SnapshotSource::new(view, extent)?),
             Files::From(source) if source.extent() == extent => self.files = Files::From(source),
             Files::From(_) | Files::Nowhere => return refuse("the receiver has let go of what was sent"),
         }

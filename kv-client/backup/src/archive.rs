@@ -1,0 +1,247 @@
+//! Copies every change as it is committed, so that any moment can be restored, and not only those of backups.
+//!
+//! ```text
+//! TARGET/archive/CLUSTER/KEYSPACE ID/00117824909432193024-7d01ac35-0001     changes after this moment, in their order
+//! ```
+//!
+//! A file's name has the moment that it begins after, who wrote it, and its number among those that belong together. The end of the last of
+//! them has the moment up to which all is there.
+//!
+//! Invariants: what lies between a file's moments is whole: no transaction that committed there comes later. Several may archive at once: each
+//! row of files is whole by itself.
+//!
+//! Not here: restoring it (forward).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use kv_client::{Admin, Keyspace, Timestamp, WatchPosition};
+use tokio::time::{Instant, timeout_at};
+
+use crate::cipher::DataKey;
+use crate::copy::kept;
+use crate::error::{BackupError, Doing as _, Result};
+use crate::listing::done;
+use crate::part::{Entry, PartWriter};
+use crate::plan::{from_text, now_ms};
+use crate::sealed::draw_for;
+use crate::target::Target;
+
+/// Between two looks at how far the watch is, while nothing comes.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Changes between two looks.
+const COMMITS: usize = 1000;
+
+/// While nothing changes this often it is noted that nothing did.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// A row may hold some changes of the moments after it, and several may have been written at once, or given up.
+const ROWS_BEFORE: usize = 4;
+
+/// Everything lies below this folder.
+pub(crate) const ARCHIVE: &str = "archive";
+
+/// The files of a keyspace.
+pub(crate) fn folder((cluster_id, keyspace_id): (&str, u32)) -> String {
+    format!("{ARCHIVE}/{cluster_id}/{keyspace_id}")
+}
+
+/// Files that belong together have this in common.
+pub(crate) fn row(name: &str) -> &str {
+    name.rsplit_once('-').map_or(name, |(row, _)| row)
+}
+
+/// The moment that a file begins after.
+pub(crate) fn begins_after(name: &str) -> Option<Timestamp> {
+    let (_, name) = name.rsplit_once('/')?;
+    name.split_once('-')?.0.parse().ok().map(Timestamp)
+}
+
+/// Files are left alone that begin before this: by their names, which are in order, nothing in them was committed after a moment.
+pub(crate) fn needed_from<'f>(names: impl DoubleEndedIterator<Item = &'f str>, moment: Timestamp) -> Timestamp {
+    let mut begins: Vec<_> = names.rev().filter_map(begins_after).filter(|begin| *begin <= moment).collect();
+    begins.dedup();
+    begins.get(ROWS_BEFORE).or(begins.last()).copied().unwrap_or_default()
+}
+
+/// Copies the changes of one keyspace.
+#[derive(Debug)]
+pub(crate) struct Archive {
+    target: Target,
+    keyspace: Keyspace,
+    /// The cluster, and the keyspace in it.
+    ids: (String, u32),
+    folder: String,
+    /// Drawn at random.
+    writer: u32,
+}
+
+/// What there is to tell of an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum News {
+    /// Every moment up to here can be restored, as far back as there is a backup since the last gap.
+    Reached(Timestamp),
+    /// What was committed before this moment is not followed by what comes now: a new backup is needed.
+    Gap(Timestamp),
+}
+
+/// Where an archive goes on.
+struct Last {
+    reached: Timestamp,
+    position: WatchPosition,
+}
+
+impl Archive {
+    /// Of a keyspace with retention.
+    #[must_use]
+    pub(crate) fn new(target: &Target, keyspace: Keyspace, (cluster_id, keyspace_id): (&str, u32)) -> Self {
+        let folder = folder((cluster_id, keyspace_id));
+        let ids = (cluster_id.to_owned(), keyspace_id);
+        Self { target: target.clone(), keyspace, ids, folder, writer: rand::random() }
+    }
+
+    /// Writes what changed every so often, for ever; tells how far it is.
+    ///
+    /// # Errors
+    /// If the cluster or the target fails. Called again it goes on where it was, as long as the cluster knows what changed since.
+    pub(crate) async fn follow(&self, interval: Duration, told: impl Fn(News)) -> Result<()> {
+        // One that is gone is told from one that a node does not know yet.
+        self.now().await?;
+        let key = draw_for(&Admin::of(&self.keyspace).latest(), self.ids.1).await?;
+        let known = [self.last().await?, self.backed_up().await?];
+        let mut known = known.into_iter().flatten();
+        loop {
+            let from = match known.next() {
+                Some(last) => last,
+                None => self.begin(key.as_ref(), &told).await?,
+            };
+            match self.copy((from, key.as_ref()), interval, &told).await {
+                // The next row of files has no connection to this one.
+                Err(BackupError::Cluster { error, .. }) if error.is_position_collected() => {}
+                ended => return ended,
+            }
+        }
+    }
+
+    async fn copy(
+        &self,
+        (from, key): (Last, Option<&DataKey>),
+        interval: Duration,
+        told: &impl Fn(News),
+    ) -> Result<()> {
+        let mut watch = self.keyspace.watch().after(from.position).await.doing(|| self.doing())?;
+        let mut after = from.reached;
+        loop {
+            let (mut writer, mut number) = (PartWriter::named(&self.name((after, 1)), key), 1);
+            let (mut begun, mut closing) = (Instant::now(), None);
+            loop {
+                let until = Instant::now() + LOOK;
+                for _ in 0..COMMITS {
+                    let Ok(Some(commit)) = timeout_at(until, watch.next()).await else { break };
+                    let now_ms = now_ms();
+                    for change in commit.doing(|| self.doing())?.changes {
+                        let entry = change.entry.unwrap_or_default();
+                        writer.push(&Entry { deleted: change.deleted, ..kept(&entry, now_ms) });
+                    }
+                }
+                if writer.is_full() {
+                    let next = PartWriter::named(&self.name((after, number + 1)), key);
+                    let full = std::mem::replace(&mut writer, next);
+                    self.close(full, (after, number), Timestamp(0), &WatchPosition::default()).await?;
+                    number += 1;
+                }
+                let is_idle = writer.is_empty() && number == 1;
+                if closing.is_none() && begun.elapsed() >= if is_idle { IDLE.max(interval) } else { interval } {
+                    closing = Some(self.now().await?);
+                }
+                // Once the watch is there, every transaction has ended that may have committed before.
+                let Some(at) = closing.filter(|at| watch.position().has_reached(*at)) else { continue };
+                if writer.is_empty() && number == 1 {
+                    // The same file says each time that nothing changed for longer.
+                    let writer = PartWriter::named(&self.name((after, 0)), key);
+                    self.close(writer, (after, 0), at, &watch.position()).await?;
+                    (begun, closing) = (Instant::now(), None);
+                    told(News::Reached(at));
+                    continue;
+                }
+                self.close(writer, (after, number), at, &watch.position()).await?;
+                after = at;
+                told(News::Reached(at));
+                break;
+            }
+        }
+    }
+
+    fn doing(&self) -> String {
+        format!("read what changes in keyspace {}", self.keyspace.name())
+    }
+
+    async fn now(&self) -> Result<Timestamp> {
+        let taken = self.keyspace.snapshot().keep(Duration::from_millis(1)).await;
+        Ok(taken.doing(|| self.doing())?.timestamp())
+    }
+
+    /// What changes from now on will be there.
+    async fn begin(&self, key: Option<&DataKey>, told: &impl Fn(News)) -> Result<Last> {
+        let position = self.keyspace.watch().keys_only().await.doing(|| self.doing())?.position();
+        let reached = self.now().await?;
+        let writer = PartWriter::named(&self.name((reached, 0)), key);
+        self.close(writer, (reached, 0), reached, &position).await?;
+        told(News::Gap(reached));
+        Ok(Last { reached, position })
+    }
+
+    /// Up to where all is there.
+    async fn last(&self) -> Result<Option<Last>> {
+        for file in self.target.files(&self.folder).await?.iter().rev() {
+            let Some(end) = self.target.read_end(&file.name).await?.filter(|end| end.reached > 0) else { continue };
+            if let Some(position) = WatchPosition::from_bytes(end.next) {
+                return Ok(Some(Last { reached: Timestamp(end.reached), position }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The moment of the last backup, if that noted what comes after it.
+    async fn backed_up(&self) -> Result<Option<Last>> {
+        let (cluster_id, keyspace_id) = &self.ids;
+        let noted = done(&self.target).await?.into_iter().rev().find_map(|manifest| {
+            let own = manifest.keyspaces.get(self.keyspace.name()).filter(|own| own.keyspace_id == *keyspace_id);
+            let position = own.filter(|_| manifest.cluster_id == *cluster_id)?.position.as_deref()?;
+            let position = WatchPosition::from_bytes(from_text(position)?)?;
+            Some(Last { reached: manifest.timestamp(), position })
+        });
+        Ok(noted)
+    }
+
+    fn name(&self, (after, number): (Timestamp, usize)) -> String {
+        format!("{}/{:020}-{:08x}-{number:04}", self.folder, after.0, self.writer)
+    }
+
+    /// Writes a file that was begun under the same name.
+    async fn close(
+        &self,
+        writer: PartWriter,
+        at: (Timestamp, usize),
+        reached: Timestamp,
+        position: &WatchPosition,
+    ) -> Result<()> {
+        let (bytes, _) = writer.finish_at(Bytes::from(position.to_bytes()), reached);
+        self.target.write(&self.name(at), bytes).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_needs_few_rows_from_before_it() {
+        let names: Vec<_> =
+            (1..=20).flat_map(|row| (0..2).map(move |n| format!("archive/c/2/{:020}-ab-{n:04}", row * 10))).collect();
+        let from = |moment| needed_from(names.iter().map(String::as_str), Timestamp(moment)).0;
+        assert_eq!([from(5), from(10), from(49), from(105), from(1000)], [0, 10, 10, 60, 160]);
+    }
+}

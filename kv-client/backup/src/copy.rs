@@ -1,0 +1,148 @@
+//! Copies ranges of keys into files, each range one file after the other. Whoever goes on reads the end of the last one.
+//!
+//! Not here: which ranges (create); what changed since another backup (changes).
+
+use bytes::Bytes;
+use futures::future::try_join;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::latest::data::KeyValue;
+use kv_client::{Cursor, Keyspace, Snapshot};
+use kv_proto::key_range::KeyRange;
+
+use crate::cipher::DataKey;
+use crate::error::{BackupError, Result};
+use crate::listing::file;
+use crate::manifest::PartListing;
+use crate::part::{End, Entry, PartWriter};
+use crate::plan::{Plan, Planned, now_ms};
+use crate::progress::Progress;
+use crate::target::Target;
+
+/// Ranges that are read at once: they lie on several nodes, and one is written while others are read.
+const AT_ONCE: usize = 4;
+
+/// As many as fit into an answer if they are small.
+const PAGE: usize = 5000;
+
+/// Of a keyspace that is copied.
+pub(crate) struct Copying<'a> {
+    pub(crate) target: &'a Target,
+    pub(crate) plan: &'a Plan,
+    pub(crate) planned: &'a Planned,
+    pub(crate) keyspace: Keyspace,
+    /// What its files are sealed by.
+    pub(crate) key: Option<DataKey>,
+    pub(crate) progress: &'a Progress,
+}
+
+/// A file and what it holds.
+pub(crate) type Copied = (PartListing, End);
+
+impl Copying<'_> {
+    /// All keys, as they were at the plan's moment.
+    pub(crate) async fn all(&self) -> Result<Vec<Copied>> {
+        let ranges = stream::iter(self.planned.ranges.iter().enumerate());
+        let copies = ranges.map(|(number, range)| async move {
+            let range = range.restore().ok_or_else(|| BackupError::damaged("the plan names a range that is none"))?;
+            self.range(number, range).await
+        });
+        let copied: Vec<_> = copies.buffered(AT_ONCE).try_collect().await?;
+        Ok(copied.into_iter().flatten().collect())
+    }
+
+    fn name(&self, range: usize, part: usize) -> String {
+        format!("parts/{}/{range:05}-{part:06}", self.planned.keyspace_id)
+    }
+
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        self.keyspace.as_of(self.plan.at())
+    }
+
+    async fn range(&self, number: usize, range: KeyRange) -> Result<Vec<Copied>> {
+        let mut copied = self.copied(number).await?;
+        let mut cursor = copied.last().map(|(_, end)| end.next.clone());
+        if cursor.as_ref().is_some_and(Bytes::is_empty) {
+            return Ok(copied);
+        }
+        let mut name = self.name(number, copied.len());
+        let mut part = self.read(&name, &range, cursor.take()).await?;
+        loop {
+            let (bytes, end) = part;
+            let next = end.next.clone();
+            copied.push((listed(&name, &end), end));
+            let next_name = self.name(number, copied.len());
+            let whole_name = file(&self.plan.id, &name);
+            let write = self.target.write(&whole_name, bytes);
+            if next.is_empty() {
+                write.await?;
+                return Ok(copied);
+            }
+            part = try_join(write, self.read(&next_name, &range, Some(next))).await?.1;
+            name = next_name;
+        }
+    }
+
+    /// What somebody before had copied of a range.
+    async fn copied(&self, number: usize) -> Result<Vec<Copied>> {
+        let mut copied = Vec::new();
+        loop {
+            let name = self.name(number, copied.len());
+            let end = self.target.read_end(&file(&self.plan.id, &name)).await?;
+            let Some(end) = end else { return Ok(copied) };
+            self.progress.add(end.entries, end.bytes);
+            copied.push((listed(&name, &end), end));
+        }
+    }
+
+    /// For a file of this backup.
+    pub(crate) fn writer(&self, name: &str) -> PartWriter {
+        PartWriter::named(&file(&self.plan.id, name), self.key.as_ref())
+    }
+
+    async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, End)> {
+        let (mut writer, mut cursor) = (self.writer(name), cursor.map(Cursor::from_bytes));
+        loop {
+            let page = self.snapshot().scan().within(range.clone()).page_size(PAGE).page(cursor).in_full().await;
+            let (entries, next) = page.map_err(|error| self.failed(error))?;
+            let now_ms = now_ms();
+            let mut bytes = 0;
+            for entry in &entries {
+                let entry = kept(entry, now_ms);
+                bytes += entry.bytes() as u64;
+                writer.push(&entry);
+            }
+            self.progress.add(entries.len() as u64, bytes);
+            self.progress.paced(bytes).await;
+            match next {
+                Some(next) if !writer.is_full() => cursor = Some(next),
+                next => {
+                    let next = next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(next.as_bytes()));
+                    return Ok(writer.finish(next));
+                }
+            }
+        }
+    }
+
+    pub(crate) fn failed(&self, error: kv_client::Error) -> BackupError {
+        if error.service().is_some_and(|error| error.reason() == "SNAPSHOT_UNAVAILABLE") {
+            return BackupError::TooSlow(self.plan.at());
+        }
+        BackupError::cluster(format!("read keyspace {}", self.planned.name), error)
+    }
+}
+
+pub(crate) fn listed(name: &str, end: &End) -> PartListing {
+    PartListing { file: name.to_owned(), entries: end.entries, checksum: end.checksum }
+}
+
+/// As it is kept: whatever the cluster's clock says when it is read, an entry ends at the same moment.
+pub(crate) fn kept(entry: &KeyValue, now_ms: u64) -> Entry {
+    Entry {
+        key: entry.key.clone(),
+        value: entry.value.clone(),
+        version: entry.commit_timestamp,
+        expires_ms: entry.ttl_ms.map_or(0, |ttl| now_ms.saturating_add(ttl)),
+        lease_id: entry.lease_id,
+        deleted: false,
+    }
+}

@@ -1,0 +1,278 @@
+//! Makes a backup: fixes a moment of all its keyspaces, copies them, and writes down what there is.
+//!
+//! Not here: how keys are copied (copy, changes).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::future::LocalBoxFuture;
+use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
+use kv_client::{Client, WatchPosition};
+use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::keyspace_range;
+
+use crate::copy::{Copied, Copying};
+use crate::digest::Digest;
+use crate::error::{BackupError, Doing as _, Result};
+use crate::keyspaces;
+use crate::listing::{self, Listed, MANIFEST, PLAN, file};
+use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
+use crate::moment::{fix, keep};
+use crate::plan::{Plan, Planned, Range, from_text, id, now_ms, to_text};
+use crate::progress::Progress;
+use crate::sealed::{draw, sealed_for};
+use crate::target::Target;
+use crate::users::Users;
+
+/// What to back up.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// Their names; none: all.
+    pub keyspaces: Vec<String>,
+    /// Only what changed since the last backup, of keyspaces that keep a history.
+    pub is_incremental: bool,
+    /// Goes on with the last one that was not finished. Nobody else may be making it.
+    pub resume: bool,
+    /// Users with the hashes of their passwords and keys, roles and tenants come along.
+    pub users: bool,
+    /// Nobody goes on with it: if it fails, nothing is left of it.
+    pub whole_or_nothing: bool,
+}
+
+/// Makes a backup.
+///
+/// # Errors
+/// If the cluster or the target fails; then it can be gone on with.
+pub fn create<'a>(
+    client: &'a Client,
+    target: &'a Target,
+    options: &'a Options,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<Manifest>> {
+    // Compiled here once, and not again by whoever awaits it.
+    Box::pin(run(client, target, options, progress))
+}
+
+async fn run(client: &Client, target: &Target, options: &Options, progress: &Progress) -> Result<Manifest> {
+    // Whoever may not read them learns it before anything is copied.
+    let users = if options.users { Some(Users::collect(client).await?) } else { None };
+    let plan = if options.resume {
+        resumed(client, target).await?
+    } else {
+        begin(client, target, options, progress.bytes_per_second()).await?
+    };
+    let made = make(client, target, &plan, users, progress).await;
+    if made.is_err() && options.whole_or_nothing {
+        // What made it fail is told, whatever becomes of this.
+        let _ = listing::delete(target, &plan.id).await;
+    }
+    made
+}
+
+async fn make(
+    client: &Client,
+    target: &Target,
+    plan: &Plan,
+    mut users: Option<Users>,
+    progress: &Progress,
+) -> Result<Manifest> {
+    if plan.has_users && users.is_none() {
+        users = Some(Users::collect(client).await?);
+    }
+    let keyspaces = tokio::select! {
+        copied = copy(client, target, plan, progress) => copied?,
+        kept = keep(client, target, plan.clone()) => match kept {},
+    };
+    let base = plan.base.clone().filter(|_| keyspaces.values().any(|keyspace| keyspace.is_incremental));
+    let users = match users {
+        Some(users) => Some(users.write(target, &plan.id).await?),
+        None => None,
+    };
+    let manifest = Manifest {
+        format: FORMAT,
+        id: plan.id.clone(),
+        cluster_id: plan.cluster_id.clone(),
+        at: plan.at,
+        ended_ms: now_ms(),
+        base,
+        has_all: plan.has_all,
+        keyspaces,
+        users,
+    };
+    if !target.write_new(&file(&plan.id, MANIFEST), to_file(&manifest)).await? {
+        return Err(BackupError::refused(format!("somebody else has finished backup {}", plan.id), ""));
+    }
+    // Some stores let nobody delete anything: it does no harm.
+    let _ = target.delete(&file(&plan.id, PLAN)).await;
+    Ok(manifest)
+}
+
+async fn copy(
+    client: &Client,
+    target: &Target,
+    plan: &Plan,
+    progress: &Progress,
+) -> Result<BTreeMap<String, KeyspaceBackup>> {
+    progress.begin(plan.keyspaces.iter().map(|planned| planned.bytes).sum());
+    let mut keyspaces = BTreeMap::new();
+    for planned in &plan.keyspaces {
+        let keyspace = client.keyspace(&planned.name);
+        let key = match &planned.sealed_for {
+            Some(tenant) => Some(draw(&client.admin().latest(), tenant).await?),
+            None => None,
+        };
+        let copying = Copying { target, plan, planned, keyspace, key, progress };
+        let since = planned.since.as_deref().and_then(from_text).and_then(WatchPosition::from_bytes);
+        let changes = match since {
+            Some(since) => copying.changes(since).await?,
+            None => None,
+        };
+        let is_incremental = changes.is_some();
+        let copied = match changes {
+            Some(changes) => changes,
+            None => copying.all().await?,
+        };
+        keyspaces.insert(planned.name.clone(), listed(planned, is_incremental, copied)?);
+    }
+    Ok(keyspaces)
+}
+
+fn listed(planned: &Planned, is_incremental: bool, copied: Vec<Copied>) -> Result<KeyspaceBackup> {
+    let mut digest = Digest::default();
+    for (_, end) in copied.iter().filter(|_| planned.sealed_for.is_none()) {
+        let part = Digest::from_hex(&end.digest);
+        digest = digest.with(part.ok_or_else(|| BackupError::damaged("a part has a digest that is none"))?);
+    }
+    Ok(KeyspaceBackup {
+        keyspace_id: planned.keyspace_id,
+        settings: planned.settings.clone(),
+        sealed_for: planned.sealed_for.clone(),
+        is_incremental,
+        entries: copied.iter().map(|(_, end)| end.entries).sum(),
+        bytes: copied.iter().map(|(_, end)| end.bytes).sum(),
+        digest: if planned.sealed_for.is_none() { digest.to_hex() } else { String::new() },
+        position: planned.position.clone(),
+        parts: copied.into_iter().map(|(part, _)| part).collect(),
+    })
+}
+
+/// The last one that was begun and not finished.
+async fn resumed(client: &Client, target: &Target) -> Result<Plan> {
+    let last = listing::list(target).await?.pop();
+    let Some(Listed::Unfinished { id }) = last else {
+        let why = if last.is_some() { "the last backup was finished" } else { "there is no backup to go on with" };
+        return Err(BackupError::refused(why, "leave --resume out to make a new one"));
+    };
+    let plan = listing::plan(target, &id).await?;
+    let plan = plan.ok_or_else(|| BackupError::refused(format!("backup {id} was hardly begun"), "make a new one"))?;
+    client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "reach the cluster".to_owned())?;
+    if client.cluster_id() != Some(&plan.cluster_id) {
+        return Err(BackupError::refused(
+            format!("backup {id} is of another cluster"),
+            "leave --resume out to make a new one",
+        ));
+    }
+    if plan.until_ms <= now_ms() {
+        let why = format!("backup {id} is too old to go on with: the cluster does not keep its moment any more");
+        return Err(BackupError::refused(why, "leave --resume out to make a new one"));
+    }
+    Ok(plan)
+}
+
+/// The latest backup of a cluster that can be restored, with all that it completes.
+async fn latest(target: &Target, cluster_id: &str) -> Result<Option<Manifest>> {
+    for manifest in listing::done(target).await?.into_iter().rev() {
+        if manifest.cluster_id == cluster_id && listing::chain(target, manifest.clone()).await.is_ok() {
+            return Ok(Some(manifest));
+        }
+    }
+    Ok(None)
+}
+
+async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_second: Option<u64>) -> Result<Plan> {
+    let mut keyspaces = choose(client, options).await?;
+    let cluster_id = client.cluster_id().unwrap_or_default().to_owned();
+    // Without one everything is copied, which later ones can complete.
+    let base = if options.is_incremental { latest(target, &cluster_id).await? } else { None };
+    for planned in &mut keyspaces {
+        let known = base.as_ref().and_then(|base| base.keyspaces.get(&planned.name));
+        let known = known.filter(|known| known.keyspace_id == planned.keyspace_id);
+        planned.since = known.and_then(|known| known.position.clone());
+        if planned.settings.retention_seconds > 0 {
+            // Before the moment is chosen: what comes after it is found by the next backup.
+            let watch = client.keyspace(&planned.name).watch().keys_only().await;
+            let watch = watch.doing(|| format!("watch keyspace {}", planned.name))?;
+            planned.position = Some(to_text(&watch.position().to_bytes()));
+        }
+    }
+    let (at, until_ms) = fix(client, &keyspaces, bytes_per_second).await?;
+    let plan = Plan {
+        format: FORMAT,
+        id: id(now_ms()),
+        cluster_id,
+        at: at.0,
+        until_ms,
+        base: base.map(|base| base.id),
+        has_all: options.keyspaces.is_empty(),
+        has_users: options.users,
+        keyspaces,
+    };
+    if !target.write_new(&file(&plan.id, PLAN), to_file(&plan)).await? {
+        return Err(BackupError::refused("another backup was begun at this very moment", "try again"));
+    }
+    Ok(plan)
+}
+
+async fn choose(client: &Client, options: &Options) -> Result<Vec<Planned>> {
+    let admin = client.admin().latest();
+    let mut keyspaces = keyspaces::ready(client).await?;
+    keyspaces.retain(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
+    let tenants = keyspaces::tenants_of(client, &keyspaces).await?;
+    keyspaces::choose(&mut keyspaces, &tenants, &options.keyspaces)?;
+    let mut chosen = Vec::new();
+    for keyspace in keyspaces {
+        let doing = || format!("find the shards of keyspace {}", keyspace.name);
+        let routes = client.keyspace(&keyspace.name).routes().await.doing(doing)?;
+        let request = ListShardsRequest { keyspace: keyspace.name.clone(), ..ListShardsRequest::default() };
+        let shards = admin.list_shards(request).await.doing(doing)?.shards;
+        let size = shards.iter().filter_map(|shard| shard.replicas.iter().map(|replica| replica.data_bytes).max());
+        let starts = routes.shards().iter().map(|shard| shard.range().start().clone());
+        chosen.push(Planned {
+            keyspace_id: keyspace.keyspace_id,
+            settings: Settings::of(&keyspace),
+            sealed_for: sealed_for(&keyspace, &tenants)?,
+            position: None,
+            since: None,
+            ranges: ranges(&keyspace_range(routes.keyspace()), starts).iter().map(Range::new).collect(),
+            bytes: size.sum(),
+            name: keyspace.name,
+        });
+    }
+    Ok(chosen)
+}
+
+/// Cuts a range at these keys: nothing is left out, whatever shards are known.
+fn ranges(whole: &KeyRange, starts: impl Iterator<Item = Bytes>) -> Vec<KeyRange> {
+    let mut cuts: Vec<Bytes> = starts.filter(|start| start > whole.start() && whole.contains(start)).collect();
+    cuts.sort();
+    cuts.dedup();
+    let begins = [whole.start().clone()].into_iter().chain(cuts.iter().cloned());
+    let ends = cuts.iter().cloned().chain([whole.end().clone()]);
+    begins.zip(ends).filter_map(|(begin, end)| KeyRange::new(begin, end)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_hold_every_key_once_whatever_shards_are_known() {
+        let whole = KeyRange::new("b", "y").unwrap();
+        let range = |start: &'static str, end: &'static str| KeyRange::new(start, end).unwrap();
+        let cut = |starts: &[&'static str]| ranges(&whole, starts.iter().map(|start| Bytes::from(*start)));
+        assert_eq!(cut(&[]), [range("b", "y")]);
+        assert_eq!(cut(&["b", "m"]), [range("b", "m"), range("m", "y")]);
+        assert_eq!(cut(&["m", "d", "m", "a", "y", "z"]), [range("b", "d"), range("d", "m"), range("m", "y")]);
+    }
+}

@@ -1,0 +1,56 @@
+//! A number that says whether two sets of entries are the same, in whatever order they are read.
+//!
+//! It is the sum of a SHA-256 of each entry. Entries that cease to exist by themselves are left out: they may be gone by the time that somebody
+//! compares.
+
+use aws_lc_rs::digest::{Context, SHA256};
+use prost::bytes::Bytes;
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Digest(u128);
+
+impl Digest {
+    pub(crate) fn add(&mut self, key: &Bytes, value: &Bytes) {
+        let mut context = Context::new(&SHA256);
+        context.update(&(key.len() as u64).to_be_bytes());
+        context.update(key);
+        context.update(value);
+        let hash = context.finish();
+        let first = hash.as_ref().first_chunk::<16>().copied().unwrap_or_default();
+        self.0 = self.0.wrapping_add(u128::from_be_bytes(first));
+    }
+
+    /// Of both sets together.
+    pub(crate) fn with(self, other: Self) -> Self {
+        Self(self.0.wrapping_add(other.0))
+    }
+
+    pub(crate) fn to_hex(self) -> String {
+        format!("{:032x}", self.0)
+    }
+
+    pub(crate) fn from_hex(text: &str) -> Option<Self> {
+        u128::from_str_radix(text, 16).ok().map(Self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_order_does_not_matter_and_every_byte_does() {
+        let digest = |entries: &[(&'static str, &'static str)]| {
+            let mut digest = Digest::default();
+            entries.iter().for_each(|(key, value)| digest.add(&Bytes::from(*key), &Bytes::from(*value)));
+            digest
+        };
+        assert_eq!(digest(&[("a", "1"), ("b", "2")]), digest(&[("b", "2"), ("a", "1")]));
+        assert_eq!(digest(&[("a", "1")]).with(digest(&[("b", "2")])), digest(&[("a", "1"), ("b", "2")]));
+        for other in [("a", "2"), ("b", "1"), ("a1", ""), ("", "a1")] {
+            assert_ne!(digest(&[("a", "1")]), digest(&[other]), "{other:?}");
+        }
+        assert_eq!(Digest::from_hex(&digest(&[("a", "1")]).to_hex()), Some(digest(&[("a", "1")])));
+    }
+}

@@ -1,0 +1,66 @@
+//! Which keyspaces of a cluster are meant, and whose they are.
+
+use kv_client::Client;
+use kv_client::latest::access::Tenant;
+use kv_client::latest::admin::{GetCatalogRequest, Keyspace, KeyspaceState, ListKeyspacesRequest};
+
+use crate::error::{BackupError, Doing as _, Result};
+
+/// Those that can be read and written, that of the catalog among them.
+///
+/// # Errors
+/// If the cluster does not answer.
+pub async fn ready(client: &Client) -> Result<Vec<Keyspace>> {
+    let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await;
+    let listed = listed.doing(|| "list keyspaces".to_owned())?.keyspaces.into_iter();
+    let found = listed.filter_map(|listing| listing.keyspace);
+    Ok(found.filter(|keyspace| keyspace.state() == KeyspaceState::Ready).collect())
+}
+
+/// All tenants of a cluster, without their keys.
+pub(crate) async fn tenants(client: &Client) -> Result<Vec<Tenant>> {
+    let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
+    Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.unwrap_or_default().tenants)
+}
+
+/// The same, if any of these keyspaces has one; otherwise nobody is asked.
+///
+/// # Errors
+/// If the cluster does not answer.
+pub async fn tenants_of(client: &Client, keyspaces: &[Keyspace]) -> Result<Vec<Tenant>> {
+    if keyspaces.iter().any(|keyspace| keyspace.tenant_id != 0) { tenants(client).await } else { Ok(Vec::new()) }
+}
+
+/// Leaves those that are named; if none are, all but those that nobody can read any more, since their tenant was erased.
+pub(crate) fn choose(keyspaces: &mut Vec<Keyspace>, tenants: &[Tenant], named: &[String]) -> Result<()> {
+    if let Some(name) = named.iter().find(|name| !keyspaces.iter().any(|keyspace| keyspace.name == **name)) {
+        let why = format!("there is no keyspace {name:?}");
+        return Err(BackupError::refused(why, "kvctl keyspace list shows those there are"));
+    }
+    let is_erased = |id| tenants.iter().any(|tenant| tenant.tenant_id == id && tenant.is_erased);
+    keyspaces.retain(
+        |keyspace| {
+            if named.is_empty() { !is_erased(keyspace.tenant_id) } else { named.contains(&keyspace.name) }
+        },
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_chooses_and_without_one_only_what_nobody_can_read_is_left_out() {
+        let keyspace = |name: &str, tenant_id| Keyspace { name: name.into(), tenant_id, ..Keyspace::default() };
+        let tenants = [Tenant { tenant_id: 7, is_erased: true, ..Tenant::default() }];
+        let chosen = |named: &[&str]| {
+            let mut all = vec![keyspace("a", 0), keyspace("b", 7), keyspace("c", 8)];
+            let named: Vec<_> = named.iter().map(|name| (*name).to_owned()).collect();
+            choose(&mut all, &tenants, &named)?;
+            Ok::<_, BackupError>(all.into_iter().map(|keyspace| keyspace.name).collect::<String>())
+        };
+        assert_eq!((chosen(&[]).unwrap(), chosen(&["b", "a"]).unwrap()), ("ac".into(), "ab".into()));
+        assert!(chosen(&["a", "x"]).unwrap_err().to_string().contains("no keyspace \"x\""));
+    }
+}

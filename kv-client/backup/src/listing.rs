@@ -1,0 +1,184 @@
+//! Which backups a target has.
+
+use bytes::Bytes;
+use kv_client::Timestamp;
+
+use crate::error::{BackupError, Result};
+use crate::manifest::{self, Manifest};
+use crate::plan::{Plan, is_id};
+use crate::target::Target;
+
+/// That are looked into for backups.
+const FOLDERS: usize = 20;
+
+/// All backups lie below this folder.
+const BACKUPS: &str = "backups";
+
+/// A file of a backup, from the target on.
+pub(crate) fn file(id: &str, name: &str) -> String {
+    format!("{BACKUPS}/{id}/{name}")
+}
+
+pub(crate) const MANIFEST: &str = "manifest.json";
+pub(crate) const PLAN: &str = "plan.json";
+
+/// A backup of a target.
+#[derive(Debug)]
+pub enum Listed {
+    /// It can be restored.
+    Done(Box<Manifest>),
+    /// It is being made, or was given up.
+    Unfinished {
+        /// Its name.
+        id: String,
+    },
+    /// Its manifest cannot be read.
+    Damaged {
+        /// Its name.
+        id: String,
+        /// Why.
+        why: String,
+    },
+}
+
+/// The oldest first.
+///
+/// # Errors
+/// If the target cannot be read.
+pub async fn list(target: &Target) -> Result<Vec<Listed>> {
+    let mut listed = Vec::new();
+    // Other folders are somebody else's.
+    for id in target.folders(BACKUPS).await?.into_iter().filter(|name| is_id(name)) {
+        let name = file(&id, MANIFEST);
+        listed.push(match target.read_if_there(&name).await? {
+            None => Listed::Unfinished { id },
+            Some(bytes) => match read(&name, &bytes) {
+                Ok(manifest) => Listed::Done(Box::new(manifest)),
+                Err(error) => Listed::Damaged { id, why: error.to_string() },
+            },
+        });
+    }
+    Ok(listed)
+}
+
+/// Those that can be restored, the oldest first.
+pub(crate) async fn done(target: &Target) -> Result<Vec<Manifest>> {
+    Ok(finished(list(target).await?))
+}
+
+/// Those of a list.
+pub(crate) fn finished(listed: Vec<Listed>) -> Vec<Manifest> {
+    let done = listed.into_iter().filter_map(|listed| match listed {
+        Listed::Done(manifest) => Some(*manifest),
+        Listed::Unfinished { .. } | Listed::Damaged { .. } => None,
+    });
+    done.collect()
+}
+
+fn read(name: &str, bytes: &Bytes) -> Result<Manifest> {
+    manifest::from_file(name, bytes)
+}
+
+/// Which backup is meant.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Wanted<'a> {
+    /// That of this name.
+    pub id: Option<&'a str>,
+    /// Otherwise the latest that has these keyspaces; none: all there were.
+    pub keyspaces: &'a [String],
+    /// And that is not of a later moment.
+    pub before: Option<Timestamp>,
+    /// Whichever cluster it is of.
+    pub of_any_cluster: bool,
+}
+
+/// Finds a backup.
+///
+/// # Errors
+/// If there is none, or nobody can say which is meant.
+pub async fn find(target: &Target, wanted: Wanted<'_>) -> Result<Manifest> {
+    let is_early = |manifest: &Manifest| wanted.before.is_none_or(|before| manifest.timestamp() <= before);
+    if let Some(id) = wanted.id {
+        let name = file(id, MANIFEST);
+        let none = || {
+            let why = format!("{target} has no backup {id} that is done");
+            BackupError::refused(why, "kvctl backup list shows those that are")
+        };
+        let manifest = read(&name, &target.read_if_there(&name).await?.ok_or_else(none)?)?;
+        let late =
+            || BackupError::refused(format!("backup {id} is of a later moment"), "name one from before it, or none");
+        return if is_early(&manifest) { Ok(manifest) } else { Err(late()) };
+    }
+    let mut done: Vec<_> = done(target).await?.into_iter().rev().filter(is_early).collect();
+    if !wanted.of_any_cluster
+        && done.iter().any(|manifest| done.first().is_some_and(|first| first.cluster_id != manifest.cluster_id))
+    {
+        let why = format!("{target} has backups of several clusters");
+        return Err(BackupError::refused(why, "--backup names one of those that kvctl backup list shows"));
+    }
+    let has = |manifest: &Manifest| match wanted.keyspaces {
+        [] => manifest.has_all,
+        names => names.iter().all(|name| manifest.keyspaces.contains_key(name)),
+    };
+    if done.is_empty()
+        && let Some(hint) = elsewhere(target).await?
+    {
+        return Err(BackupError::refused(format!("{target} has no backups"), hint));
+    }
+    let best = done.iter().position(has).or_else(|| (!done.is_empty()).then_some(0));
+    let when = if wanted.before.is_some() { " from before that moment" } else { " that is done" };
+    let none =
+        || BackupError::refused(format!("{target} has no backup{when}"), "kvctl backup list shows those there are");
+    best.map(|best| done.swap_remove(best)).ok_or_else(none)
+}
+
+/// Where backups are that somebody looks for in a folder above or below.
+///
+/// # Errors
+/// If the target cannot be read.
+pub async fn elsewhere(target: &Target) -> Result<Option<String>> {
+    let folders = target.folders("").await?;
+    if folders.iter().any(|name| is_id(name)) {
+        return Ok(Some("this is the folder \"backups\" of a target: name the one above".to_owned()));
+    }
+    for folder in folders.iter().take(FOLDERS) {
+        if target.folders(&format!("{folder}/{BACKUPS}")).await?.iter().any(|name| is_id(name)) {
+            return Ok(Some(format!("{}/{folder} has some", target.to_string().trim_end_matches('/'))));
+        }
+    }
+    Ok(None)
+}
+
+/// A backup with all that it completes, the oldest first.
+///
+/// # Errors
+/// If one of them is missing.
+pub async fn chain(target: &Target, manifest: Manifest) -> Result<Vec<Manifest>> {
+    let mut chain = vec![manifest];
+    while let Some(base) = chain.last().and_then(|manifest| manifest.base.clone()) {
+        let name = file(&base, MANIFEST);
+        let missing = || BackupError::damaged(format!("{name} is missing, which later backups complete"));
+        chain.push(read(&name, &target.read_if_there(&name).await?.ok_or_else(missing)?)?);
+    }
+    chain.reverse();
+    Ok(chain)
+}
+
+/// What somebody began and did not end.
+pub(crate) async fn plan(target: &Target, id: &str) -> Result<Option<Plan>> {
+    let name = file(id, PLAN);
+    let bytes = target.read_if_there(&name).await?;
+    bytes.map(|bytes| manifest::from_file(&name, &bytes)).transpose()
+}
+
+/// Deletes a backup: first what makes it one.
+///
+/// # Errors
+/// If the target cannot be written.
+pub async fn delete(target: &Target, id: &str) -> Result<()> {
+    target.delete(&file(id, MANIFEST)).await?;
+    for file in target.files(&file(id, "")).await? {
+        target.delete(&file.name).await?;
+    }
+    Ok(())
+}

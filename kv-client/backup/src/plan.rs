@@ -1,0 +1,110 @@
+//! A backup that is being made: its moment, and what is copied. Whoever goes on with it finds that here.
+//!
+//! Not here: what was copied already (copy).
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kv_client::Timestamp;
+use kv_proto::key_range::KeyRange;
+use serde::{Deserialize, Serialize};
+
+use crate::manifest::Settings;
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    pub(crate) format: u32,
+    pub(crate) id: String,
+    pub(crate) cluster_id: String,
+    pub(crate) at: u64,
+    /// Until then the cluster keeps the moment, in milliseconds since 1970.
+    pub(crate) until_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) base: Option<String>,
+    pub(crate) has_all: bool,
+    /// Users come along.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_users: bool,
+    pub(crate) keyspaces: Vec<Planned>,
+}
+
+/// A keyspace of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Planned {
+    pub(crate) name: String,
+    pub(crate) keyspace_id: u32,
+    pub(crate) settings: Settings,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sealed_for: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) position: Option<String>,
+    /// Since where only changes are copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<String>,
+    /// Encoded keys, each range by itself.
+    pub(crate) ranges: Vec<Range>,
+    /// About, for whoever waits.
+    pub(crate) bytes: u64,
+}
+
+/// Start and end, as base64.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Range(String, String);
+
+impl Range {
+    pub(crate) fn new(range: &KeyRange) -> Self {
+        Self(to_text(range.start()), to_text(range.end()))
+    }
+
+    pub(crate) fn restore(&self) -> Option<KeyRange> {
+        KeyRange::new(from_text(&self.0)?, from_text(&self.1)?)
+    }
+}
+
+impl Plan {
+    pub(crate) fn at(&self) -> Timestamp {
+        Timestamp(self.at)
+    }
+}
+
+pub(crate) fn to_text(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
+}
+
+pub(crate) fn from_text(text: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(text).ok()
+}
+
+/// Milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The name of a backup: when it was begun. They sort by time, and every store takes them.
+pub(crate) fn id(now_ms: u64) -> String {
+    let now = UNIX_EPOCH + Duration::from_millis(now_ms);
+    humantime::format_rfc3339_millis(now).to_string().replace([':', '.'], "-")
+}
+
+/// Whether a folder is named as backups are.
+pub(crate) fn is_id(name: &str) -> bool {
+    let shape = name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
+    shape.eq(*b"0000-00-00T00-00-00-000Z")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_are_known_by_their_names() {
+        assert!(is_id(&id(now_ms())) && is_id(&id(0)));
+        assert!(!["", "mysql", "2026-01-01", "2026-01-01T00-00-00-000Z.old"].into_iter().any(is_id));
+    }
+}

@@ -1,0 +1,115 @@
+//! How far something is, for whoever watches, and how fast it may go.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+/// See the module. It may be looked at from anywhere while work goes on.
+#[derive(Debug, Default)]
+pub struct Progress {
+    entries: AtomicU64,
+    bytes: AtomicU64,
+    whole: AtomicU64,
+    has_written: AtomicBool,
+    pace: Option<Pace>,
+}
+
+#[derive(Debug)]
+struct Pace {
+    bytes_per_second: u64,
+    /// When what was taken is paid for.
+    free_at: Mutex<Instant>,
+}
+
+impl Progress {
+    /// Of something that goes as fast as it can, or moves so many bytes a second at most.
+    #[must_use]
+    pub fn new(bytes_per_second: Option<u64>) -> Self {
+        let pace = bytes_per_second.filter(|limit| *limit > 0);
+        let pace = pace.map(|bytes_per_second| Pace { bytes_per_second, free_at: Mutex::new(Instant::now()) });
+        Self { pace, ..Self::default() }
+    }
+
+    /// Whether nothing was begun.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.whole() == 0 && self.entries() == 0
+    }
+
+    /// Entries read or written so far.
+    #[must_use]
+    pub fn entries(&self) -> u64 {
+        self.entries.load(Ordering::Relaxed)
+    }
+
+    /// Bytes of their keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// How many bytes there are about; 0 while nobody knows.
+    #[must_use]
+    pub fn whole(&self) -> u64 {
+        self.whole.load(Ordering::Relaxed)
+    }
+
+    /// Whether the cluster was changed.
+    #[must_use]
+    pub fn has_written(&self) -> bool {
+        self.has_written.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn write(&self) {
+        self.has_written.store(true, Ordering::Relaxed);
+    }
+
+    /// Of how many bytes a second it is at most.
+    pub(crate) fn bytes_per_second(&self) -> Option<u64> {
+        self.pace.as_ref().map(|pace| pace.bytes_per_second)
+    }
+
+    pub(crate) fn begin(&self, whole: u64) {
+        self.entries.store(0, Ordering::Relaxed);
+        self.bytes.store(0, Ordering::Relaxed);
+        self.whole.store(whole, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add(&self, entries: u64, bytes: u64) {
+        self.entries.fetch_add(entries, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Waits until so many more bytes may be moved.
+    pub(crate) async fn paced(&self, bytes: u64) {
+        if let Some(pace) = &self.pace {
+            sleep_until(pace.take(bytes, Instant::now())).await;
+        }
+    }
+}
+
+impl Pace {
+    /// When so many bytes may be moved: once all before them are paid for.
+    fn take(&self, bytes: u64, now: Instant) -> Instant {
+        let mut free_at = self.free_at.lock();
+        let begin = (*free_at).max(now);
+        *free_at = begin + Duration::from_millis(bytes.saturating_mul(1000) / self.bytes_per_second);
+        begin
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_more_is_moved_than_is_allowed() {
+        let now = Instant::now();
+        let pace = Pace { bytes_per_second: 1000, free_at: Mutex::new(now) };
+        let second = |seconds| now + Duration::from_secs(seconds);
+        assert_eq!([pace.take(2000, now), pace.take(1000, now), pace.take(1, now)], [now, second(2), second(3)]);
+        assert_eq!(pace.take(1, second(9)), second(9), "what was not used is not saved");
+    }
+}

@@ -1,0 +1,163 @@
+//! Deletes what is too old to be of use, so that a target does not grow for ever.
+//!
+//! Invariants: of each cluster the latest backup stays, and whatever a backup that stays completes.
+
+use std::collections::BTreeSet;
+
+use futures::future::LocalBoxFuture;
+use kv_client::Timestamp;
+
+use crate::archive::{ARCHIVE, begins_after, needed_from};
+use crate::error::Result;
+use crate::listing::{Listed, delete, finished, list, plan};
+use crate::manifest::Manifest;
+use crate::plan::{id as name_at, now_ms};
+use crate::target::{File, Target};
+
+/// Whoever makes a backup may have another clock, and goes on while the cluster is away for a while.
+const GRACE_MS: u64 = 24 * 3600 * 1000;
+
+/// What was deleted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pruned {
+    /// Backups, by name.
+    pub backups: Vec<String>,
+    /// Files of the archive.
+    pub files: usize,
+}
+
+/// Which of these backups of one cluster nobody needs to restore a moment from then on, the oldest first. What others are being made on top of
+/// stays.
+fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String> {
+    let (early, late): (Vec<&Manifest>, Vec<&Manifest>) =
+        done.iter().copied().partition(|manifest| manifest.timestamp() <= from);
+    let mut needed: BTreeSet<&str> = late.iter().chain(done.last()).map(|manifest| manifest.id.as_str()).collect();
+    needed.extend(bases.iter().map(String::as_str));
+    // That moment itself is restored from the last backup before it, of each keyspace. One of all keyspaces that lacks one tells that it was gone.
+    for name in early.iter().flat_map(|manifest| manifest.keyspaces.keys()).collect::<BTreeSet<_>>() {
+        let tells = |manifest: &&&Manifest| manifest.has_all || manifest.keyspaces.contains_key(name);
+        needed.extend(early.iter().rev().find(tells).map(|manifest| manifest.id.as_str()));
+    }
+    for manifest in done.iter().rev() {
+        if needed.contains(manifest.id.as_str())
+            && let Some(base) = &manifest.base
+        {
+            needed.insert(base);
+        }
+    }
+    done.iter().map(|manifest| &manifest.id).filter(|id| !needed.contains(id.as_str())).cloned().collect()
+}
+
+/// Deletes what is left of backups that were given up; tells which ones others are being made on top of.
+async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<String>> {
+    let (mut bases, now_ms) = (Vec::new(), now_ms());
+    for listed in listed {
+        let Listed::Unfinished { id } = listed else { continue };
+        let is_left = match plan(target, id).await? {
+            Some(plan) => {
+                bases.extend(plan.base);
+                plan.until_ms.saturating_add(GRACE_MS) < now_ms
+            }
+            // Somebody deleted it, and did not come to the end.
+            None => *id < name_at(now_ms.saturating_sub(GRACE_MS)),
+        };
+        if is_left {
+            delete(target, id).await?;
+        }
+    }
+    Ok(bases)
+}
+
+/// Deletes backups and archived changes that no moment from then on needs, of one cluster or of all, and what is left of those that were given up.
+///
+/// # Errors
+/// If the target fails; then some are gone, and the rest can be pruned again.
+pub fn prune<'a>(target: &'a Target, from: Timestamp, of: Option<&'a str>) -> LocalBoxFuture<'a, Result<Pruned>> {
+    // Compiled here once, and not again by whoever awaits it.
+    Box::pin(run(target, from, of))
+}
+
+async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Pruned> {
+    let listed = list(target).await?;
+    let bases = sweep(target, &listed).await?;
+    let mut done = finished(listed);
+    done.retain(|manifest| of.is_none_or(|cluster| manifest.cluster_id == cluster));
+    let clusters: BTreeSet<&str> = done.iter().map(|manifest| manifest.cluster_id.as_str()).collect();
+    let surplus = clusters.iter().flat_map(|cluster| {
+        let own: Vec<_> = done.iter().filter(|manifest| manifest.cluster_id == *cluster).collect();
+        surplus(&own, &bases, from)
+    });
+    let mut pruned = Pruned { backups: surplus.collect(), files: 0 };
+    // The latest first: none that stays completes one that is gone.
+    for id in pruned.backups.iter().rev() {
+        delete(target, id).await?;
+    }
+    let files = target.files(ARCHIVE).await?;
+    let folder = |file: &File| file.name.rsplit_once('/').map(|(folder, _)| folder.to_owned());
+    for keyspace in files.chunk_by(|one, other| folder(one) == folder(other)) {
+        let cluster = keyspace.first().and_then(|file| file.name.split('/').nth(1));
+        if of.is_some() && cluster != of {
+            continue;
+        }
+        let is_own =
+            |manifest: &&Manifest| cluster == Some(&manifest.cluster_id) && !pruned.backups.contains(&manifest.id);
+        let oldest = done.iter().find(is_own).map(Manifest::timestamp);
+        let from = needed_from(keyspace.iter().map(|file| file.name.as_str()), oldest.unwrap_or_default());
+        for file in keyspace.iter().filter(|file| begins_after(&file.name).is_some_and(|begin| begin < from)) {
+            target.delete(&file.name).await?;
+            pruned.files += 1;
+        }
+    }
+    Ok(pruned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::KeyspaceBackup;
+
+    fn backup(id: &str, at: u64, base: Option<&str>, keyspaces: &[&str]) -> Manifest {
+        let keyspaces = keyspaces.iter().map(|name| ((*name).to_owned(), KeyspaceBackup::default())).collect();
+        Manifest {
+            format: 1,
+            id: id.to_owned(),
+            cluster_id: "c".to_owned(),
+            at,
+            ended_ms: at,
+            base: base.map(str::to_owned),
+            has_all: true,
+            keyspaces,
+            users: None,
+        }
+    }
+
+    #[test]
+    fn what_later_backups_complete_stays_and_so_does_the_last_before_the_moment() {
+        let all = [
+            backup("a", 10, None, &["k"]),
+            backup("b", 20, None, &["k"]),
+            backup("c", 30, Some("b"), &["k"]),
+            backup("d", 40, Some("c"), &["k"]),
+            backup("e", 50, None, &["k"]),
+        ];
+        let all: Vec<_> = all.iter().collect();
+        let pruned = |from| surplus(&all, &[], Timestamp(from)).join("");
+        assert_eq!([5, 15, 25, 45, 55].map(pruned), ["", "", "a", "a", "abcd"]);
+        assert_eq!(surplus(&all, &["d".to_owned()], Timestamp(55)), ["a"], "another one is being made on top of it");
+        assert_eq!(surplus(&[], &[], Timestamp(9)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn each_keyspace_keeps_its_last_backup_until_one_of_all_lacks_it() {
+        let only = |id, at, name| Manifest { has_all: false, ..backup(id, at, None, &[name]) };
+        let all = [
+            backup("a", 10, None, &["orders", "users"]),
+            only("b", 20, "orders"),
+            only("c", 30, "orders"),
+            backup("d", 40, None, &["orders"]),
+        ];
+        let all: Vec<_> = all.iter().collect();
+        let pruned = |from| surplus(&all, &[], Timestamp(from)).join("");
+        assert_eq!([25, 35, 45].map(pruned), ["", "b", "abc"], "users were deleted before the last one");
+    }
+}

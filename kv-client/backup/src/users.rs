@@ -1,0 +1,281 @@
+//! Users with the hashes of their passwords and keys, roles and tenants, in a file beside the keyspaces of a backup.
+//!
+//! A role is granted keyspaces by their ids. So a grant follows its keyspace: to what was restored of it, under whatever name, or to itself if
+//! it is still there.
+//!
+//! Invariants: nobody gets a right to a keyspace that is not the one it was of.
+//!
+//! Not here: the keys of sealed tenants, which no backup holds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kv_client::latest::Latest;
+use kv_client::latest::access::{
+    CreateKeyRequest, DeleteKeyRequest, ExportUsersRequest, Grant, ListRolesRequest, ListTenantsRequest,
+    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, Tenant, User,
+};
+use kv_client::latest::admin::{Keyspace, ListKeyspacesRequest};
+use kv_client::{Admin, Client};
+use prost::Message;
+
+use crate::error::{BackupError, Doing as _, Result};
+use crate::listing::file;
+use crate::manifest::Manifest;
+use crate::plan::now_ms;
+use crate::target::Target;
+
+/// The file's name in a backup.
+const USERS: &str = "users";
+
+/// The role that every cluster has.
+const ADMIN: &str = "admin";
+
+/// See the module.
+#[derive(Clone, PartialEq, Message)]
+pub struct Users {
+    /// With their hashes.
+    #[prost(message, repeated, tag = "1")]
+    pub users: Vec<User>,
+    /// Without the one that every cluster has.
+    #[prost(message, repeated, tag = "2")]
+    pub roles: Vec<Role>,
+    /// Without their keys.
+    #[prost(message, repeated, tag = "3")]
+    pub tenants: Vec<Tenant>,
+    /// As they were called, and whose they were.
+    #[prost(message, repeated, tag = "4")]
+    pub keyspaces: Vec<Keyspace>,
+    /// Of these.
+    #[prost(string, tag = "5")]
+    pub cluster_id: String,
+}
+
+/// What became of users and roles.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Returned {
+    /// Names of users that are as they were then.
+    pub users: Vec<String>,
+    /// The same of roles.
+    pub roles: Vec<String>,
+    /// Users and roles that were there, and were left alone.
+    pub kept: Vec<String>,
+    /// Roles with the keyspaces that they were granted and that were not restored.
+    pub without: Vec<(String, String)>,
+}
+
+impl Users {
+    pub(crate) async fn collect(client: &Client) -> Result<Self> {
+        let admin = client.admin().latest();
+        let users = admin.export_users(ExportUsersRequest {}).await.doing(|| "read users".to_owned())?.users;
+        let tenants = admin.list_tenants(ListTenantsRequest {}).await.doing(|| "read tenants".to_owned())?.tenants;
+        Ok(Self {
+            users,
+            roles: roles(&admin).await?,
+            tenants: tenants.into_iter().filter_map(|listing| listing.tenant).collect(),
+            keyspaces: keyspaces(&admin).await?,
+            cluster_id: client.cluster_id().unwrap_or_default().to_owned(),
+        })
+    }
+
+    /// The checksum by which the manifest knows the file.
+    pub(crate) async fn write(&self, target: &Target, id: &str) -> Result<u32> {
+        let bytes = Bytes::from(self.encode_to_vec());
+        let checksum = crc32c::crc32c(&bytes);
+        target.write(&file(id, USERS), bytes).await?;
+        Ok(checksum)
+    }
+
+    /// Those of a backup.
+    ///
+    /// # Errors
+    /// If it has none, or they are damaged.
+    pub async fn read(target: &Target, manifest: &Manifest) -> Result<Self> {
+        let name = file(&manifest.id, USERS);
+        let checksum = manifest.users.ok_or_else(|| {
+            let why = format!("backup {} has no users", manifest.id);
+            BackupError::refused(why, "`kvctl backup create --users` makes one that does")
+        })?;
+        let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
+        let bytes = target.read_if_there(&name).await?.ok_or_else(|| damaged("is missing"))?;
+        if crc32c::crc32c(&bytes) != checksum {
+            return Err(damaged("was changed: its checksum is wrong"));
+        }
+        Self::decode(bytes).map_err(|_| damaged("cannot be read"))
+    }
+
+    /// Whose a keyspace was.
+    pub(crate) fn tenant_of(&self, keyspace_id: u32) -> Option<&str> {
+        let keyspace = self.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id)?;
+        let tenant = self.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id && !tenant.is_erased);
+        tenant.map(|tenant| tenant.name.as_str())
+    }
+
+    /// Tenants come before their keyspaces. One that is sealed gets new keys: its old ones were no part of this.
+    pub(crate) async fn return_tenants(&self, client: &Client, overwrite: bool) -> Result<()> {
+        let admin = client.admin().latest();
+        let there = admin.list_tenants(ListTenantsRequest {}).await.doing(|| "read tenants".to_owned())?.tenants;
+        let there: Vec<_> = there.into_iter().filter_map(|listing| listing.tenant).collect();
+        for tenant in self.tenants.iter().filter(|tenant| !tenant.is_erased) {
+            let known = there.iter().find(|known| known.name == tenant.name);
+            if known.is_some_and(|known| !overwrite || known.is_erased) {
+                continue;
+            }
+            let request = SaveTenantRequest {
+                name: tenant.name.clone(),
+                create: known.is_none(),
+                operations_per_second: Some(tenant.operations_per_second),
+                bytes: Some(tenant.bytes),
+                connections: Some(tenant.connections),
+                sealed: known.is_none() && tenant.is_sealed,
+            };
+            admin.save_tenant(request).await.doing(|| format!("restore tenant {}", tenant.name))?;
+        }
+        Ok(())
+    }
+
+    /// Brings back roles and users, once the keyspaces are there; `restored` has the new names of those that were, by their old ones. Others that are
+    /// there stay, unless they may be written over.
+    ///
+    /// # Errors
+    /// If the cluster fails; then some are there, and writing over them completes it.
+    pub async fn restore(
+        &self,
+        client: &Client,
+        restored: &BTreeMap<String, String>,
+        overwrite: bool,
+    ) -> Result<Returned> {
+        let admin = client.admin().latest();
+        let now = keyspaces(&admin).await?;
+        let is_same = client.cluster_id() == Some(&self.cluster_id);
+        let names = present(&self.keyspaces, restored, if is_same { &now } else { &[] });
+        let there = roles(&admin).await?;
+        let mut returned = Returned::default();
+        for role in &self.roles {
+            let known = there.iter().find(|known| known.name == role.name);
+            if known.is_some() && !overwrite {
+                returned.kept.push(format!("role {}", role.name));
+                continue;
+            }
+            let (add, lost) = named(&role.grants, &names);
+            let lost = lost.into_iter().map(|id| (role.name.clone(), called(&self.keyspaces, id)));
+            returned.without.extend(lost);
+            let now = now.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
+            let remove = known.map(|known| named(&known.grants, &now).0).unwrap_or_default();
+            let request = SaveRoleRequest { name: role.name.clone(), create: known.is_none(), add, remove };
+            admin.save_role(request).await.doing(|| format!("restore role {}", role.name))?;
+            returned.roles.push(role.name.clone());
+        }
+        let there = admin.list_users(ListUsersRequest {}).await.doing(|| "read users".to_owned())?.users;
+        for user in &self.users {
+            let known = there.iter().find(|known| known.name == user.name);
+            if known.is_some() && !overwrite {
+                returned.kept.push(format!("user {}", user.name));
+                continue;
+            }
+            self.return_user(&admin, user, known).await?;
+            returned.users.push(user.name.clone());
+        }
+        Ok(returned)
+    }
+
+    async fn return_user(&self, admin: &Admin<Latest>, user: &User, known: Option<&User>) -> Result<()> {
+        let doing = || format!("restore user {}", user.name);
+        let tenant = self.tenants.iter().find(|tenant| tenant.tenant_id == user.tenant_id && !tenant.is_erased);
+        let mut surplus = known.map(|known| known.roles.clone()).unwrap_or_default();
+        surplus.retain(|role| !user.roles.contains(role));
+        let request = SaveUserRequest {
+            name: user.name.clone(),
+            create: known.is_none(),
+            password_hash: user.password_hash.clone(),
+            clear_password: user.password_hash.is_empty(),
+            add_roles: user.roles.clone(),
+            remove_roles: surplus,
+            tenant: Some(tenant.map(|tenant| tenant.name.clone()).unwrap_or_default()),
+            ..SaveUserRequest::default()
+        };
+        admin.save_user(request).await.doing(doing)?;
+        let has = |user: &User, id: &str| user.keys.iter().any(|key| key.key_id == id);
+        for key in known.iter().flat_map(|known| &known.keys).filter(|key| !has(user, &key.key_id)) {
+            admin.delete_key(DeleteKeyRequest { key_id: key.key_id.clone() }).await.doing(doing)?;
+        }
+        let now_ms = now_ms();
+        for key in &user.keys {
+            let is_over = key.expires_ms != 0 && key.expires_ms <= now_ms;
+            if is_over || known.is_some_and(|known| has(known, &key.key_id)) {
+                continue;
+            }
+            let request = CreateKeyRequest {
+                user: user.name.clone(),
+                note: key.note.clone(),
+                valid_seconds: key.expires_ms.saturating_sub(now_ms).div_ceil(1000),
+                key_id: key.key_id.clone(),
+                hash: key.hash.clone(),
+            };
+            admin.create_key(request).await.doing(doing)?;
+        }
+        Ok(())
+    }
+}
+
+async fn roles(admin: &Admin<Latest>) -> Result<Vec<Role>> {
+    let mut roles = admin.list_roles(ListRolesRequest {}).await.doing(|| "read roles".to_owned())?.roles;
+    roles.retain(|role| role.name != ADMIN);
+    Ok(roles)
+}
+
+async fn keyspaces(admin: &Admin<Latest>) -> Result<Vec<Keyspace>> {
+    let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?.keyspaces;
+    Ok(listed.into_iter().filter_map(|listing| listing.keyspace).collect())
+}
+
+fn called(keyspaces: &[Keyspace], id: u32) -> String {
+    let found = keyspaces.iter().find(|keyspace| keyspace.keyspace_id == id);
+    found.map_or_else(|| id.to_string(), |keyspace| keyspace.name.clone())
+}
+
+/// What keyspaces are called now, by the ids that they had: `same` are those of their own cluster.
+fn present(then: &[Keyspace], restored: &BTreeMap<String, String>, same: &[Keyspace]) -> BTreeMap<u32, String> {
+    let restored = then.iter().filter_map(|old| Some((old.keyspace_id, restored.get(&old.name)?.clone())));
+    let same = same.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone()));
+    restored.chain(same).collect()
+}
+
+/// Grants by the names of their keyspaces, and the keyspaces that have none.
+fn named(grants: &[Grant], names: &BTreeMap<u32, String>) -> (Vec<NamedGrant>, BTreeSet<u32>) {
+    let (mut known, mut lost) = (Vec::new(), BTreeSet::new());
+    for Grant { verbs, keyspace_id, prefix } in grants {
+        let keyspace = if *keyspace_id == 0 { Some(String::new()) } else { names.get(keyspace_id).cloned() };
+        match keyspace {
+            Some(keyspace) => known.push(NamedGrant { verbs: verbs.clone(), keyspace, prefix: prefix.clone() }),
+            None => _ = lost.insert(*keyspace_id),
+        }
+    }
+    (known, lost)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyspace(keyspace_id: u32, name: &str) -> Keyspace {
+        Keyspace { keyspace_id, name: name.into(), ..Keyspace::default() }
+    }
+
+    #[test]
+    fn a_grant_follows_its_keyspace_and_never_its_name() {
+        let then = [keyspace(2, "default"), keyspace(5, "orders"), keyspace(6, "gone")];
+        let restored = BTreeMap::from([("orders".to_owned(), "before".to_owned())]);
+        let grant = |keyspace_id| Grant { verbs: vec![1], keyspace_id, ..Grant::default() };
+        let grants = [0, 2, 5, 6].map(grant);
+        let names = |same: &[Keyspace]| {
+            let (known, lost) = named(&grants, &present(&then, &restored, same));
+            (known.into_iter().map(|grant| grant.keyspace).collect::<Vec<_>>().join(","), lost)
+        };
+        // Another cluster has a keyspace of each name too, which are none of these.
+        assert_eq!(names(&[]), (",before".to_owned(), BTreeSet::from([2, 6])));
+        // In their own, they are still there, one under another name, and one was made anew.
+        let same = [keyspace(2, "default"), keyspace(5, "orders"), keyspace(9, "gone")];
+        assert_eq!(names(&same), (",default,orders".to_owned(), BTreeSet::from([6])));
+    }
+}

@@ -1,0 +1,182 @@
+//! Writes entries of files into a keyspace, by ordinary requests.
+//!
+//! The newest files come first: what they tell of a key is what becomes of it, and older ones are not asked. So each key is written once, as it
+//! was at the end, and whatever else is in the keyspace stays.
+//!
+//! Not here: which files (restore, forward).
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::Keyspace;
+use kv_proto::limits::BATCH_BYTES_MAX;
+use parking_lot::Mutex;
+
+use crate::error::{Doing as _, Result};
+use crate::part::Entry;
+use crate::plan::now_ms;
+use crate::progress::Progress;
+
+/// Requests that are on their way at once.
+const REQUESTS: usize = 8;
+
+/// Entries of a request, which goes to all shards.
+const ENTRIES: usize = 2048;
+const BYTES: usize = BATCH_BYTES_MAX / 4;
+
+/// For a request, with whatever elections there are.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What was written of some entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Written {
+    /// Keys that are there now.
+    pub entries: u64,
+    /// Left out, since their time is over.
+    pub expired: u64,
+    /// Left out, since their lease is over.
+    pub leased: u64,
+}
+
+impl Written {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.entries += other.entries;
+        self.expired += other.expired;
+        self.leased += other.leased;
+    }
+}
+
+/// Writes to a keyspace.
+pub(crate) struct Writer<'a> {
+    keyspace: &'a Keyspace,
+    progress: &'a Progress,
+    /// Keys whose end is known from newer files.
+    known: Mutex<HashSet<Bytes>>,
+    only_counts: bool,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) fn new(keyspace: &'a Keyspace, progress: &'a Progress) -> Self {
+        Self { keyspace, progress, known: Mutex::default(), only_counts: false }
+    }
+
+    /// Writes nothing, and tells what it would.
+    pub(crate) fn counting(keyspace: &'a Keyspace, progress: &'a Progress) -> Self {
+        Self { only_counts: true, ..Self::new(keyspace, progress) }
+    }
+
+    /// Writes entries of which each key is there once. Older files may still tell of them, unless these are the last.
+    pub(crate) async fn write(&self, entries: impl Iterator<Item = Result<Entry>>, is_last: bool) -> Result<Written> {
+        let (mut result, now_ms) = (Written::default(), now_ms());
+        let mut puts = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            if !self.is_new(&entry.key, is_last) {
+                continue;
+            }
+            match End::of(&entry, now_ms) {
+                End::Stays | End::Expires(_) => {
+                    result.entries += 1;
+                    if !self.only_counts {
+                        puts.push(entry);
+                    }
+                }
+                End::Expired => result.expired += 1,
+                End::Leased => result.leased += 1,
+                End::Deleted => {}
+            }
+        }
+        let groups = stream::iter(groups(puts)).map(|group| self.put(group));
+        groups.buffer_unordered(REQUESTS).try_collect::<()>().await?;
+        Ok(result)
+    }
+
+    fn is_new(&self, key: &Bytes, is_last: bool) -> bool {
+        let mut known = self.known.lock();
+        if is_last { !known.contains(key) } else { known.insert(key.clone()) }
+    }
+
+    async fn put(&self, group: Vec<Entry>) -> Result<()> {
+        let bytes = group.iter().map(|entry| entry.bytes() as u64).sum();
+        self.progress.paced(bytes).await;
+        let count = group.len() as u64;
+        self.progress.write();
+        let batch = group.into_iter().fold(self.keyspace.batch(), |batch, entry| match End::of(&entry, 0) {
+            End::Expires(moment) => batch.put_expiring(entry.key, entry.value, moment),
+            End::Stays | End::Expired | End::Leased | End::Deleted => batch.put(entry.key, entry.value),
+        });
+        let doing = || format!("write to keyspace {}", self.keyspace.name());
+        for part in batch.spread().timeout(TIMEOUT).await.doing(doing)? {
+            part.result.doing(doing)?;
+        }
+        self.progress.add(count, bytes);
+        Ok(())
+    }
+}
+
+/// What becomes of an entry by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Stays,
+    Expires(SystemTime),
+    Expired,
+    Leased,
+    Deleted,
+}
+
+impl End {
+    fn of(entry: &Entry, now_ms: u64) -> Self {
+        match entry {
+            Entry { deleted: true, .. } => Self::Deleted,
+            Entry { lease_id: 1.., .. } => Self::Leased,
+            Entry { expires_ms: 0, .. } => Self::Stays,
+            Entry { expires_ms, .. } if *expires_ms <= now_ms => Self::Expired,
+            Entry { expires_ms, .. } => Self::Expires(UNIX_EPOCH + Duration::from_millis(*expires_ms)),
+        }
+    }
+}
+
+/// Cuts entries into requests.
+fn groups(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
+    let (mut groups, mut bytes) = (Vec::<Vec<Entry>>::new(), 0);
+    for entry in entries {
+        bytes += entry.bytes();
+        match groups.last_mut() {
+            Some(group) if group.len() < ENTRIES && bytes <= BYTES => group.push(entry),
+            Some(_) | None => {
+                bytes = entry.bytes();
+                groups.push(vec![entry]);
+            }
+        }
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_over_does_not_come_back() {
+        let end = |entry: Entry| End::of(&entry, 1000);
+        assert_eq!(end(Entry::default()), End::Stays);
+        let later = End::Expires(UNIX_EPOCH + Duration::from_millis(1500));
+        assert_eq!(end(Entry { expires_ms: 1500, ..Entry::default() }), later);
+        assert_eq!(end(Entry { expires_ms: 1000, ..Entry::default() }), End::Expired);
+        assert_eq!(end(Entry { lease_id: 7, expires_ms: 1500, ..Entry::default() }), End::Leased);
+        assert_eq!(end(Entry { deleted: true, ..Entry::default() }), End::Deleted);
+    }
+
+    #[test]
+    fn requests_are_bounded_and_hold_everything_in_order() {
+        let entry =
+            |at: usize, bytes: usize| Entry { version: at as u64, value: vec![0; bytes].into(), ..Entry::default() };
+        let sizes = [1, BYTES, 1, 1, 2 * BYTES, 1];
+        let cut = groups(sizes.into_iter().enumerate().map(|(at, bytes)| entry(at, bytes)).collect());
+        assert_eq!(cut.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 2, 1, 1]);
+        assert_eq!(groups((0..5000).map(|at| entry(at, 1)).collect()).len(), 3);
+        assert_eq!(groups(vec![]).len(), 0);
+    }
+}

@@ -1,0 +1,109 @@
+//! Whether a file is a whole dump of a known version: its first and its last bytes, and the checksum between them.
+//!
+//! Not here: what stands in the dump (records, values).
+
+use std::io::{Read, Seek, SeekFrom};
+
+use crc::{CRC_64_REDIS, Crc, Table};
+
+use crate::error::DumpError;
+use crate::foreign;
+
+const CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+const CHECKSUM_BYTES: u64 = 8;
+/// The name of the format and its version.
+const HEADER_BYTES: usize = 9;
+/// How much is read at once: enough to keep a disk busy.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Every dump ends with this record, before the checksum.
+pub(super) const END: u8 = 255;
+
+/// Versions before this one have no checksum.
+const CHECKSUM_SINCE: u32 = 5;
+/// What Redis 8.10 writes.
+const REDIS_NEWEST: u32 = 15;
+/// What Valkey 10 writes.
+const VALKEY_NEWEST: u32 = 82;
+
+/// Which store's numbers the kinds of values have: the two gave the same numbers to different kinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Family {
+    Redis,
+    Valkey,
+}
+
+/// What is known of a dump before its records are read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Checked {
+    pub(super) family: Family,
+    /// Where the records end, in bytes from the beginning of the file.
+    pub(super) end: u64,
+    /// Whether there was a checksum to compare.
+    pub(super) has_checksum: bool,
+}
+
+/// Whether a file that begins with these bytes (9 are enough) is a dump of Redis or Valkey.
+#[must_use]
+pub fn is_redis(first_bytes: &[u8]) -> bool {
+    family_and_version(first_bytes).is_some()
+}
+
+fn family_and_version(first_bytes: &[u8]) -> Option<(Family, u32)> {
+    let header = first_bytes.get(..HEADER_BYTES)?;
+    let (family, digits) = match header.strip_prefix(b"REDIS") {
+        Some(digits) => (Family::Redis, digits),
+        None => (Family::Valkey, header.strip_prefix(b"VALKEY")?),
+    };
+    let digits =
+        std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
+    Some((family, digits.parse().ok()?))
+}
+
+/// Reads the whole source once and leaves it behind the header.
+pub(super) fn check<R: Read + Seek>(source: &mut R) -> Result<Checked, DumpError> {
+    let length = source.seek(SeekFrom::End(0))?;
+    source.rewind()?;
+    let mut first_bytes = Vec::new();
+    source.by_ref().take(64).read_to_end(&mut first_bytes)?;
+    let Some((family, found)) = family_and_version(&first_bytes) else {
+        return Err(foreign::why(&first_bytes, DumpError::NotRedis));
+    };
+    let known = if family == Family::Redis { REDIS_NEWEST } else { VALKEY_NEWEST };
+    if found > known {
+        return Err(DumpError::Newer { found, known });
+    }
+
+    source.rewind()?;
+    let checked = if found < CHECKSUM_SINCE {
+        Checked { family, end: length, has_checksum: false }
+    } else {
+        let end = length.checked_sub(CHECKSUM_BYTES).ok_or(DumpError::CutShort)?;
+        Checked { family, end, has_checksum: compare_checksum(source, end)? }
+    };
+    source.seek(SeekFrom::Start(HEADER_BYTES as u64))?;
+    Ok(checked)
+}
+
+/// Whether there is a checksum: a store that was told to write none leaves zeros.
+fn compare_checksum<R: Read>(source: &mut R, end: u64) -> Result<bool, DumpError> {
+    let mut digest = CRC64.digest();
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut covered = source.by_ref().take(end);
+    let mut last_covered = 0;
+    loop {
+        let count = covered.read(&mut chunk)?;
+        let Some(read @ [.., last]) = chunk.get(..count) else { break };
+        digest.update(read);
+        last_covered = *last;
+    }
+    let mut stored = [0; CHECKSUM_BYTES as usize];
+    source.read_exact(&mut stored)?;
+    match u64::from_le_bytes(stored) {
+        0 => Ok(false),
+        checksum if checksum == digest.finalize() => Ok(true),
+        // Commands are text with such ends of lines.
+        _ if stored.ends_with(b"\r\n") => Err(DumpError::AppendOnly),
+        _ if last_covered != END => Err(DumpError::CutShort),
+        _ => Err(DumpError::Checksum),
+    }
+}

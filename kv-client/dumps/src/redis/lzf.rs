@@ -1,0 +1,64 @@
+//! Strings that Redis compressed by LZF.
+//!
+//! The packed bytes are runs. A first byte below 32 says how many bytes follow as they are, less one. Any other has the
+//! length of a repetition in its upper three bits, less two, where 7 says that the next byte adds to it; its lower five
+//! bits and one more byte say how far back the repetition begins, less one.
+
+use bytes::Buf as _;
+
+/// A first byte below it begins a run of bytes as they are.
+const REPETITIONS: u8 = 32;
+/// No string shrinks further: three bytes repeat at most 264.
+const SHRINKS_MOST: usize = 88;
+
+/// `None` if the packed bytes make no sense or are not as long as they should be.
+pub(super) fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
+    // A damaged length must not cost memory.
+    if length > packed.len().saturating_mul(SHRINKS_MOST) {
+        return None;
+    }
+    let mut out = Vec::with_capacity(length);
+    while let Ok(first) = packed.try_get_u8() {
+        if first < REPETITIONS {
+            let (run, rest) = packed.split_at_checked(usize::from(first) + 1)?;
+            out.extend_from_slice(run);
+            packed = rest;
+        } else {
+            let more = if first >> 5 == 7 { packed.try_get_u8().ok()? } else { 0 };
+            let count = usize::from(first >> 5) + usize::from(more) + 2;
+            let back = (usize::from(first & 31) << 8) + usize::from(packed.try_get_u8().ok()?) + 1;
+            repeat(&mut out, back, count)?;
+        }
+    }
+    (out.len() == length).then_some(out)
+}
+
+/// A repetition may reach into what it appends itself, as in a run of equal bytes.
+fn repeat(out: &mut Vec<u8>, back: usize, count: usize) -> Option<()> {
+    let begin = out.len().checked_sub(back)?;
+    for at in begin..begin + count {
+        out.push(*out.get(at)?);
+    }
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_and_a_repetition_of_itself() {
+        // "ab", then 5 bytes from 2 back.
+        assert_eq!(unpack(&[1, b'a', b'b', 3 << 5, 1], 7).as_deref(), Some(&b"abababa"[..]));
+        // "x", then 7 + 4 + 2 bytes from 1 back.
+        assert_eq!(unpack(&[0, b'x', 7 << 5, 4, 0], 14), Some(vec![b'x'; 14]));
+    }
+
+    #[test]
+    fn nonsense_is_refused() {
+        assert_eq!(unpack(&[1, b'a'], 2), None, "a run longer than the rest");
+        assert_eq!(unpack(&[0, b'a', 1 << 5, 1], 4), None, "a repetition from before the beginning");
+        assert_eq!(unpack(&[0, b'a'], 2), None, "a length that is not reached");
+        assert_eq!(unpack(&[0, b'a'], usize::MAX), None, "a length that no string has");
+    }
+}

@@ -1,0 +1,56 @@
+//! `backup archive`: copies every change of keyspaces as it comes, so that any moment can be restored.
+//!
+//! Not here: which keyspaces, and what is written (kv-backup, archiving).
+
+use std::time::Duration;
+
+use kv_backup::archiving::{Told, archive};
+
+use crate::backup::{TargetArg, failed, open_to_write};
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::human;
+use crate::progress::Progress;
+use crate::stop;
+use crate::values;
+
+/// `backup archive`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ArchiveArgs {
+    #[command(flatten)]
+    target: TargetArg,
+    /// Only these keyspaces; without it all that have retention, also those that come later
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    only: Vec<String>,
+    /// How often changes are written: so much may be lost if the cluster is
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    interval: Duration,
+}
+
+impl Context {
+    /// `backup archive`.
+    pub(crate) async fn archive(&self, args: &ArchiveArgs) -> Result<Exit, Failure> {
+        let (target, only) = (open_to_write(&args.target)?, self.chosen(&args.only)?);
+        let bar = Progress::endless(&self.output);
+        let told = |told: Told<'_>| match told {
+            Told::Reached(at) => {
+                bar.set(0, format!("all that was committed up to {} is there", human::moment(at.millis())));
+            }
+            Told::Begins(name, at) => self.output.note(&format!(
+                "keyspace {} is archived from {} on: moments after the next backup can be restored",
+                values::show(name.as_bytes()),
+                human::moment(at.millis())
+            )),
+            Told::Gone(name) => {
+                self.output.note(&format!("keyspace {} is gone, and archived no more", values::show(name.as_bytes())));
+            }
+            Told::Trouble(error) => self.output.note(&format!("not all is archived now: {error}")),
+        };
+        tokio::select! {
+            ended = archive(&self.client, &target, &only, args.interval, &told) => ended.map_err(failed)?,
+            // What was written is whole, and the next one goes on after it.
+            _ = stop::requested(self.session) => {}
+        }
+        Ok(Exit::Ok)
+    }
+}

@@ -1,0 +1,84 @@
+//! The rules about backups that the cluster makes by itself.
+
+use std::time::Duration;
+
+use kv_proto::pb::admin::v1::BackupSchedule;
+
+use super::{Finding, Picture, Severity, finding};
+use crate::human;
+
+/// An archive follows within seconds, and says once a minute how far it is.
+const ARCHIVE_MS: u64 = 5 * 60 * 1000;
+
+pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
+    let facts = picture.facts;
+    let found = facts.schedules.iter().filter_map(|schedule| {
+        let what = wrong(schedule, facts.now_ms)?;
+        let subject = format!("schedule {}", schedule.name);
+        let found = finding(Severity::Warning, "backups-late", subject, what);
+        Some(found.help("see all schedules, and what each says", "kvctl backup schedule list"))
+    });
+    found.collect()
+}
+
+/// What is wrong with a schedule; a backup that is merely on its way is not.
+fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
+    let state = schedule.state.clone().unwrap_or_default();
+    let every_ms = schedule.every_seconds.saturating_mul(1000);
+    let last = match state.done_ms {
+        0 => "there is none yet".to_owned(),
+        done => format!("the last good one began {} ago", human::age(now_ms, done)),
+    };
+    if !state.failure.is_empty() {
+        return Some(format!("the backups of schedule {} fail, {last}: {}", schedule.name, state.failure));
+    }
+    if state.done_ms.max(schedule.first_ms) + 2 * every_ms < now_ms {
+        let every = human::duration(Duration::from_secs(schedule.every_seconds));
+        return Some(format!("schedule {} makes a backup every {every}, and {last}", schedule.name));
+    }
+    if !schedule.archive {
+        return None;
+    }
+    if !state.archive_failure.is_empty() {
+        return Some(format!("schedule {} archives nothing now: {}", schedule.name, state.archive_failure));
+    }
+    let since = state.archived_ms.max(schedule.first_ms);
+    let behind = || format!("schedule {} has archived no change for {}", schedule.name, human::age(now_ms, since));
+    (since + ARCHIVE_MS < now_ms).then(behind)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::BackupState;
+
+    use super::*;
+
+    #[test]
+    fn only_what_fails_or_is_much_too_late_is_told() {
+        let wrong = |now: u64, state: BackupState| {
+            let schedule = BackupSchedule {
+                name: "daily".into(),
+                first_ms: 1000,
+                every_seconds: 1000,
+                archive: true,
+                state: Some(state),
+                ..BackupSchedule::default()
+            };
+            wrong(&schedule, now * 1000).unwrap_or_default()
+        };
+        let state = |done: u64, archived: u64| BackupState {
+            done_ms: done * 1000,
+            archived_ms: archived * 1000,
+            ..BackupState::default()
+        };
+        assert_eq!(wrong(100, state(0, 0)), "");
+        assert_eq!(wrong(1999, state(10, 1800)), "");
+        assert!(wrong(2100, state(10, 2000)).contains("every 16m 40s, and the last good one began"));
+        assert!(wrong(2100, state(0, 2000)).contains("there is none yet"));
+        assert!(wrong(1500, state(1000, 1000)).contains("has archived no change for"));
+        let failed = BackupState { failure: "no such bucket".into(), ..state(1000, 1400) };
+        assert!(wrong(1500, failed).ends_with("ago: no such bucket"));
+        let failed = BackupState { archive_failure: "no such bucket".into(), ..state(1000, 1400) };
+        assert!(wrong(1500, failed).contains("archives nothing now"));
+    }
+}

@@ -1,0 +1,259 @@
+//! `export`: writes a keyspace as it is at one moment to a file.
+//!
+//! Invariants:
+//! - what stands under the file's name is whole: it is written beside it and renamed at the end;
+//! - all entries are of one moment.
+//!
+//! Not here: the formats (`export/writer`), lists for people (scan).
+
+use std::fs::{OpenOptions, Permissions};
+use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kv_client::{Consistency, Scan};
+use kv_proto::limits::{PAGE_ENTRIES_MAX, SNAPSHOT_MS_MAX};
+use kv_proto::pb::admin::v1::ShardListing;
+use kv_proto::timestamp::Timestamp;
+use serde_json::json;
+use tempfile::NamedTempFile;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use self::writer::{Kept, Target, Writer};
+use crate::args::Promise;
+use crate::context::Context;
+use crate::exit::{Exit, Explain as _, Failure};
+use crate::file_format::{self, FileFormat};
+use crate::human;
+use crate::lifetime;
+use crate::progress::Progress;
+
+mod writer;
+
+/// So much of a keyspace's data is read in a second at the very least: the snapshot is kept readable for as long as that takes, and
+/// no longer, since whatever is overwritten meanwhile stays on the nodes' disks.
+const SLOWEST_BYTES: u64 = 1 << 20;
+
+/// How long any snapshot is kept: nodes do not tell the size of what is only in their memory.
+const SHORTEST: Duration = Duration::from_secs(300);
+
+const LONGEST: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
+
+/// Files may be read by whom the process's umask lets.
+const MODE: u32 = 0o666;
+
+/// `export`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ExportArgs {
+    /// The file to write; `-` for standard output
+    file: PathBuf,
+    /// What to write, if the file's name does not tell it
+    #[arg(long = "format", value_name = "FORMAT")]
+    file_format: Option<FileFormat>,
+    /// Only keys that begin so, in --key-encoding
+    #[arg(long, short, conflicts_with_all = ["start", "end"])]
+    prefix: Option<String>,
+    /// First key, inclusive
+    #[arg(long)]
+    start: Option<String>,
+    /// Last key, exclusive
+    #[arg(long)]
+    end: Option<String>,
+    /// Replace the file if there is one
+    #[arg(long)]
+    overwrite: bool,
+}
+
+/// How much was written.
+#[derive(Clone, Copy, Debug, Default)]
+struct Done {
+    entries: u64,
+    /// Of keys and values.
+    bytes: u64,
+}
+
+impl Done {
+    fn text(self) -> String {
+        format!("{} of {}", human::entries(self.entries), human::size(self.bytes))
+    }
+}
+
+impl Context {
+    /// `export`.
+    pub(crate) async fn export(&self, args: &ExportArgs) -> Result<Exit, Failure> {
+        let is_stream = args.file.as_os_str() == "-";
+        let format = match args.file_format.or_else(|| FileFormat::of_name(&args.file)) {
+            None if is_stream => FileFormat::Jsonl,
+            None => return Err(file_format::unclear(&args.file)),
+            Some(format) => format,
+        };
+        let scan = self.exported(args)?;
+        let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
+        let (writer, place) = open(args, format)?;
+        let at = self.exported_moment().await?;
+        let scan = scan.consistency(Consistency::Snapshot { at }).page_size(PAGE_ENTRIES_MAX);
+        let is_shown = is_stream && io::stdout().is_terminal();
+        let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
+        let (mut cursor, mut done) = (None, Done::default());
+        // A page is written while the next one is read.
+        let mut writing = spawn_blocking(move || Ok(writer));
+        loop {
+            let page = scan.clone().page(cursor.take()).with_ttl().await;
+            let (page, ttls) = page.map_err(|error| error.read("export"))?;
+            let now = human::now_ms();
+            let entries = page.entries.into_iter().zip(ttls);
+            let kept: Vec<Kept> = entries.map(|(entry, ttl)| Kept::new(entry, lifetime::end(ttl, now))).collect();
+            done.entries += kept.len() as u64;
+            done.bytes += kept.iter().map(Kept::len).sum::<u64>();
+            let mut writer = ended(writing).await.map_err(unwritten)?;
+            writing = spawn_blocking(move || writer.write(&kept).map(|()| writer));
+            progress.set(done.entries, done.text());
+            cursor = page.next;
+            if cursor.is_none() {
+                break;
+            }
+        }
+        let writer = ended(writing).await.map_err(unwritten)?;
+        ended(spawn_blocking(|| writer.finish())).await.map_err(unwritten)?;
+        place.settle(args.overwrite)?;
+        drop(progress);
+        if is_stream {
+            self.output.note(&done.text());
+            return Ok(Exit::Ok);
+        }
+        let file = args.file.display().to_string();
+        let json = json!({ "file": file, "entries": done.entries, "bytes": done.bytes, "snapshot": at.0.to_string() });
+        self.output.show(json, |_| format!("{} in {file}", done.text()))?;
+        Ok(Exit::Ok)
+    }
+
+    fn exported(&self, args: &ExportArgs) -> Result<Scan, Failure> {
+        let key = |text: &Option<String>| text.as_deref().map(|text| self.key(text)).transpose();
+        let mut scan = self.here().scan();
+        if let Some(prefix) = key(&args.prefix)? {
+            scan = scan.prefix(prefix);
+        }
+        if let Some(start) = key(&args.start)? {
+            scan = scan.start(start);
+        }
+        if let Some(end) = key(&args.end)? {
+            scan = scan.end(end);
+        }
+        Ok(scan)
+    }
+
+    /// Now, unless an earlier snapshot is asked for.
+    async fn exported_moment(&self) -> Result<Timestamp, Failure> {
+        if let Promise::Snapshot(at) = self.global.consistency {
+            return Ok(Timestamp(at));
+        }
+        // Who may read keys need not be allowed to list shards.
+        let shards = self.shards(&self.global.keyspace, 0).await.ok();
+        let size = |shard: &ShardListing| shard.replicas.iter().map(|replica| replica.data_bytes).max();
+        let seconds = shards.map(|shards| shards.iter().filter_map(size).sum::<u64>() / SLOWEST_BYTES);
+        let keep = seconds.map_or(LONGEST, |seconds| (SHORTEST + Duration::from_secs(seconds)).min(LONGEST));
+        let snapshot = self.here().snapshot().keep(keep).await;
+        Ok(snapshot.map_err(|error| error.read("take a snapshot"))?.timestamp())
+    }
+}
+
+fn written_name(file: &Path) -> String {
+    if file.as_os_str() == "-" { "standard output".to_owned() } else { file.display().to_string() }
+}
+
+/// What a thread that may wait for a disk or a pipe came to.
+async fn ended<T>(work: JoinHandle<io::Result<T>>) -> io::Result<T> {
+    work.await?
+}
+
+/// Where the bytes lie that are written.
+enum Place {
+    /// Where they belong: a stream keeps nothing.
+    There,
+    /// Beside the file, whose name they get at the end.
+    Beside(NamedTempFile, PathBuf),
+}
+
+impl Place {
+    fn settle(self, overwrite: bool) -> Result<(), Failure> {
+        let Self::Beside(written, file) = self else { return Ok(()) };
+        let unwritten = |error: io::Error| Failure::local("write", &file, &error);
+        written.as_file().sync_all().map_err(unwritten)?;
+        let named = if overwrite { written.persist(&file) } else { written.persist_noclobber(&file) };
+        match named {
+            Ok(_) => Ok(()),
+            Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Err(exists(&file)),
+            Err(error) => Err(unwritten(error.error)),
+        }
+    }
+}
+
+fn exists(file: &Path) -> Failure {
+    Failure::usage(format!("{} exists already", file.display())).advise("--overwrite replaces it")
+}
+
+fn open(args: &ExportArgs, format: FileFormat) -> Result<(Writer, Place), Failure> {
+    let file = &args.file;
+    let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(file)), &error);
+    let stream = |target: Target| {
+        let writer = Writer::text(format, target).map_err(unwritten)?;
+        let refused = || Failure::usage("a SQLite file cannot be written to a stream").advise("name a file");
+        Ok((writer.ok_or_else(refused)?, Place::There))
+    };
+    if file.as_os_str() == "-" {
+        return stream(Box::new(io::stdout()));
+    }
+    // A link stays one, and leads to the new file.
+    let file = file.canonicalize().unwrap_or_else(|_| file.clone());
+    match file.metadata() {
+        Ok(known) if known.is_dir() => return Err(Failure::usage(format!("{} is a folder", file.display()))),
+        // A pipe or device is no file that could be replaced.
+        Ok(known) if !known.is_file() => {
+            return stream(Box::new(OpenOptions::new().write(true).open(&file).map_err(unwritten)?));
+        }
+        Ok(_) if !args.overwrite => return Err(exists(&args.file)),
+        Ok(_) | Err(_) => {}
+    }
+    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !folder.is_dir() {
+        return Err(Failure::usage(format!("there is no folder {}", folder.display())));
+    }
+    let beside =
+        tempfile::Builder::new().prefix(".kvctl-export-").permissions(Permissions::from_mode(MODE)).tempfile_in(folder);
+    let beside = beside.map_err(unwritten)?;
+    let writer = match beside.reopen().and_then(|target| Writer::text(format, Box::new(target))).map_err(unwritten)? {
+        Some(writer) => writer,
+        None => Writer::database(beside.path()).map_err(unwritten)?,
+    };
+    Ok((writer, Place::Beside(beside, file)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn args(file: PathBuf, overwrite: bool) -> ExportArgs {
+        ExportArgs { file, file_format: None, prefix: None, start: None, end: None, overwrite }
+    }
+
+    #[test]
+    fn a_file_gets_its_name_once_it_is_whole_and_replaces_none_unasked() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("a.jsonl");
+        let (writer, place) = open(&args(file.clone(), false), FileFormat::Jsonl).unwrap();
+        writer.finish().unwrap();
+        assert!(!file.exists());
+        place.settle(false).unwrap();
+        assert!(file.exists());
+        assert!(
+            open(&args(file.clone(), false), FileFormat::Jsonl).err().unwrap().to_string().contains("exists already")
+        );
+        let (_, unfinished) = open(&args(file.clone(), true), FileFormat::Sqlite).unwrap();
+        drop(unfinished);
+        let (_, meanwhile) = open(&args(folder.path().join("b.csv"), false), FileFormat::Csv).unwrap();
+        std::fs::write(folder.path().join("b.csv"), "of another").unwrap();
+        assert!(meanwhile.settle(false).unwrap_err().to_string().contains("exists already"));
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "nothing is left beside them");
+    }
+}

@@ -1,0 +1,263 @@
+//! `import`: writes the entries of a file, of this tool or of another.
+//!
+//! Invariants:
+//! - nothing is written from the first fault on, and the message says what stands;
+//! - whatever the format, the same entries come of it.
+//!
+//! Not here: the formats (`import/`), lists of writes that also delete (batch).
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use kv_proto::limits::EXPIRES_MS_MAX;
+use serde_json::json;
+use tokio::sync::mpsc::Receiver;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use self::columns::Chosen;
+use self::load::{Done, Loader};
+use self::record::{Chunk, Fault, Places, Record, Sink};
+use self::source::Source;
+use self::table::{Layout, Wanted};
+use crate::batch_format::{Encodings, usable_key, usable_value};
+use crate::context::Context;
+use crate::exit::{Exit, Explain as _, Failure};
+use crate::human;
+use crate::progress::Progress;
+
+// Modules: sending, then what a file is, the formats, and what they share.
+mod load;
+
+mod source;
+mod json;
+mod table;
+mod sqlite;
+mod dump;
+
+mod columns;
+mod text;
+mod record;
+
+#[cfg(test)]
+mod tests;
+
+/// Faults that `--dry-run` tells in full; the others are counted.
+const FAULTS_SHOWN: usize = 10;
+
+/// `import`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ImportArgs {
+    /// The file to read; `-` for standard input
+    file: PathBuf,
+    /// What it is, if neither its name nor its first bytes tell
+    #[arg(long = "format", value_name = "FORMAT")]
+    file_format: Option<Source>,
+    /// Read all of it and say what is wrong, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Begin at this line (in a SQLite file: row, in a dump: entry), to go on after a failure; those before it are not looked at
+    #[arg(long, value_name = "LINE", default_value_t = 1)]
+    from_line: u64,
+    /// Put this before each key, in --key-encoding
+    #[arg(long, short)]
+    prefix: Option<String>,
+    /// Leave keys as they are that exist already
+    #[arg(long)]
+    if_absent: bool,
+    #[command(flatten)]
+    chosen: Chosen,
+    #[command(flatten)]
+    layout: Layout,
+    /// The table of a SQLite file; without it `entries`, or the only one there is
+    #[arg(long, value_name = "NAME")]
+    table: Option<String>,
+    /// The database of a Redis dump, by its number
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    database: u64,
+}
+
+/// What a file held so far.
+#[derive(Debug, Default)]
+struct Seen {
+    entries: u64,
+    /// Of keys and values.
+    bytes: u64,
+    expired: u64,
+    faults: u64,
+    first_faults: Vec<String>,
+    /// What the file held that has no counterpart here.
+    left_out: Vec<String>,
+}
+
+/// What happens to each entry before it is written.
+struct Change<'a> {
+    prefix: &'a Bytes,
+    now_ms: u64,
+}
+
+impl Change<'_> {
+    /// The entry as it will be; None if it has expired.
+    fn apply(&self, mut record: Record) -> Result<Option<Record>, String> {
+        if !self.prefix.is_empty() {
+            record.key = [self.prefix.as_ref(), &record.key].concat().into();
+        }
+        record.key = usable_key(record.key)?;
+        record.value = usable_value(record.value)?;
+        match record.expires_ms {
+            Some(end) if end > EXPIRES_MS_MAX => Err("it expires after the year 9999: leave expires_ms out".to_owned()),
+            Some(end) if end <= self.now_ms => Ok(None),
+            Some(_) | None => Ok(Some(record)),
+        }
+    }
+}
+
+impl Context {
+    /// `import`.
+    pub(crate) async fn import(&self, args: &ImportArgs) -> Result<Exit, Failure> {
+        let source = Source::of(&args.file, args.file_format).await?;
+        // A dry run needs no cluster, but says so if there is one and the keyspace is not in it.
+        if let Err(error) = self.here().routes().await
+            && error.service().is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND")
+        {
+            return Err(error.read("import"));
+        }
+        let prefix = args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default();
+        let places = source.places(&args.file);
+        let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
+        let progress = match source::length(&args.file) {
+            Some(whole) if source.is_text() => Progress::bytes(&self.output, whole),
+            Some(_) | None => Progress::endless(&self.output),
+        };
+        let (mut chunks, reader) = begin_reading(args, source, places.clone(), encodings);
+        let (mut loader, mut seen) = (Loader::new(self, args.if_absent), Seen::default());
+        while let Some(chunk) = loader.meanwhile(chunks.recv()).await? {
+            let change = Change { prefix: &prefix, now_ms: human::now_ms() };
+            for found in chunk.found {
+                let found = found.and_then(|record| {
+                    let place = record.place;
+                    let wrong = |why: String| Fault { place, failure: places.fault(place, &why) };
+                    change.apply(record).map_err(wrong)
+                });
+                match found {
+                    Ok(None) => seen.expired += 1,
+                    Ok(Some(record)) => {
+                        seen.entries += 1;
+                        seen.bytes += (record.key.len() + record.value.len()) as u64;
+                        if !args.dry_run {
+                            loader.add(record).await?;
+                        }
+                    }
+                    Err(fault) if args.dry_run => seen.note(&fault.failure),
+                    Err(Fault { place, failure }) => return Err(loader.unread(Some(place), failure).await),
+                }
+            }
+            progress.set(chunk.read.max(1), human::entries(seen.entries));
+        }
+        let read = reader.await.unwrap_or_else(|error| Err(Failure::local("read", &args.file, &error.into())));
+        match read {
+            Ok(left_out) => seen.left_out = left_out,
+            // The last of several faults.
+            Err(failure) if args.dry_run && failure.exit == Exit::Usage && seen.entries + seen.faults > 0 => {
+                seen.note(&failure);
+            }
+            Err(failure) => return Err(loader.unread(None, failure).await),
+        }
+        loader.finish().await?;
+        drop(progress);
+        seen.left_out.iter().for_each(|what| self.output.note(&format!("not taken over: {what}")));
+        if args.dry_run { self.show_seen(&seen) } else { self.show_done(&seen, loader.done) }
+    }
+
+    fn show_seen(&self, seen: &Seen) -> Result<Exit, Failure> {
+        let json = json!({
+            "dry_run": true,
+            "entries": seen.entries,
+            "bytes": seen.bytes,
+            "expired": seen.expired,
+            "faults": seen.faults,
+            "first_faults": seen.first_faults,
+            "left_out": seen.left_out,
+        });
+        self.output.show(json, |_| {
+            let mut lines = seen.first_faults.clone();
+            let more = seen.faults.saturating_sub(lines.len() as u64);
+            lines.extend((more > 0).then(|| format!("and {} more", human::grouped(more))));
+            lines.push(format!(
+                "{}{}",
+                seen.text(),
+                match seen.faults {
+                    0 => "; nothing was written".to_owned(),
+                    faults => format!("; {} at fault; nothing was written", human::grouped(faults)),
+                }
+            ));
+            lines.join("\n")
+        })?;
+        Ok(if seen.faults == 0 { Exit::Ok } else { Exit::Usage })
+    }
+
+    fn show_done(&self, seen: &Seen, done: Done) -> Result<Exit, Failure> {
+        let Done { written, existed } = done;
+        let json = json!({
+            "entries": written,
+            "bytes": seen.bytes,
+            "expired": seen.expired,
+            "existed": existed,
+            "left_out": seen.left_out,
+        });
+        self.output.show(json, |_| {
+            let existed = if existed == 0 { String::new() } else { format!("; {} existed", human::entries(existed)) };
+            format!("{} written{existed}{}", human::entries(written), seen.expired_text())
+        })?;
+        Ok(Exit::Ok)
+    }
+}
+
+impl Seen {
+    fn note(&mut self, fault: &Failure) {
+        self.faults += 1;
+        if self.first_faults.len() < FAULTS_SHOWN {
+            self.first_faults.push(fault.to_string());
+        }
+    }
+
+    fn text(&self) -> String {
+        format!("{} of {}{}", human::entries(self.entries), human::size(self.bytes), self.expired_text())
+    }
+
+    fn expired_text(&self) -> String {
+        match self.expired {
+            0 => String::new(),
+            expired => format!("; {} left out that had expired", human::grouped(expired)),
+        }
+    }
+}
+
+/// Reads on a thread of its own: parsers of tables and databases wait for their files.
+fn begin_reading(
+    args: &ImportArgs,
+    source: Source,
+    places: Places,
+    encodings: Encodings,
+) -> (Receiver<Chunk>, JoinHandle<Result<Vec<String>, Failure>>) {
+    let (mut sink, chunks) = record::way(places, args.from_line);
+    let args = args.clone();
+    let reader = spawn_blocking(move || {
+        let read = read(args, source, encodings, &mut sink);
+        sink.flush()?;
+        read
+    });
+    (chunks, reader)
+}
+
+/// Reads all of a file; tells what has no counterpart here.
+fn read(args: ImportArgs, source: Source, encodings: Encodings, sink: &mut Sink) -> Result<Vec<String>, Failure> {
+    let ImportArgs { file, chosen, layout, table, database, .. } = args;
+    match source {
+        Source::Jsonl => json::read(&file, &chosen, encodings, sink)?,
+        Source::Csv | Source::Tsv => table::read(&file, &Wanted { chosen, layout, encodings }, sink)?,
+        Source::Sqlite => sqlite::read(&file, table.as_deref(), &chosen, encodings, sink)?,
+        Source::Rdb => return dump::read_redis(&file, database, sink),
+        Source::Etcd => return dump::read_etcd(&file, sink),
+    }
+    Ok(Vec::new())
+}

@@ -1,0 +1,302 @@
+//! Sends the entries of a file, several groups at a time.
+//!
+//! Invariants:
+//! - writes of the same key are applied in the order of the file: those of one key are never on their way in two groups;
+//! - a failure names the first place that is not known to be applied, from which the file can be run again.
+//!
+//! Not here: reading the file (the readers), which entries are sent (import).
+
+use std::collections::{BTreeMap, HashSet};
+use std::pin::pin;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::LocalBoxFuture;
+use futures::stream::{self, FuturesUnordered};
+use kv_client::{Batch, BatchResult};
+use kv_proto::limits::BATCH_BYTES_MAX;
+
+use super::record::Record;
+use crate::context::Context;
+use crate::exit::{Exit, Explain as _, Failure};
+use crate::human;
+
+/// Entries sent at a time: spread over the shards they fill a log entry of each.
+const GROUP_ENTRIES: usize = 2048;
+
+/// Bytes sent at a time, so that memory stays small whatever the file.
+const GROUP_BYTES: usize = BATCH_BYTES_MAX / 2;
+
+/// One is written while the answer to another comes back and a third is on its way.
+const GROUPS_MAX: usize = 3;
+
+/// Conditional writes of a group on their way: well within what one client may have.
+const CONDITIONAL_MAX: usize = 512;
+
+/// What was done so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Done {
+    /// Entries written.
+    pub(super) written: u64,
+    /// Those left out because their key existed.
+    pub(super) existed: u64,
+}
+
+/// Entries that are sent together.
+#[derive(Default)]
+struct Group {
+    records: Vec<Record>,
+    keys: HashSet<Bytes>,
+    bytes: usize,
+}
+
+impl Group {
+    fn push(&mut self, record: Record) {
+        // A conditional write names its key twice.
+        self.bytes += 2 * record.key.len() + record.value.len();
+        self.keys.insert(record.key.clone());
+        self.records.push(record);
+    }
+
+    fn is_full(&self) -> bool {
+        self.records.len() >= GROUP_ENTRIES || self.bytes >= GROUP_BYTES
+    }
+
+    fn first(&self) -> Option<u64> {
+        self.records.first().map(|record| record.place)
+    }
+}
+
+/// Why writes from a place on are not known to be applied.
+type Failed = (u64, Failure);
+
+/// What became of a group that begins at a place.
+struct Sent {
+    first: u64,
+    done: Done,
+    failed: Option<Failed>,
+}
+
+/// Of two failures the one that leaves more open, at the first place of both.
+fn worse(known: Option<Failed>, new: Failed) -> Failed {
+    match known {
+        None => new,
+        Some((place, failure)) if failure.exit == Exit::Unknown => (place.min(new.0), failure),
+        Some((place, _)) => (place.min(new.0), new.1),
+    }
+}
+
+/// See the module.
+pub(super) struct Loader<'a> {
+    context: &'a Context,
+    if_absent: bool,
+    waiting: Group,
+    sent: FuturesUnordered<LocalBoxFuture<'a, Sent>>,
+    /// Of each group on its way, by the place where it begins.
+    keys: BTreeMap<u64, HashSet<Bytes>>,
+    /// Behind the last entry that was given.
+    next: u64,
+    /// What became of them.
+    pub(super) done: Done,
+}
+
+impl<'a> Loader<'a> {
+    /// Writes to the keyspace of the command; with `if_absent` only keys that do not exist.
+    pub(super) fn new(context: &'a Context, if_absent: bool) -> Self {
+        let (waiting, sent, keys) = (Group::default(), FuturesUnordered::new(), BTreeMap::new());
+        Self { context, if_absent, waiting, sent, keys, next: 1, done: Done::default() }
+    }
+
+    /// Writes an entry, soon.
+    pub(super) async fn add(&mut self, record: Record) -> Result<(), Failure> {
+        self.next = record.place + 1;
+        if self.if_absent && self.waiting.keys.contains(&record.key) {
+            // The first of them makes it exist.
+            self.done.existed += 1;
+            return Ok(());
+        }
+        self.waiting.push(record);
+        if self.waiting.is_full() { self.send().await } else { Ok(()) }
+    }
+
+    /// Waits for something while writes are answered.
+    pub(super) async fn meanwhile<T>(&mut self, next: impl Future<Output = T>) -> Result<T, Failure> {
+        let mut next = pin!(next);
+        loop {
+            tokio::select! {
+                Some(sent) = self.sent.next() => self.settle(sent).await?,
+                done = &mut next => return Ok(done),
+            }
+        }
+    }
+
+    /// Writes what waits, and waits until all is answered.
+    pub(super) async fn finish(&mut self) -> Result<(), Failure> {
+        if self.waiting.first().is_some() {
+            self.send().await?;
+        }
+        self.answered().await
+    }
+
+    /// Ends with what could not be read; says what stands. Whoever leaves that out must not leave out what was read before and waits.
+    pub(super) async fn unread(mut self, place: Option<u64>, failure: Failure) -> Failure {
+        if let Err(failure) = self.answered().await {
+            return failure;
+        }
+        if self.done.written + self.done.existed == 0 {
+            let before = self.waiting.first().map(|_| "nothing was written, what stands before it neither");
+            return before.into_iter().fold(failure, Failure::or_advise);
+        }
+        let place = self.waiting.first().or(place).unwrap_or(self.next);
+        stopped(failure, self.done, place)
+    }
+
+    async fn answered(&mut self) -> Result<(), Failure> {
+        while let Some(sent) = self.sent.next().await {
+            self.settle(sent).await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self) -> Result<(), Failure> {
+        let group = std::mem::take(&mut self.waiting);
+        let waits = |keys: &BTreeMap<u64, HashSet<Bytes>>| {
+            keys.len() >= GROUPS_MAX || keys.values().any(|keys| !keys.is_disjoint(&group.keys))
+        };
+        while waits(&self.keys) {
+            let Some(sent) = self.sent.next().await else { break };
+            self.settle(sent).await?;
+        }
+        let Group { records, keys, .. } = group;
+        let first = place(&records);
+        self.keys.insert(first, keys);
+        let (context, if_absent) = (self.context, self.if_absent);
+        self.sent.push(Box::pin(async move {
+            let (done, failed) =
+                if if_absent { write_absent(context, records).await } else { write(context, &records).await };
+            Sent { first, done, failed }
+        }));
+        self.tell();
+        Ok(())
+    }
+
+    /// Notes what became of a group; after a failure nothing more is sent.
+    async fn settle(&mut self, sent: Sent) -> Result<(), Failure> {
+        let mut worst = self.note(sent);
+        if worst.is_some() {
+            while let Some(sent) = self.sent.next().await {
+                if let Some(failed) = self.note(sent) {
+                    worst = Some(worse(worst, failed));
+                }
+            }
+        }
+        self.tell();
+        worst.map_or(Ok(()), |(place, failure)| Err(stopped(failure, self.done, place)))
+    }
+
+    fn note(&mut self, sent: Sent) -> Option<Failed> {
+        self.keys.remove(&sent.first);
+        self.done.written += sent.done.written;
+        self.done.existed += sent.done.existed;
+        sent.failed
+    }
+
+    /// Has whoever ends the command learn what stands.
+    fn tell(&self) {
+        let failure = match self.keys.keys().next() {
+            Some(first) => stopped(Failure::interrupted_write("import"), self.done, *first),
+            None => stopped(Failure::interrupted("interrupted"), self.done, self.waiting.first().unwrap_or(self.next)),
+        };
+        self.context.if_stopped(failure);
+    }
+}
+
+/// Says what stands and how to go on.
+fn stopped(failure: Failure, done: Done, place: u64) -> Failure {
+    if done.written + done.existed == 0 && !matches!(failure.exit, Exit::Unknown | Exit::Interrupted) {
+        return failure;
+    }
+    let written = human::entries(done.written);
+    failure.advise(format!("{written} written for certain; writes are repeatable: go on with --from-line {place}"))
+}
+
+/// Where entries begin.
+fn place(records: &[Record]) -> u64 {
+    records.first().map_or(0, |record| record.place)
+}
+
+fn put_all(batch: Batch, records: &[Record]) -> Batch {
+    records.iter().fold(batch, |batch, record| match record.expires_ms {
+        None => batch.put(&record.key, &record.value),
+        Some(ms) => batch.put_expiring(&record.key, &record.value, UNIX_EPOCH + Duration::from_millis(ms)),
+    })
+}
+
+async fn write(context: &Context, records: &[Record]) -> (Done, Option<Failed>) {
+    let first = place(records);
+    let parts = match put_all(context.here().batch(), records).spread().await {
+        Ok(parts) => parts,
+        Err(error) => return (Done::default(), Some((first, error.write("import")))),
+    };
+    let (mut done, mut failed) = (Done::default(), None);
+    for part in parts {
+        match &part.result {
+            Ok(_) => done.written += part.operations.len() as u64,
+            Err(error) => {
+                let places = part.operations.iter().filter_map(|at| records.get(*at)).map(|record| record.place);
+                failed = Some(worse(failed, (places.min().unwrap_or(first), error.write("import"))));
+            }
+        }
+    }
+    (done, failed)
+}
+
+/// All at one moment if none of the keys exists; otherwise each by itself.
+async fn write_absent(context: &Context, records: Vec<Record>) -> (Done, Option<Failed>) {
+    let batch = records.iter().fold(context.here().batch(), |batch, record| batch.require_absent(&record.key));
+    match put_all(batch, &records).await {
+        Ok(BatchResult::Applied { .. }) => (Done { written: records.len() as u64, existed: 0 }, None),
+        Ok(BatchResult::Refused { .. }) => write_each(context, records).await,
+        Err(error) => match error.write("import") {
+            failure if failure.exit == Exit::Unknown => (Done::default(), Some((place(&records), failure))),
+            // The shards could not agree, which one alone need not.
+            _ => write_each(context, records).await,
+        },
+    }
+}
+
+async fn write_each(context: &Context, records: Vec<Record>) -> (Done, Option<Failed>) {
+    let writes = records.into_iter().map(|record| async move {
+        let write = context.here().compare_and_set(record.key).expect_absent().set(record.value);
+        let write = match record.expires_ms {
+            None => write,
+            Some(ms) => write.expires_at(UNIX_EPOCH + Duration::from_millis(ms)),
+        };
+        (record.place, write.await)
+    });
+    let mut writes = stream::iter(writes).buffer_unordered(CONDITIONAL_MAX);
+    let (mut done, mut failed) = (Done::default(), None);
+    while let Some((place, result)) = writes.next().await {
+        match result {
+            Ok(result) if result.applied() => done.written += 1,
+            Ok(_) => done.existed += 1,
+            Err(error) => failed = Some(worse(failed, (place, error.write("import")))),
+        }
+    }
+    (done, failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_failures_it_goes_on_from_the_first_place_that_may_be_missing() {
+        let unknown = || Failure::interrupted_write("import").ending(Exit::Unknown);
+        let (place, failure) = worse(Some((700, unknown())), (300, Failure::unavailable("no leader")));
+        assert_eq!((place, failure.exit), (300, Exit::Unknown));
+        let told = stopped(failure, Done { written: 1000, existed: 0 }, place).json().to_string();
+        assert!(told.contains("1,000 entries written for certain") && told.contains("--from-line 300"), "{told}");
+    }
+}

@@ -1,0 +1,163 @@
+//! `mirror`: has a table in PostgreSQL follow a keyspace.
+//!
+//! Invariants: it ends only if somebody ends it, or if what is wrong does not pass by itself.
+//!
+//! Not here: what is written (kv-mirror, postgres).
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use clap::ValueEnum;
+use kv_mirror::postgres::{Counts, KEY_TEXT_MAX, Mirror, MirrorError, News, Server, TableName, Values};
+use tokio::time::sleep;
+
+use crate::context::Context;
+use crate::exit::{Exit, Explain as _, Failure};
+use crate::human;
+use crate::progress::Progress;
+use crate::stop;
+use crate::values;
+
+/// Before another try, if the cluster or the database did not answer.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// `mirror`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct MirrorArgs {
+    /// The database, as postgres://USER@HOST/DATABASE; a password is better in PGPASSWORD or ~/.pgpass
+    #[arg(value_name = "URL")]
+    target: String,
+    /// TABLE or SCHEMA.TABLE; created if there is none. Default: the keyspace's name
+    #[arg(long, value_name = "NAME")]
+    table: Option<TableName>,
+    /// What the values are, for the column of a new table: text (default), json or bytea
+    #[arg(long = "as", value_name = "TYPE", hide_possible_values = true)]
+    values: Option<Column>,
+    /// How often the table is brought up to date
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    interval: Duration,
+}
+
+/// The type of the column for values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Column {
+    Text,
+    #[value(alias = "jsonb")]
+    Json,
+    #[value(alias = "bytes")]
+    Bytea,
+}
+
+impl Column {
+    fn values(self) -> Values {
+        match self {
+            Self::Text => Values::Text,
+            Self::Json => Values::Json,
+            Self::Bytea => Values::Bytes,
+        }
+    }
+}
+
+/// Tells whoever watches; each thing that is peculiar once.
+struct Teller<'c> {
+    context: &'c Context,
+    bar: Progress,
+    /// Of the connection to the database.
+    counts: Cell<Counts>,
+    trouble: RefCell<Option<String>>,
+    follows: Cell<bool>,
+}
+
+impl Context {
+    /// `mirror`.
+    pub(crate) async fn mirror(&self, args: &MirrorArgs) -> Result<Exit, Failure> {
+        let name = &self.global.keyspace;
+        let mirror = Mirror {
+            keyspace: self.here(),
+            server: Server::read(&args.target, |name| std::env::var(name).ok()).map_err(|error| failed(&error))?,
+            table: args.table.clone().unwrap_or_else(|| TableName::new(name)),
+            values: args.values.map(Column::values),
+            interval: args.interval,
+        };
+        let bar = Progress::endless(&self.output);
+        let (counts, trouble, follows) = (Cell::default(), RefCell::default(), Cell::default());
+        let teller = Teller { context: self, bar, counts, trouble, follows };
+        let follow = async {
+            loop {
+                let Err(error) = mirror.follow(|news| teller.tell(news)).await;
+                if !error.passes() {
+                    return Err(failed(&error));
+                }
+                teller.note_trouble(&error);
+                sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            ended = follow => ended,
+            // What was written is whole, and the next one goes on after it.
+            _ = stop::requested(self.session) => Ok(Exit::Ok),
+        }
+    }
+}
+
+impl Teller<'_> {
+    fn note(&self, text: &str) {
+        self.context.output.note(text);
+    }
+
+    fn tell(&self, news: News) {
+        match news {
+            News::Waits => self.note("another process writes the table; this one goes on once that has ended"),
+            News::Anew => self.note(&format!(
+                "the cluster does not know any more what changed since, and everything is copied anew: {} has it know for longer",
+                format_args!("kvctl keyspace update {} --retention 1h", values::show(self.context.global.keyspace.as_bytes()))
+            )),
+            News::Copies(counts) => {
+                self.note_peculiar(counts);
+                self.bar.set(counts.rows, format!("{} copied", human::entries(counts.rows)));
+            }
+            News::Reached(at, counts) => {
+                self.note_peculiar(counts);
+                let (is_back, follows) = (self.trouble.take().is_some(), self.follows.replace(true));
+                if !follows {
+                    self.note("the table follows the keyspace; Ctrl-C ends that, and the next mirror goes on from there");
+                } else if is_back {
+                    self.note("it goes on");
+                }
+                let at = human::moment(at.millis());
+                self.bar.set(counts.rows, format!("all that was committed up to {at} is there{}", peculiar(counts)));
+            }
+        }
+    }
+
+    fn note_peculiar(&self, counts: Counts) {
+        let known = self.counts.replace(counts);
+        if known.unfit == 0 && counts.unfit > 0 {
+            self.note("some values are not what the column value holds: they are in the column raw");
+        }
+        if known.left_out == 0 && counts.left_out > 0 {
+            self.note(&format!("keys of more than {KEY_TEXT_MAX} bytes have no row: PostgreSQL cannot index them"));
+        }
+    }
+
+    /// Says it once, however often it is tried.
+    fn note_trouble(&self, error: &MirrorError) {
+        let text = error.to_string();
+        if self.trouble.replace(Some(text.clone())).is_none() {
+            self.note(&format!("it is tried again and again: {text}"));
+        }
+    }
+}
+
+fn peculiar(counts: Counts) -> String {
+    let told = |number: u64, what: &str| if number == 0 { String::new() } else { format!("; {number} {what}") };
+    told(counts.unfit, "values in raw") + &told(counts.left_out, "keys too long")
+}
+
+fn failed(error: &MirrorError) -> Failure {
+    match error {
+        MirrorError::Cluster(error) => error.read("mirror"),
+        MirrorError::Database(_) | MirrorError::Overtaken => Failure::no("DATABASE", error.to_string()),
+        MirrorError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
+    }
+}

@@ -1,0 +1,53 @@
+//! What a restore did, for people and programs.
+//!
+//! Not here: restoring (backup).
+
+use kv_backup::restore::Restored;
+use kv_backup::users::Returned;
+use serde_json::{Value, json};
+
+use crate::human;
+use crate::output::Grid;
+use crate::values;
+
+pub(crate) fn restored_json(restored: &Restored) -> Value {
+    json!({
+        "from": restored.from,
+        "to": restored.to,
+        "timestamp": restored.at.0.to_string(),
+        "entries": restored.written.entries,
+        "expired": restored.written.expired,
+        "leased": restored.written.leased,
+    })
+}
+
+/// What became of users and roles, if any were asked for.
+pub(crate) fn statement(Returned { users, roles, kept, without }: &Returned) -> String {
+    let mut text = String::new();
+    if users.len() + roles.len() > 0 {
+        let (users, roles) = (human::count(users.len(), "user"), human::count(roles.len(), "role"));
+        text.push_str(&format!("\n\n{users} and {roles} are as they were then"));
+    }
+    if !kept.is_empty() {
+        text.push_str(&format!("\n\nThese were there and stay as they are: {}", kept.join(", ")));
+    }
+    for (role, keyspace) in without {
+        text.push_str(&format!("\n\nRole {role} has no rights to {keyspace} now, which was not restored"));
+    }
+    text
+}
+
+pub(crate) fn restored_table(restored: &[Restored]) -> Grid {
+    let mut grid = Grid::new(&["KEYSPACE", "FROM", "AS OF", ">KEYS", ">EXPIRED SINCE=0", ">LEASE OVER=0"]);
+    for keyspace in restored {
+        grid.row(vec![
+            values::show(keyspace.to.as_bytes()).into(),
+            values::show(keyspace.from.as_bytes()).into(),
+            human::moment(keyspace.at.millis()).into(),
+            human::grouped(keyspace.written.entries).into(),
+            human::grouped(keyspace.written.expired).into(),
+            human::grouped(keyspace.written.leased).into(),
+        ]);
+    }
+    grid
+}

@@ -1,0 +1,215 @@
+//! `backup schedule`: backups that the cluster makes by itself.
+//!
+//! Not here: making them (kv-node, backups); how old they may get (doctor).
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use kv_proto::pb::admin::v1::{
+    BackupSchedule, BackupState, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
+};
+use serde_json::{Value, json};
+
+use crate::backup::{TARGETS, TargetArg, rate};
+use crate::context::Context;
+use crate::exit::{Exit, Explain as _, Failure};
+use crate::human;
+use crate::output::{Grid, Text, Tone, toned};
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// `backup schedule`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum ScheduleCommand {
+    /// Have the cluster make backups by itself
+    Create(Box<CreateArgs>),
+    /// Show when each made its last backup
+    #[command(visible_alias = "ls")]
+    List,
+    /// End a schedule; its backups stay
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// As the list shows it
+        name: String,
+    },
+}
+
+/// `backup schedule create`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = TARGETS)]
+pub(crate) struct CreateArgs {
+    /// Any name
+    name: String,
+    #[command(flatten)]
+    target: TargetArg,
+    /// How often, such as 1h or 1d
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = humantime::parse_duration)]
+    every: Duration,
+    /// The first at this time of the day, in UTC, such as 02:30; without it now
+    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
+    at: Option<Duration>,
+    /// Copy everything only so often, and what changed in between; of keyspaces without retention everything each time
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    full_every: Option<Duration>,
+    /// Delete what is only needed to restore older moments; without it everything stays
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    keep: Option<Duration>,
+    /// Copy every change of keyspaces with retention as well, as it comes, so that any moment can be restored
+    #[arg(long)]
+    archive: bool,
+    /// Also users, with the hashes of their passwords and keys, roles and tenants
+    #[arg(long)]
+    users: bool,
+    /// Only these keyspaces
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Copy no more than this each second, such as 20MiB
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<u64>,
+}
+
+fn time_of_day(text: &str) -> Result<Duration, String> {
+    let parts = text.split_once(':').and_then(|(hour, minute)| Some((hour.parse().ok()?, minute.parse().ok()?)));
+    match parts {
+        Some((hour @ 0..24, minute @ 0..60)) => Ok(Duration::from_secs(hour * 3600 + minute * 60)),
+        Some((_, _)) | None => Err("a time of the day, such as 02:30".to_owned()),
+    }
+}
+
+/// The next moment with this time of the day.
+fn next(at: Duration, now_ms: u64) -> u64 {
+    let at_ms = u64::try_from(at.as_millis()).unwrap_or_default();
+    let today = now_ms - now_ms % DAY_MS + at_ms;
+    if today >= now_ms { today } else { today + DAY_MS }
+}
+
+impl Context {
+    /// `backup schedule ...`.
+    pub(crate) async fn schedule(&self, command: &ScheduleCommand) -> Result<Exit, Failure> {
+        match command {
+            ScheduleCommand::Create(args) => {
+                let schedule = BackupSchedule {
+                    name: args.name.clone(),
+                    target: args.target.target.clone(),
+                    keyspaces: self.chosen(&args.only)?,
+                    first_ms: args.at.map_or(0, |at| next(at, human::now_ms())),
+                    every_seconds: args.every.as_secs(),
+                    full_every_seconds: args.full_every.map_or(0, |every| every.as_secs()),
+                    keep_seconds: args.keep.map_or(0, |keep| keep.as_secs()),
+                    bytes_per_second: args.rate.unwrap_or_default(),
+                    archive: args.archive,
+                    users: args.users,
+                    ..BackupSchedule::default()
+                };
+                let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+                let made = self.write("schedule backups", self.admin().create_backup_schedule(request)).await?;
+                let made = made.schedule.unwrap_or_default();
+                self.output.show(to_json(&made), |_| {
+                    let first = if made.first_ms > human::now_ms() { human::moment(made.first_ms) } else { "now".to_owned() };
+                    format!(
+                        "the cluster makes a backup {first}, and every {} after that; kvctl backup schedule list shows what becomes of it",
+                        human::duration(Duration::from_secs(made.every_seconds))
+                    )
+                })?;
+            }
+            ScheduleCommand::List => {
+                let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;
+                let schedules = listed.map_err(|error| error.read("list schedules"))?.schedules;
+                let json = json!({ "schedules": schedules.iter().map(to_json).collect::<Vec<_>>() });
+                self.output.show(json, |look| {
+                    if schedules.is_empty() {
+                        return "the cluster makes no backups by itself".to_owned();
+                    }
+                    table(&schedules, human::now_ms()).render(look)
+                })?;
+            }
+            ScheduleCommand::Delete { name } => {
+                let request = DeleteBackupScheduleRequest { name: name.clone() };
+                self.write("end a schedule", self.admin().delete_backup_schedule(request)).await?;
+                self.output
+                    .show(json!({ "deleted": name }), |_| format!("schedule {name} has ended; its backups stay"))?;
+            }
+        }
+        Ok(Exit::Ok)
+    }
+}
+
+fn to_json(schedule: &BackupSchedule) -> Value {
+    let state = schedule.state.clone().unwrap_or_default();
+    json!({
+        "name": schedule.name,
+        "target": schedule.target,
+        "keyspaces": schedule.keyspaces,
+        "first_ms": schedule.first_ms,
+        "every_seconds": schedule.every_seconds,
+        "full_every_seconds": schedule.full_every_seconds,
+        "keep_seconds": schedule.keep_seconds,
+        "bytes_per_second": schedule.bytes_per_second,
+        "archive": schedule.archive,
+        "users": schedule.users,
+        "last_backup": state.done_id,
+        "last_backup_ms": state.done_ms,
+        "last_try_ms": state.tried_ms,
+        "node_id": state.node_id,
+        "failure": state.failure,
+        "archived_ms": state.archived_ms,
+        "archive_failure": state.archive_failure,
+    })
+}
+
+/// How it goes, in a word or a sentence.
+fn account(state: &BackupState) -> Text {
+    let mut failures = vec![state.failure.as_str(), state.archive_failure.as_str()];
+    failures.retain(|why| !why.is_empty());
+    // Both write to one target.
+    failures.dedup();
+    if !failures.is_empty() {
+        return toned(failures.join("; "), Tone::Bad);
+    }
+    if state.done_ms == 0 { Text::from("none yet") } else { toned("good", Tone::Good) }
+}
+
+fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
+    let ago = |ms| if ms == 0 { human::NOTHING.to_owned() } else { format!("{} ago", human::age(now_ms, ms)) };
+    let seconds = |seconds| match seconds {
+        0 => human::NOTHING.to_owned(),
+        seconds => human::duration(Duration::from_secs(seconds)),
+    };
+    let mut grid = Grid::new(&[
+        "SCHEDULE",
+        "EVERY",
+        "ALL OF IT EVERY=-",
+        "KEPT FOR=-",
+        "LAST BACKUP",
+        "ARCHIVED UP TO=-",
+        "_TARGET",
+        "_STATE",
+    ]);
+    for schedule in schedules {
+        let state = schedule.state.clone().unwrap_or_default();
+        grid.row(vec![
+            schedule.name.as_str().into(),
+            seconds(schedule.every_seconds).into(),
+            seconds(schedule.full_every_seconds).into(),
+            seconds(schedule.keep_seconds).into(),
+            ago(state.done_ms).into(),
+            if schedule.archive { ago(state.archived_ms).into() } else { human::NOTHING.into() },
+            schedule.target.as_str().into(),
+            account(&state),
+        ]);
+    }
+    grid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_of_the_day_is_today_or_tomorrow() {
+        let at = |text| time_of_day(text).map(|at| next(at, 10 * DAY_MS + 3_600_000) % (10 * DAY_MS));
+        assert_eq!((at("02:30"), at("1:00")), (Ok(9_000_000), Ok(3_600_000)));
+        assert_eq!(at("00:30"), Ok(DAY_MS + 1_800_000));
+        assert!(["24:00", "2", "x:1", "02:60", "-1:00"].into_iter().all(|text| time_of_day(text).is_err()));
+    }
+}

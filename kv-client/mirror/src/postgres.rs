@@ -1,0 +1,168 @@
+//! A table in PostgreSQL that follows a keyspace.
+//!
+//! All keys are read while what changes meanwhile is taken over: a key that changed is not written from what was read. That needs no
+//! state of the past, however long it takes.
+//!
+//! Invariants: whoever reads the table sees the keyspace as it was at one moment, each time a later one.
+//!
+//! Not here: when it is tried again (kvctl).
+
+mod table;
+mod server;
+mod tls;
+mod row;
+mod name;
+mod error;
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _, stream};
+use kv_client::latest::data::{KeyChange, KeyValue};
+use kv_client::{Keyspace, Timestamp};
+use tokio::time::sleep;
+
+use self::table::{Source, Table};
+use crate::feed::{Feed, Place};
+
+pub use self::error::{MirrorError, Result};
+pub use self::name::{NoTableName, TableName};
+pub use self::row::{KEY_TEXT_MAX, Values};
+pub use self::server::Server;
+pub use self::table::Counts;
+
+/// As many as fit into an answer if they are small.
+const PAGE: usize = 5000;
+
+/// Between two tries to have the table.
+const TURN: Duration = Duration::from_secs(1);
+
+/// A keyspace, and the table that is to hold it.
+#[derive(Clone, Debug)]
+pub struct Mirror {
+    /// What is mirrored.
+    pub keyspace: Keyspace,
+    /// Where to.
+    pub server: Server,
+    /// Created if there is none.
+    pub table: TableName,
+    /// What the values are; None: as they are in the table, or text in a new one.
+    pub values: Option<Values>,
+    /// Moments are so far apart.
+    pub interval: Duration,
+}
+
+/// What there is to tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum News {
+    /// Another process writes the table; this one goes on once that has ended.
+    Waits,
+    /// Everything is copied, since it is not known what changed after what is there.
+    Anew,
+    /// Everything is being copied.
+    Copies(Counts),
+    /// The table is what the keyspace was at this moment.
+    Reached(Timestamp, Counts),
+}
+
+impl Mirror {
+    /// Has the table follow the keyspace for ever; tells how far it is.
+    ///
+    /// # Errors
+    /// If the cluster or the database fails. Called again it goes on where it was.
+    pub async fn follow(&self, told: impl Fn(News)) -> Result<Infallible> {
+        let routes = self.keyspace.routes().await?;
+        let (cluster, keyspace) = (routes.cluster_id().to_owned(), self.keyspace.name().to_owned());
+        let source = Source { cluster, keyspace, id: routes.keyspace() };
+        let mut table = Table::open(&self.server, &self.table, &source, self.values).await?;
+        let mut waits = false;
+        while !table.lock().await? {
+            if !std::mem::replace(&mut waits, true) {
+                told(News::Waits);
+            }
+            sleep(TURN).await;
+        }
+        let mut place = table.place(&source).await?;
+        self.see_all().await?;
+        loop {
+            match self.take_over(&mut table, &source, place.take(), &told).await {
+                Err(MirrorError::Cluster(error)) if error.is_position_collected() => {
+                    table.give_up().await?;
+                    self.see_all().await?;
+                    told(News::Anew);
+                }
+                ended => return ended,
+            }
+        }
+    }
+
+    /// Fails unless all shards can be written: what some nodes do not know, others may that are away.
+    async fn see_all(&self) -> Result<()> {
+        self.keyspace.snapshot().keep(Duration::from_millis(1)).await?;
+        Ok(())
+    }
+
+    async fn take_over(
+        &self,
+        table: &mut Table,
+        source: &Source,
+        place: Option<Place>,
+        told: &impl Fn(News),
+    ) -> Result<Infallible> {
+        let mut feed = match place {
+            Some(place) => Feed::open(self.keyspace.clone(), place, self.interval).await?,
+            None => self.copy(table, told).await?,
+        };
+        loop {
+            let window = feed.next().await?;
+            if !window.changes.is_empty() {
+                table.change(&window.changes).await?;
+            }
+            // What is not whole is shown with what makes it so.
+            if window.is_whole {
+                table.save(&window.place, source).await?;
+                told(News::Reached(window.place.reached, table.counts));
+            }
+        }
+    }
+
+    /// Writes all keys. What comes next makes a moment of them.
+    async fn copy(&self, table: &mut Table, told: &impl Fn(News)) -> Result<Feed> {
+        // First: whoever reads no changes for long may not be told them any more.
+        table.clear().await?;
+        let place = Place::now(&self.keyspace).await?;
+        let mut feed = Feed::open(self.keyspace.clone(), place, self.interval).await?;
+        let (mut pages, mut changed) = (pin!(self.pages()), HashSet::new());
+        loop {
+            tokio::select! {
+                window = feed.next() => {
+                    let changes = window?.changes;
+                    table.change(&changes).await?;
+                    changed.extend(changes.into_iter().filter_map(key));
+                }
+                page = pages.try_next() => {
+                    let Some(page) = page? else { break };
+                    table.put(page.iter().filter(|entry| !changed.contains(&entry.key))).await?;
+                }
+            }
+            told(News::Copies(table.counts));
+        }
+        feed.hurry();
+        Ok(feed)
+    }
+
+    fn pages(&self) -> impl Stream<Item = kv_client::Result<Vec<KeyValue>>> + '_ {
+        stream::try_unfold(Some(None), |cursor| async {
+            let Some(cursor) = cursor else { return Ok(None) };
+            let (entries, next) = self.keyspace.scan().page_size(PAGE).page(cursor).in_full().await?;
+            Ok(Some((entries, next.map(Some))))
+        })
+    }
+}
+
+fn key(change: KeyChange) -> Option<Bytes> {
+    change.entry.map(|entry| entry.key)
+}

@@ -1,0 +1,215 @@
+//! What a key and its value are in a table.
+//!
+//! Invariants: no two keys are one row; a value is in its column, or byte for byte in `raw`.
+//!
+//! Not here: the table (table).
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+
+use kv_client::latest::data::{KeyChange, KeyValue};
+use serde_json::Value;
+
+/// Keys that are no text, or look like one of these, stand as this and hexadecimal digits, as PostgreSQL writes bytes.
+const HEX: &str = "\\x";
+
+/// PostgreSQL indexes no text of more than 2704 bytes that cannot be packed.
+pub const KEY_TEXT_MAX: usize = 2600;
+
+/// PostgreSQL's numbers have at most 16383 digits after the point. Longer ones than this are nobody's amounts.
+const NUMBER_MAX: usize = 1000;
+
+/// The type of the column for values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Values {
+    /// UTF-8.
+    Text,
+    /// JSON, as `jsonb`.
+    Json,
+    /// Whatever they are.
+    Bytes,
+}
+
+impl Values {
+    /// In SQL.
+    pub(crate) fn column(self) -> &'static str {
+        match self {
+            Self::Text => "text",
+            Self::Json => "jsonb",
+            Self::Bytes => "bytea",
+        }
+    }
+
+    /// From SQL.
+    pub(crate) fn of_column(column: &str) -> Option<Self> {
+        [Self::Text, Self::Json, Self::Bytes].into_iter().find(|values| values.column() == column)
+    }
+
+    /// As text, if that is what the column takes.
+    fn fitting(self, value: &[u8]) -> Option<&str> {
+        match self {
+            Self::Text => text(value),
+            Self::Json => text(value).filter(|text| is_jsonb(text)),
+            Self::Bytes => None,
+        }
+    }
+}
+
+/// PostgreSQL's text holds no NUL.
+fn text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
+}
+
+/// None if it is too long for an index.
+pub(crate) fn key_text(key: &[u8]) -> Option<Cow<'_, str>> {
+    let text = match text(key).filter(|text| !text.starts_with(HEX)) {
+        Some(text) => Cow::Borrowed(text),
+        None => Cow::Owned(key.iter().fold(HEX.to_owned(), |text, byte| format!("{text}{byte:02x}"))),
+    };
+    (text.len() <= KEY_TEXT_MAX).then_some(text)
+}
+
+/// Whether PostgreSQL takes it as `jsonb`: it is stricter than JSON.
+fn is_jsonb(text: &str) -> bool {
+    serde_json::from_str(text).is_ok_and(|value| !has_nul(&value)) && numbers(text).all(is_short)
+}
+
+fn has_nul(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.contains('\0'),
+        Value::Array(values) => values.iter().any(has_nul),
+        Value::Object(fields) => fields.iter().any(|(name, value)| name.contains('\0') || has_nul(value)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
+/// What stands outside of strings in JSON, between signs.
+fn numbers(json: &str) -> impl Iterator<Item = &str> {
+    let (mut is_string, mut is_escaped) = (false, false);
+    let words = json.split(move |c: char| {
+        if is_string {
+            (is_string, is_escaped) = (is_escaped || c != '"', !is_escaped && c == '\\');
+            return true;
+        }
+        is_string = c == '"';
+        !(c.is_ascii_digit() || "+-.eE".contains(c))
+    });
+    words.filter(|word| !word.is_empty())
+}
+
+fn is_short(number: &str) -> bool {
+    let exponent = number.split(['e', 'E']).nth(1).unwrap_or_default();
+    let exponent = exponent.trim_start_matches(['+', '-']).trim_start_matches('0');
+    number.len() <= NUMBER_MAX && exponent.len() <= 3
+}
+
+/// Rows to write, column by column, and those to delete.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Rows<'e> {
+    pub(crate) keys: Vec<Cow<'e, str>>,
+    pub(crate) texts: Vec<Option<&'e str>>,
+    /// Where there is no text.
+    pub(crate) bytes: Vec<Option<&'e [u8]>>,
+    pub(crate) versions: Vec<i64>,
+    /// In milliseconds since 1970.
+    pub(crate) ends: Vec<Option<i64>>,
+    pub(crate) gone: Vec<Cow<'e, str>>,
+    /// Keys that no row can have.
+    pub(crate) left_out: u64,
+}
+
+impl<'e> Rows<'e> {
+    /// Each key has to be there once.
+    pub(crate) fn of_entries(entries: impl Iterator<Item = &'e KeyValue>, values: Values, now_ms: u64) -> Self {
+        let mut rows = Self::default();
+        entries.for_each(|entry| rows.put(entry, values, now_ms));
+        rows
+    }
+
+    /// What all changes together have come to.
+    pub(crate) fn of_changes(changes: &'e [KeyChange], values: Values, now_ms: u64) -> Self {
+        let (mut rows, mut seen) = (Self::default(), HashSet::new());
+        for change in changes.iter().rev() {
+            let Some(entry) = change.entry.as_ref().filter(|entry| seen.insert(&entry.key)) else { continue };
+            if change.deleted {
+                rows.gone.extend(key_text(&entry.key));
+            } else {
+                rows.put(entry, values, now_ms);
+            }
+        }
+        rows
+    }
+
+    fn put(&mut self, entry: &'e KeyValue, values: Values, now_ms: u64) {
+        let Some(key) = key_text(&entry.key) else {
+            self.left_out += 1;
+            return;
+        };
+        let text = values.fitting(&entry.value);
+        self.keys.push(key);
+        self.texts.push(text);
+        self.bytes.push(if text.is_none() { Some(&entry.value) } else { None });
+        self.versions.push(i64::try_from(entry.commit_timestamp).unwrap_or(i64::MAX));
+        self.ends.push(entry.ttl_ms.and_then(|ttl| i64::try_from(now_ms.saturating_add(ttl)).ok()));
+    }
+
+    /// Values that are not what the column holds.
+    pub(crate) fn unfit(&self, values: Values) -> u64 {
+        if values == Values::Bytes { 0 } else { self.bytes.iter().flatten().count() as u64 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_text_and_never_the_same_for_two() {
+        assert_eq!(key_text(b"user:\xc3\xa4'\n").unwrap(), "user:\u{e4}'\n");
+        assert_eq!(key_text(b"\x00a").unwrap(), "\\x0061");
+        assert_eq!(key_text(b"\xff").unwrap(), "\\xff");
+        assert_eq!(key_text(b"\\xff").unwrap(), "\\x5c786666", "it looks like another key");
+        assert_eq!(key_text(b"").unwrap(), "");
+        assert!(key_text(&[b'a'; KEY_TEXT_MAX]).is_some() && key_text(&[b'a'; KEY_TEXT_MAX + 1]).is_none());
+    }
+
+    #[test]
+    fn only_what_postgresql_takes_is_json() {
+        for json in [
+            r#"{"a":"b","c":[1,-2.5e+300,null,true]}"#,
+            "7",
+            r#""1e-99999 \" 1e99999""#,
+            r#"{"a\\":"1e-9999"}"#,
+            r#""\\u0000""#,
+            "0.1",
+        ] {
+            assert!(is_jsonb(json), "{json}");
+        }
+        let long = format!("0.{}", "3".repeat(20_000));
+        for other in ["", "a", "{", r#""\u0000""#, r#"{"\u0000":1}"#, r#""\ud800""#, "1e-99999", "[1,0E-20000]", &long]
+        {
+            assert!(!is_jsonb(other), "{other}");
+        }
+    }
+
+    #[test]
+    fn the_last_change_of_a_key_counts_and_what_does_not_fit_stays_bytes() {
+        let change = |key: &'static str, value: &'static str, deleted| KeyChange {
+            entry: Some(KeyValue { key: key.into(), value: value.into(), ttl_ms: Some(5), ..KeyValue::default() }),
+            deleted,
+            ..KeyChange::default()
+        };
+        let changes = [
+            change("a", "1", false),
+            change("b", "", true),
+            change("a", "", true),
+            change("c", "x", false),
+            change("b", "[]", false),
+        ];
+        let rows = Rows::of_changes(&changes, Values::Json, 10);
+        assert_eq!((rows.keys.as_slice(), rows.gone.as_slice()), (&["b".into(), "c".into()][..], &["a".into()][..]));
+        assert_eq!(rows.texts, [Some("[]"), None]);
+        assert_eq!(rows.bytes, [None, Some(&b"x"[..])]);
+        assert_eq!((rows.ends.first(), rows.unfit(Values::Json)), (Some(&Some(15)), 1));
+    }
+}

@@ -1,0 +1,170 @@
+//! Looking at consumers from outside, and changing them.
+//!
+//! Not here: being a member (member, part).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use futures::future::try_join_all;
+use kv_proto::timestamp::Timestamp;
+use tokio::time::{Instant, timeout};
+
+use super::ConsumerRequest;
+use super::keys::{self, Definition, Keys, is_of_a_consumer};
+use super::member::watch_part;
+use super::place::position;
+use crate::data::Entry;
+use crate::error::{Error, Result};
+use crate::lock::{LockClaim, read_claims};
+use crate::requests::{Batch, Scan, WatchPosition};
+use crate::scope::Scope;
+use crate::service_error::ServiceError;
+
+/// For a node to tell what waits. If there is anything, it comes at once.
+const LOOK: Duration = Duration::from_secs(1);
+const STEP: Duration = Duration::from_millis(10);
+
+/// A consumer of a keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerListing {
+    /// Its name.
+    pub name: String,
+    /// What the keys that it follows begin with; empty for all.
+    pub prefix: Bytes,
+    /// How many members can share them.
+    pub parts: u16,
+}
+
+/// A consumer as it is now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerState {
+    /// What the keys that it follows begin with; empty for all.
+    pub prefix: Bytes,
+    /// Its members, the first first.
+    pub members: Vec<LockClaim>,
+    /// Its parts, in their order.
+    pub parts: Vec<ConsumerPart>,
+}
+
+/// A part of what a consumer follows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerPart {
+    /// The member that reads it.
+    pub reader: Option<LockClaim>,
+    /// The version of the first change that is not acknowledged.
+    pub waiting: Option<Timestamp>,
+    /// Whether changes after its position are not known any more: then the consumer has to be reset.
+    pub is_lost: bool,
+}
+
+/// All consumers of a keyspace, by their names.
+pub(crate) async fn list(scope: &Arc<Scope>) -> Result<Vec<ConsumerListing>> {
+    let all: Vec<Entry> = Scan::new(scope).prefix(keys::all()).stream().try_collect().await?;
+    let listing = |entry: &Entry| {
+        let name = keys::defined(&entry.key)?.to_owned();
+        let Definition { prefix, parts } = Definition::read(&entry.value)?;
+        Some(ConsumerListing { name, prefix, parts })
+    };
+    let mut listed: Vec<_> = all.iter().filter_map(listing).collect();
+    listed.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(listed)
+}
+
+impl ConsumerRequest {
+    /// Looks at the consumer without joining it; None if there is none of that name.
+    ///
+    /// # Errors
+    /// If the cluster cannot be asked.
+    pub async fn state(&self) -> Result<Option<ConsumerState>> {
+        let keys = Keys::new(&self.name)?;
+        let Some(definition) = self.defined(&keys).await? else { return Ok(None) };
+        let now = self.positions(&definition, None).await?;
+        let entries = self.entries(&keys).await?;
+        let part = |(part, now): (u16, WatchPosition)| {
+            let reader = claims(&entries, &keys.reader(part)).into_iter().find(|claim| claim.holds);
+            let (key, definition) = (keys.part(part), &definition);
+            let position = entries.iter().find(|entry| entry.key == key).map(position).transpose();
+            async move {
+                let waiting = match position? {
+                    Some(position) => self.waiting(definition, part, position, &now).await,
+                    None => Ok(None),
+                };
+                match waiting {
+                    Ok(waiting) => Ok(ConsumerPart { reader, waiting, is_lost: false }),
+                    Err(error) if error.is_position_collected() => {
+                        Ok(ConsumerPart { reader, waiting: None, is_lost: true })
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+        };
+        let parts = try_join_all((0..).zip(now).map(part)).await?;
+        Ok(Some(ConsumerState { prefix: definition.prefix, members: claims(&entries, &keys.members()), parts }))
+    }
+
+    /// The first change after a position and up to now.
+    async fn waiting(
+        &self,
+        definition: &Definition,
+        part: u16,
+        position: WatchPosition,
+        now: &WatchPosition,
+    ) -> Result<Option<Timestamp>> {
+        let mut changes = watch_part(&self.scope, definition, part)?.keys_only().after(position).await?;
+        let until = Instant::now() + LOOK;
+        while !changes.position().reaches(now) && Instant::now() < until {
+            let Ok(next) = timeout(STEP, changes.try_next()).await else { continue };
+            let Some(commit) = next? else { break };
+            if let Some(first) = commit.events.iter().find(|event| !is_of_a_consumer(event.key())) {
+                return Ok(Some(first.version()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Has it go on with what is written from now on, or [after](Self::after) a position. Members that are at work do so as well. False if there is no
+    /// such consumer.
+    ///
+    /// # Errors
+    /// If the cluster cannot be asked.
+    pub async fn reset(&self) -> Result<bool> {
+        let keys = Keys::new(&self.name)?;
+        let Some(definition) = self.defined(&keys).await? else { return Ok(false) };
+        let batch = Batch::new(&self.scope).require_value(keys.definition(), definition.to_value());
+        Ok(self.begin(&keys, &definition, batch).await?.await?.applied())
+    }
+
+    /// Forgets it. False if there is no such consumer.
+    ///
+    /// # Errors
+    /// If it has members, or the cluster cannot be asked.
+    pub async fn delete(&self) -> Result<bool> {
+        let keys = Keys::new(&self.name)?;
+        if self.defined(&keys).await?.is_none() {
+            return Ok(false);
+        }
+        let entries = self.entries(&keys).await?;
+        if let Some(member) = claims(&entries, &keys.members()).first() {
+            let why = format!("consumer {:?} has members, as {:?}: they have to leave first", self.name, member.owner);
+            return Err(Error::foreseen(ServiceError::Refused { why, force: String::new() }));
+        }
+        let batch = Batch::new(&self.scope).require_exists(keys.definition());
+        let batch = entries.iter().fold(batch, |batch, entry| batch.delete(&entry.key));
+        Ok(batch.await?.applied())
+    }
+
+    async fn entries(&self, keys: &Keys) -> Result<Vec<Entry>> {
+        Scan::new(&self.scope).prefix(keys.definition()).stream().try_collect().await
+    }
+}
+
+/// Of the lock whose claims lie below this key.
+fn claims(entries: &[Entry], lock: &str) -> Vec<LockClaim> {
+    let own = |entry: &&Entry| entry.key.strip_prefix(lock.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
+    read_claims(&entries.iter().filter(own).cloned().collect::<Vec<_>>())
+}

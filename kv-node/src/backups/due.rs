@@ -1,0 +1,103 @@
+//! When a schedule is due, and for what. Pure.
+
+use std::time::Duration;
+
+use kv_proto::pb::admin::v1::BackupSchedule;
+
+/// After a failure it is tried again so much later, or when the next one is due.
+const AGAIN_MS: u64 = 60_000;
+
+/// What a schedule wants now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Due {
+    /// A backup of everything.
+    Full,
+    /// One of what changed.
+    Incremental,
+    /// Nothing for so long.
+    Later(Duration),
+}
+
+/// The last moment of a row of moments that is not still to come; None if the first one is.
+fn last(first_ms: u64, every_seconds: u64, now_ms: u64) -> Option<u64> {
+    let every_ms = every_seconds.saturating_mul(1000).max(1);
+    now_ms.checked_sub(first_ms).map(|passed| now_ms - passed % every_ms)
+}
+
+/// See the module. One that was begun before `gap_ms` is not enough, whenever the next is due.
+#[must_use]
+pub fn due(schedule: &BackupSchedule, gap_ms: u64, now_ms: u64) -> Due {
+    let state = schedule.state.clone().unwrap_or_default();
+    let Some(turn) = last(schedule.first_ms, schedule.every_seconds, now_ms) else {
+        return Due::Later(Duration::from_millis(schedule.first_ms - now_ms));
+    };
+    let next = turn.saturating_add(schedule.every_seconds.saturating_mul(1000));
+    let is_enough = state.done_ms >= gap_ms || state.done_ms == 0;
+    if state.done_ms >= turn && is_enough {
+        return Due::Later(Duration::from_millis(next - now_ms));
+    }
+    let again = state.tried_ms.saturating_add(AGAIN_MS).min(next);
+    if !state.failure.is_empty() && state.tried_ms >= turn && again > now_ms {
+        return Due::Later(Duration::from_millis(again - now_ms));
+    }
+    let has_full = |turn| state.full_ms > 0 && state.full_ms >= turn;
+    let is_incremental = schedule.full_every_seconds > 0
+        && last(schedule.first_ms, schedule.full_every_seconds, now_ms).is_some_and(has_full);
+    if is_incremental { Due::Incremental } else { Due::Full }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::BackupState;
+
+    use super::*;
+
+    /// Every hundred seconds from the thousandth on, all of it every three hundred.
+    fn at(now: u64, [done, full, failed]: [u64; 3]) -> Due {
+        let state = BackupState {
+            done_ms: done * 1000,
+            full_ms: full * 1000,
+            tried_ms: done.max(failed) * 1000,
+            failure: if failed > 0 { "full disk".into() } else { String::new() },
+            ..BackupState::default()
+        };
+        let schedule = BackupSchedule {
+            first_ms: 1_000_000,
+            every_seconds: 100,
+            full_every_seconds: 300,
+            state: Some(state),
+            ..BackupSchedule::default()
+        };
+        due(&schedule, 0, now * 1000)
+    }
+
+    #[test]
+    fn a_backup_is_due_at_its_moment_and_soon_after_one_that_was_missed() {
+        let later = |seconds| Due::Later(Duration::from_secs(seconds));
+        assert_eq!(at(990, [0, 0, 0]), later(10));
+        assert_eq!(at(1000, [0, 0, 0]), Due::Full);
+        assert_eq!(at(1050, [1001, 1001, 0]), later(50));
+        assert_eq!(at(1100, [1001, 1001, 0]), Due::Incremental);
+        assert_eq!(at(1290, [1001, 1001, 0]), Due::Incremental, "several were missed: one is made");
+        assert_eq!(at(1300, [1201, 1001, 0]), Due::Full);
+        assert_eq!(at(1400, [1301, 1001, 0]), Due::Full, "as long as there was none");
+    }
+
+    #[test]
+    fn a_gap_of_the_archive_makes_one_due() {
+        let state = BackupState { done_ms: 10_000, full_ms: 10_000, ..BackupState::default() };
+        let schedule =
+            BackupSchedule { first_ms: 1000, every_seconds: 100, state: Some(state), ..BackupSchedule::default() };
+        assert_eq!(due(&schedule, 9_000, 20_000), Due::Later(Duration::from_secs(81)));
+        assert_eq!(due(&schedule, 15_000, 20_000), Due::Full);
+    }
+
+    #[test]
+    fn what_failed_is_tried_again_a_minute_later_or_when_the_next_is_due() {
+        let later = |seconds| Due::Later(Duration::from_secs(seconds));
+        assert_eq!(at(1110, [1001, 1001, 1105]), later(55));
+        assert_eq!(at(1165, [1001, 1001, 1105]), Due::Incremental);
+        assert_eq!(at(1198, [1001, 1001, 1190]), later(2));
+        assert_eq!(at(1200, [1001, 1001, 1190]), Due::Incremental);
+    }
+}

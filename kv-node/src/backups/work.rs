@@ -1,0 +1,287 @@
+//! Makes the backups that are due, and archives what changes.
+//!
+//! Invariants: what is cut short is begun anew by whoever comes next; a schedule that fails is no hindrance for others.
+//!
+//! Not here: when it is this node's turn (backups).
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{join, pending};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use kv_backup::archiving::{Told, archive};
+use kv_backup::create::{Options, create};
+use kv_backup::error::{BackupError, Result};
+use kv_backup::listing::{self, Listed, Wanted};
+use kv_backup::manifest::Manifest;
+use kv_backup::progress::Progress;
+use kv_backup::prune::prune;
+use kv_backup::target::Target;
+use kv_client::{Client, Timestamp};
+use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
+use tokio::runtime::Builder;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::due::{Due, due};
+use super::place;
+use crate::catalog::Records;
+use crate::catalog::edits::backups::note;
+use crate::controller::run::now_ms;
+use crate::editor::Limits;
+use crate::node::NodeShared;
+
+/// Between two looks at the schedules.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// How often changes are written to an archive, and how often it is noted how far it is.
+const ARCHIVE: Duration = Duration::from_secs(5);
+const ARCHIVED_MS: u64 = 60_000;
+
+/// Before another try to archive.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// For a note of what became of a schedule.
+const NOTE: Duration = Duration::from_secs(10);
+
+/// Until cancelled, on the calling thread.
+pub(super) fn run(shared: Arc<NodeShared>, until: &CancellationToken) {
+    let runtime = match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return tracing::warn!(%error, "no backups are made here now"),
+    };
+    runtime.block_on(async {
+        let mut builder = Client::builder().endpoints([shared.config.advertise.clone()]);
+        builder = builder.cluster_id(shared.cluster_id()).tls(shared.keyring.connector().clone());
+        match builder.build_lazy() {
+            Ok(client) => {
+                let worker = Worker { shared, client, turn: Mutex::default() };
+                _ = until.run_until_cancelled(worker.follow()).await;
+                worker.client.close().await;
+            }
+            Err(error) => tracing::warn!(%error, "no backups are made here now"),
+        }
+    });
+}
+
+struct Worker {
+    shared: Arc<NodeShared>,
+    client: Client,
+    /// Held by whoever makes a backup.
+    turn: Mutex<()>,
+}
+
+/// What backups have to know of the archive of their schedule.
+#[derive(Default)]
+struct Archived {
+    /// It goes on, or cannot now.
+    has_begun: Cell<bool>,
+    /// Since when changes are known of all keyspaces: only a backup of after that is of use for later moments.
+    gap_ms: Cell<u64>,
+}
+
+impl Worker {
+    /// Works on all schedules, each for as long as it is there.
+    async fn follow(&self) {
+        let mut working = FuturesUnordered::new();
+        let mut known = BTreeSet::new();
+        loop {
+            for schedule in self.shared.view.load().catalog().backup_schedules.clone() {
+                if known.insert(schedule.schedule_id) {
+                    working.push(self.work_on(schedule).boxed_local());
+                }
+            }
+            // Those that are gone have ended.
+            tokio::select! {
+                Some(()) = working.next() => {}
+                () = sleep(LOOK) => {}
+            }
+        }
+    }
+
+    fn now(&self, schedule_id: u64) -> Option<BackupSchedule> {
+        let view = self.shared.view.load();
+        view.catalog().backup_schedules.iter().find(|schedule| schedule.schedule_id == schedule_id).cloned()
+    }
+
+    /// Until the schedule is gone.
+    async fn work_on(&self, schedule: BackupSchedule) {
+        let (id, archived) = (schedule.schedule_id, Archived::default());
+        let archiving = async {
+            if schedule.archive {
+                self.archive(&schedule, &archived).await;
+            }
+            pending::<()>().await;
+        };
+        let gone = async {
+            while self.now(id).is_some() {
+                sleep(LOOK).await;
+            }
+        };
+        tokio::select! {
+            () = archiving => {}
+            () = self.back_up_when_due(&schedule, &archived) => {}
+            () = gone => {}
+        }
+    }
+
+    async fn back_up_when_due(&self, schedule: &BackupSchedule, archived: &Archived) {
+        // A moment is restored from a backup of after the archive's begin.
+        while schedule.archive && !archived.has_begun.get() {
+            sleep(LOOK).await;
+        }
+        // The catalog may show it late.
+        let mut own = BackupState::default();
+        while let Some(mut schedule) = self.now(schedule.schedule_id) {
+            if schedule.state.as_ref().is_none_or(|state| state.tried_ms < own.tried_ms) {
+                schedule.state = Some(own.clone());
+            }
+            match due(&schedule, archived.gap_ms.get(), now_ms()) {
+                Due::Later(wait) => sleep(wait.min(LOOK)).await,
+                Due::Full => own = self.back_up(schedule, false).await,
+                Due::Incremental => own = self.back_up(schedule, true).await,
+            }
+        }
+    }
+
+    /// What the state of the schedule is after that.
+    async fn back_up(&self, schedule: BackupSchedule, is_incremental: bool) -> BackupState {
+        // Each takes memory that no budget of the node counts.
+        let _turn = self.turn.lock().await;
+        let begun_ms = now_ms();
+        tracing::info!(schedule = schedule.name, is_incremental, "a backup begins");
+        let made = self.make(&schedule, is_incremental).await;
+        match &made {
+            Ok(manifest) => tracing::info!(schedule = schedule.name, backup = manifest.id, "a backup is done"),
+            Err(error) => tracing::warn!(schedule = schedule.name, %error, "a backup failed"),
+        }
+        let node_id = self.shared.node().0;
+        let edit = |state: &mut BackupState| {
+            (state.tried_ms, state.node_id) = (begun_ms, node_id);
+            match &made {
+                Ok(manifest) => {
+                    (state.done_ms, state.failure) = (begun_ms, String::new());
+                    state.done_id.clone_from(&manifest.id);
+                    if manifest.base.is_none() {
+                        state.full_ms = begun_ms;
+                    }
+                }
+                Err(error) => state.failure = error.to_string(),
+            }
+        };
+        self.note(&schedule, edit).await;
+        let mut state = schedule.state.unwrap_or_default();
+        edit(&mut state);
+        state
+    }
+
+    async fn make(&self, schedule: &BackupSchedule, is_incremental: bool) -> Result<Manifest> {
+        let target = self.open(schedule).await?;
+        if schedule.keep_seconds > 0 {
+            let from = now_ms().saturating_sub(schedule.keep_seconds.saturating_mul(1000));
+            // Before the next one needs the room.
+            if let Err(error) = prune(&target, Timestamp::from_millis(from), Some(self.shared.cluster_id())).await {
+                tracing::warn!(schedule = schedule.name, %error, "old backups are not deleted");
+            }
+        }
+        let options = Options {
+            keyspaces: schedule.keyspaces.clone(),
+            is_incremental,
+            users: schedule.users,
+            whole_or_nothing: true,
+            ..Options::default()
+        };
+        let progress = Progress::new(Some(schedule.bytes_per_second).filter(|limit| *limit > 0));
+        create(&self.client, &target, &options, &progress).await
+    }
+
+    /// The target, if it is the one that was written to before.
+    async fn open(&self, schedule: &BackupSchedule) -> Result<Target> {
+        place::check(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
+        place::check_mounted(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
+        let target = Target::open(&schedule.target, true)?;
+        let last = schedule.state.as_ref().map(|state| state.done_id.as_str()).filter(|id| !id.is_empty());
+        if let Some(last) = last {
+            let is_own = |listed: &Listed| {
+                if let Listed::Done(manifest) = listed {
+                    manifest.cluster_id == self.shared.cluster_id()
+                } else {
+                    false
+                }
+            };
+            // A list reads each backup's manifest.
+            let wanted = Wanted { id: Some(last), ..Wanted::default() };
+            if listing::find(&target, wanted).await.is_err() && !listing::list(&target).await?.iter().any(is_own) {
+                let why = format!(
+                    "{} of node {} has no backups, and {last} was made there: it has to be one folder that all nodes share. If they were deleted, delete the schedule and create it again",
+                    schedule.target,
+                    self.shared.node()
+                );
+                return Err(BackupError::Target(why));
+            }
+        }
+        Ok(target)
+    }
+
+    /// For ever: what fails is tried again.
+    async fn archive(&self, schedule: &BackupSchedule, archived: &Archived) {
+        let reached_ms = Cell::new(0);
+        let told = |told: Told<'_>| match told {
+            Told::Reached(at) => {
+                reached_ms.set(at.millis());
+                archived.has_begun.set(true);
+            }
+            Told::Begins(keyspace, at) => {
+                archived.gap_ms.set(now_ms());
+                tracing::info!(schedule = schedule.name, keyspace, from = at.millis(), "changes are archived");
+            }
+            Told::Gone(keyspace) => tracing::info!(keyspace, "a keyspace is gone, and archived no more"),
+            Told::Trouble(error) => {
+                tracing::warn!(schedule = schedule.name, %error, "not all is archived now");
+                archived.has_begun.set(true);
+            }
+        };
+        let following = async {
+            loop {
+                let ended = match self.open(schedule).await {
+                    Ok(target) => archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told).await,
+                    Err(error) => Err(error),
+                };
+                reached_ms.set(0);
+                archived.has_begun.set(true);
+                if let Err(error) = ended {
+                    tracing::warn!(schedule = schedule.name, %error, "nothing is archived now");
+                    let failure = error.to_string();
+                    self.note(schedule, |state| state.archive_failure.clone_from(&failure)).await;
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        let noting = async {
+            loop {
+                sleep(LOOK).await;
+                let state = self.now(schedule.schedule_id).and_then(|schedule| schedule.state).unwrap_or_default();
+                let at = reached_ms.get();
+                if at >= state.archived_ms + ARCHIVED_MS || (at > 0 && !state.archive_failure.is_empty()) {
+                    self.note(schedule, |state| (state.archived_ms, state.archive_failure) = (at, String::new())).await;
+                }
+            }
+        };
+        join(following, noting).await;
+    }
+
+    /// Whoever comes next finds it in the catalog. If it cannot be written, that one does more than it had to.
+    async fn note(&self, schedule: &BackupSchedule, edit: impl Fn(&mut BackupState)) {
+        let limits = Limits { may_go_on: false, until: Instant::now() + NOTE, is_dry: false };
+        let decide = |records: &Records| Ok((note(records, schedule.schedule_id, &edit), ()));
+        // Nothing is sent on: where shard 1 is led elsewhere somebody else works on schedules.
+        let noted = self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()).await;
+        if let Err(error) = noted {
+            tracing::info!(%error, schedule = schedule.name, "what became of a backup is not noted");
+        }
+    }
+}

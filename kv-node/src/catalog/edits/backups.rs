@@ -1,0 +1,158 @@
+//! Schedules of backups that come and go, and what became of them.
+//!
+//! Not here: when a backup is due (backups, due).
+
+use kv_proto::errors::{ServiceError, Violation};
+use kv_proto::levels::SCHEDULES;
+use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
+
+use super::access::{check_name, exists, missing};
+use super::bootstrap::SYSTEM_NAME;
+use super::{needs, refused};
+use crate::catalog::change::Change;
+use crate::catalog::records::{Record, RecordKey, Records};
+
+/// Each may copy the cluster at the same time as others.
+const SCHEDULES_MAX: usize = 16;
+
+/// A backup costs all shards something, however little there is to copy.
+const EVERY_SECONDS_MIN: u64 = 60;
+
+/// Of a target.
+const TARGET_BYTES_MAX: usize = 1024;
+
+/// Has the cluster make backups by itself.
+pub fn create(
+    records: &Records,
+    schedule: &BackupSchedule,
+    now_ms: u64,
+) -> Result<(Change, BackupSchedule), ServiceError> {
+    let mut cluster = needs(records, SCHEDULES, "schedules of backups")?;
+    check_name(&schedule.name)?;
+    let violations = violations(schedule);
+    if !violations.is_empty() {
+        return Err(ServiceError::Invalid { violations });
+    }
+    let known = |name: &String| records.keyspaces.values().any(|known| known.name == *name && *name != SYSTEM_NAME);
+    if let Some(name) = schedule.keyspaces.iter().find(|name| !known(name)) {
+        return Err(ServiceError::KeyspaceNotFound { name: name.clone() });
+    }
+    if records.backup_schedules.values().any(|known| known.name == schedule.name) {
+        return Err(exists("schedule", &schedule.name));
+    }
+    let place = |target: &str| target.trim_start_matches("file://").trim_end_matches('/').to_owned();
+    let same = records.backup_schedules.values().find(|known| place(&known.target) == place(&schedule.target));
+    if let Some(known) = same {
+        let why = format!(
+            "schedule {} writes to that target, and each deletes what itself needs no more: name a folder or prefix of its own",
+            known.name
+        );
+        return Err(refused(why, ""));
+    }
+    if records.backup_schedules.len() >= SCHEDULES_MAX {
+        return Err(refused(format!("there are {SCHEDULES_MAX} schedules, the most there may be"), ""));
+    }
+    let schedule_id = cluster.next_backup_schedule_id.max(1);
+    cluster.next_backup_schedule_id = schedule_id + 1;
+    let first_ms = if schedule.first_ms == 0 { now_ms } else { schedule.first_ms };
+    let schedule = BackupSchedule { schedule_id, first_ms, state: None, ..schedule.clone() };
+    let mut change = Change::default();
+    change.put(Record::Cluster(cluster)).put(Record::BackupSchedule(schedule.clone()));
+    Ok((change, schedule))
+}
+
+fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
+    let BackupSchedule { target, every_seconds, full_every_seconds, keep_seconds, .. } = schedule;
+    let faults = [
+        ("target", target.is_empty() || target.len() > TARGET_BYTES_MAX, "must be 1 to 1024 bytes".to_owned()),
+        ("every_seconds", *every_seconds < EVERY_SECONDS_MIN, format!("must be at least {EVERY_SECONDS_MIN}")),
+        (
+            "full_every_seconds",
+            (1..*every_seconds).contains(full_every_seconds),
+            "must be at least every_seconds, or 0 if each backup holds everything".to_owned(),
+        ),
+        (
+            "keep_seconds",
+            (1..*every_seconds).contains(keep_seconds),
+            "must be at least every_seconds, or 0 if all are kept".to_owned(),
+        ),
+    ];
+    let found = faults.into_iter().filter(|(_, is_wrong, _)| *is_wrong);
+    found.map(|(field, _, description)| Violation { field: field.into(), description }).collect()
+}
+
+/// Ends a schedule.
+pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
+    let known = records.backup_schedules.values().find(|schedule| schedule.name == name);
+    let known = known.ok_or_else(|| missing("schedule", name))?;
+    let mut change = Change::default();
+    change.delete(RecordKey::BackupSchedule(known.schedule_id));
+    Ok(change)
+}
+
+/// Notes what became of a schedule; nothing if it is gone.
+pub fn note(records: &Records, schedule_id: u64, edit: impl FnOnce(&mut BackupState)) -> Change {
+    let mut change = Change::default();
+    if let Some(known) = records.backup_schedules.get(&schedule_id) {
+        let mut schedule = known.clone();
+        edit(schedule.state.get_or_insert_default());
+        if schedule != *known {
+            change.put(Record::BackupSchedule(schedule));
+        }
+    }
+    change
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::Cluster;
+
+    use super::*;
+
+    fn records() -> Records {
+        let cluster = Cluster { feature_level: SCHEDULES, ..Cluster::default() };
+        Records { cluster: Some(cluster), ..Records::default() }
+    }
+
+    fn daily() -> BackupSchedule {
+        let (name, target) = ("daily".to_owned(), "s3://b".to_owned());
+        BackupSchedule { name, target, every_seconds: 86_400, ..BackupSchedule::default() }
+    }
+
+    #[test]
+    fn a_schedule_begins_now_or_when_it_is_told_and_its_name_is_its_own() {
+        let (change, made) = create(&records(), &daily(), 7).unwrap();
+        assert_eq!((made.schedule_id, made.first_ms), (1, 7));
+        let records = change.applied_to(&records(), kv_proto::timestamp::Timestamp(1));
+        assert!(matches!(create(&records, &daily(), 8), Err(ServiceError::AlreadyExists { .. })));
+        let other = BackupSchedule { name: "other".into(), first_ms: 99, ..daily() };
+        assert!(matches!(create(&records, &other, 8), Err(ServiceError::Refused { .. })), "it is of the same target");
+        let other = BackupSchedule { target: "s3://b/other".into(), ..other };
+        let (_, made) = create(&records, &other, 8).unwrap();
+        assert_eq!((made.schedule_id, made.first_ms), (2, 99));
+        let done = note(&records, 1, |state| state.done_ms = 5);
+        let records = done.applied_to(&records, kv_proto::timestamp::Timestamp(2));
+        assert_eq!(records.backup_schedules[&1].state.as_ref().unwrap().done_ms, 5);
+        assert!(note(&records, 1, |state| state.done_ms = 5).is_empty() && note(&records, 9, |_| ()).is_empty());
+        let records = delete(&records, "daily").unwrap().applied_to(&records, kv_proto::timestamp::Timestamp(3));
+        assert!(records.backup_schedules.is_empty() && delete(&records, "daily").is_err());
+    }
+
+    #[test]
+    fn every_fault_of_a_schedule_is_named() {
+        let wrong = BackupSchedule {
+            target: String::new(),
+            every_seconds: 59,
+            full_every_seconds: 1,
+            keep_seconds: 58,
+            ..daily()
+        };
+        let Err(ServiceError::Invalid { violations }) = create(&records(), &wrong, 0) else { panic!("it was taken") };
+        let fields: Vec<_> = violations.iter().map(|violation| violation.field.as_str()).collect();
+        assert_eq!(fields, ["target", "every_seconds", "full_every_seconds", "keep_seconds"]);
+        let unknown = BackupSchedule { keyspaces: vec!["x".into()], ..daily() };
+        assert!(matches!(create(&records(), &unknown, 0), Err(ServiceError::KeyspaceNotFound { .. })));
+        let old = Records { cluster: Some(Cluster::default()), ..Records::default() };
+        assert!(create(&old, &daily(), 0).is_err());
+    }
+}

@@ -1,0 +1,157 @@
+//! Keys that leave the cluster: those that seal backups, and those of tenants for another cluster.
+//!
+//! Invariants: none goes where others could read it on the way; who was given one that opens something is recorded.
+//!
+//! Not here: keys of programs (access); drawing the keys of tenants (tenants).
+
+use std::sync::Arc;
+
+use aws_lc_rs::rand;
+use futures::FutureExt as _;
+use kv_proto::errors::ServiceError;
+use kv_proto::levels::SCHEDULES;
+use kv_proto::pb::access::v1::{
+    CreateDataKeyRequest, CreateDataKeyResponse, ExportTenantKeysRequest, ExportTenantKeysResponse,
+    ImportTenantKeysRequest, ImportTenantKeysResponse, OpenDataKeyRequest, OpenDataKeyResponse, RotateTenantKeyRequest,
+    SaveTenantRequest, Tenant,
+};
+use kv_proto::pb::raft::v1::TenantKey;
+use tonic::{Request, Response, Status};
+
+use super::tenants::refused;
+use super::{AccessApi, no_randomness};
+use crate::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
+use crate::connections::places::Peer;
+use crate::services::admin::refuse_dry;
+use crate::tenants::exported::{self, Exported};
+
+impl AccessApi {
+    pub(super) fn new_data_key(
+        &self,
+        request: &Request<CreateDataKeyRequest>,
+    ) -> Result<CreateDataKeyResponse, ServiceError> {
+        refuse_overheard(request)?;
+        let sealer = self.admin.shared().sealer_of_files(&*self.sealed_tenant(&request.get_ref().tenant)?)?;
+        let mut key = vec![0; 32];
+        rand::fill(&mut key).map_err(|_| no_randomness())?;
+        let sealed_key = sealer.seal_data_key(&key).ok_or_else(no_randomness)?;
+        Ok(CreateDataKeyResponse { key: key.into(), sealed_key })
+    }
+
+    pub(super) async fn opened_data_key(
+        &self,
+        request: &Request<OpenDataKeyRequest>,
+    ) -> Result<OpenDataKeyResponse, ServiceError> {
+        refuse_overheard(request)?;
+        let OpenDataKeyRequest { tenant: name, sealed_key } = request.get_ref();
+        let sealer = self.admin.shared().sealer_of_files(&*self.sealed_tenant(name)?)?;
+        let none = || {
+            refused(format!(
+                "this cluster has another key of tenant {name:?} than the one that sealed it: `kvctl tenant keys import` takes keys of another cluster"
+            ))
+        };
+        let key = sealer.open_data_key(sealed_key).ok_or_else(none)?;
+        self.record(request, "OpenDataKey", format!("tenant={name:?}")).await;
+        Ok(OpenDataKeyResponse { key })
+    }
+
+    pub(super) async fn exported_keys(
+        &self,
+        request: &Request<ExportTenantKeysRequest>,
+    ) -> Result<ExportTenantKeysResponse, ServiceError> {
+        refuse_overheard(request)?;
+        let ExportTenantKeysRequest { name, passphrase } = request.get_ref().clone();
+        if passphrase.chars().count() < PASSWORD_CHARS_MIN || passphrase.len() > PASSWORD_BYTES_MAX {
+            let why =
+                format!("must have at least {PASSWORD_CHARS_MIN} characters, and at most {PASSWORD_BYTES_MAX} bytes");
+            return Err(ServiceError::invalid("passphrase", why));
+        }
+        let tenant = self.sealed_tenant(&name)?;
+        let shared = self.admin.shared();
+        // Only with all of them, and not once it was erased.
+        shared.sealer_of_files(&tenant)?;
+        let mut keys = shared.ring.of_tenant(tenant.tenant_id);
+        keys.retain(|key| tenant.key_ids.contains(&key.key_id));
+        let mut salt = [0; 16];
+        rand::fill(&mut salt).map_err(|_| no_randomness())?;
+        let exported = Exported { tenant: Some((*tenant).clone()), keys };
+        let text = self.work(move || exported::write(&exported, &passphrase, salt)).await?;
+        self.record(request, "ExportTenantKeys", format!("name={name:?}")).await;
+        Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
+    }
+
+    /// A tenant that is new here gets a key of its own as well, which is the one in use.
+    pub(super) async fn imported_keys(
+        &self,
+        request: Request<ImportTenantKeysRequest>,
+    ) -> Result<Response<ImportTenantKeysResponse>, Status> {
+        refuse_dry(&request)?;
+        refuse_overheard(&request)?;
+        let (level, _) = self.admin.shared().view.load().feature_levels();
+        if level < SCHEDULES {
+            let why = format!(
+                "keys are taken from feature level {SCHEDULES} on, the cluster is at {level}: `kvctl upgrade finish`, once every node runs this build"
+            );
+            return Err(refused(why).into());
+        }
+        let ImportTenantKeysRequest { keys, passphrase } = request.get_ref().clone();
+        let exported = self.work(move || exported::read(&keys, &passphrase)).await?;
+        let wrong = || ServiceError::invalid("passphrase", "does not open these keys, or they were changed");
+        let Exported { tenant, keys } = exported.ok_or_else(wrong)?;
+        let old = tenant.unwrap_or_default();
+        let mut tenant = match self.sealed_tenant(&old.name) {
+            Err(ServiceError::NotFound { .. }) => self.made_again(&request, &old).await?,
+            known => (*known?).clone(),
+        };
+        self.admin.shared().sealer_of_files(&tenant)?;
+        let (id, mut unreached) = (tenant.tenant_id, Vec::new());
+        let new: Vec<TenantKey> = keys.into_iter().filter(|key| !tenant.key_ids.contains(&key.key_id)).collect();
+        self.keep(new.iter().map(|key| TenantKey { tenant_id: id, ..key.clone() }).collect()).await?;
+        for TenantKey { key_id, .. } in new {
+            let message = RotateTenantKeyRequest { name: old.name.clone(), key_id, only_opens: true };
+            let added = self.rotated(as_asked(&request, message)).boxed().await?.into_inner();
+            tenant = added.tenant.unwrap_or(tenant);
+            unreached = added.unreached_node_ids;
+        }
+        Ok(Response::new(ImportTenantKeysResponse { tenant: Some(tenant), unreached_node_ids: unreached }))
+    }
+
+    async fn made_again(&self, request: &Request<ImportTenantKeysRequest>, old: &Tenant) -> Result<Tenant, Status> {
+        let message = SaveTenantRequest {
+            name: old.name.clone(),
+            create: true,
+            operations_per_second: Some(old.operations_per_second),
+            bytes: Some(old.bytes),
+            connections: Some(old.connections),
+            sealed: true,
+        };
+        let made = self.made_tenant(as_asked(request, message)).boxed().await?;
+        Ok(made.into_inner().tenant.unwrap_or_default())
+    }
+
+    fn sealed_tenant(&self, name: &str) -> Result<Arc<Tenant>, ServiceError> {
+        let view = self.admin.shared().view.load();
+        let found = view.policies().tenants().find(|tenant| tenant.name == name);
+        let tenant = found.ok_or_else(|| ServiceError::NotFound { what: "tenant".into(), name: name.to_owned() })?;
+        if tenant.is_sealed {
+            Ok(Arc::clone(tenant))
+        } else {
+            Err(refused(format!("the values of tenant {name:?} are not sealed, so it has no keys")))
+        }
+    }
+}
+
+/// Another request of the same caller.
+fn as_asked<M, N>(request: &Request<M>, message: N) -> Request<N> {
+    let mut asked = Request::new(message);
+    *asked.extensions_mut() = request.extensions().clone();
+    asked
+}
+
+/// What is secret goes to whoever asked alone.
+pub(super) fn refuse_overheard<M>(request: &Request<M>) -> Result<(), ServiceError> {
+    if Peer::is_overheard(request.extensions().get()) {
+        return Err(refused("keys go over TLS alone: connect with it".to_owned()));
+    }
+    Ok(())
+}

@@ -1,0 +1,54 @@
+//! Calls about the backups that the cluster makes by itself.
+//!
+//! Not here: making them (backups).
+
+use futures::FutureExt as _;
+use kv_proto::pb::admin::v1::{
+    CreateBackupScheduleRequest, CreateBackupScheduleResponse, DeleteBackupScheduleRequest,
+    DeleteBackupScheduleResponse, ListBackupSchedulesRequest, ListBackupSchedulesResponse,
+};
+use tonic::{Request, Response, Status};
+
+use super::AdminApi;
+use crate::catalog::Records;
+use crate::catalog::edits::backups;
+use crate::controller::run::now_ms;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+impl AdminApi {
+    pub(super) fn schedules(&self, _: &ListBackupSchedulesRequest) -> ListBackupSchedulesResponse {
+        ListBackupSchedulesResponse { schedules: self.shared().view.load().catalog().backup_schedules.clone() }
+    }
+
+    pub(super) async fn schedule(
+        &self,
+        request: Request<CreateBackupScheduleRequest>,
+    ) -> Answer<CreateBackupScheduleResponse> {
+        let decide = |records: &Records, message: &CreateBackupScheduleRequest| {
+            let asked = message.schedule.clone().unwrap_or_default();
+            #[cfg(not(kv_sim))]
+            crate::backups::place::check(&asked.target, &self.shared().config.backup_folder)
+                .map_err(|why| kv_proto::errors::ServiceError::invalid("target", why))?;
+            let (change, schedule) = backups::create(records, &asked, now_ms())?;
+            Ok((change, CreateBackupScheduleResponse { schedule: Some(schedule) }))
+        };
+        self.at_leader(request, decide, |mut leader, request| {
+            async move { leader.create_backup_schedule(request).await }.boxed()
+        })
+        .await
+    }
+
+    pub(super) async fn unschedule(
+        &self,
+        request: Request<DeleteBackupScheduleRequest>,
+    ) -> Answer<DeleteBackupScheduleResponse> {
+        let decide = |records: &Records, message: &DeleteBackupScheduleRequest| {
+            Ok((backups::delete(records, &message.name)?, DeleteBackupScheduleResponse {}))
+        };
+        self.at_leader(request, decide, |mut leader, request| {
+            async move { leader.delete_backup_schedule(request).await }.boxed()
+        })
+        .await
+    }
+}

@@ -1,0 +1,77 @@
+//! The keys of a sealed tenant as a line of text, which people keep outside the cluster. Pure.
+//!
+//! Invariants: without the passphrase it tells nothing but its length; no byte of it can change without [`read`] finding it.
+//!
+//! Not here: who may have it (services, access).
+
+use argon2::Argon2;
+use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kv_proto::pb::access::v1::Tenant;
+use kv_proto::pb::raft::v1::TenantKey;
+use prost::Message as _;
+
+/// What it begins with, so that it is known wherever it turns up.
+const PREFIX: &str = "kvtenant-";
+
+const SALT_BYTES: usize = 16;
+
+/// A tenant with its keys.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Exported {
+    /// With its limits.
+    #[prost(message, optional, tag = "1")]
+    pub tenant: Option<Tenant>,
+    /// The one in use last.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: Vec<TenantKey>,
+}
+
+/// The salt makes a key that is used once, so nonces need not differ.
+fn cipher(passphrase: &str, salt: &[u8]) -> Option<LessSafeKey> {
+    let mut key = [0; 32];
+    Argon2::default().hash_password_into(passphrase.as_bytes(), salt, &mut key).ok()?;
+    Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, &key).ok()?))
+}
+
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}
+
+/// As text, with a salt that was drawn for it. Takes as long as the check of a password.
+#[must_use]
+pub fn write(exported: &Exported, passphrase: &str, salt: [u8; SALT_BYTES]) -> Option<String> {
+    let mut sealed = exported.encode_to_vec();
+    cipher(passphrase, &salt)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
+    Some(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([salt.as_slice(), &sealed].concat())))
+}
+
+/// From text; None if it is none, was changed, or has another passphrase.
+#[must_use]
+pub fn read(text: &str, passphrase: &str) -> Option<Exported> {
+    let bytes = URL_SAFE_NO_PAD.decode(text.trim().strip_prefix(PREFIX)?).ok()?;
+    let (salt, sealed) = bytes.split_at_checked(SALT_BYTES)?;
+    let mut sealed = sealed.to_vec();
+    let opened = cipher(passphrase, salt)?.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?;
+    Exported::decode(&*opened).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_come_back_by_the_passphrase_alone() {
+        let key = TenantKey { tenant_id: 7, key_id: 5, key: vec![6; 32].into() };
+        let tenant = Tenant { name: "acme".into(), ..Tenant::default() };
+        let exported = Exported { tenant: Some(tenant), keys: vec![key] };
+        let text = write(&exported, "correct horse", [1; SALT_BYTES]).unwrap();
+        assert_eq!(read(&format!("{text}\n"), "correct horse"), Some(exported));
+        assert_eq!(read(&text, "correct mule"), None);
+        let mut changed = text.clone().into_bytes();
+        changed[PREFIX.len() + 40] ^= 1;
+        assert_eq!(read(&String::from_utf8(changed).unwrap(), "correct horse"), None);
+        assert!(["", PREFIX, "kvkey-x"].into_iter().all(|text| read(text, "correct horse").is_none()));
+    }
+}

@@ -1,0 +1,323 @@
+//! Reads what one shard changes once, and gives it to the watches that it concerns.
+//!
+//! Invariants: the feed waits for nobody: who has no room is left behind and goes on by itself; whoever joins has all changes up to the
+//! feed's place.
+//!
+//! Not here: what a watch does with them (part).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout};
+use kv_proto::slot::Slots;
+use kv_proto::timestamp::Timestamp;
+use kv_raft::blocking::spawn_blocking;
+use kv_raft::data_engine::{Change, Changes, DataEngine, DataError, Follower, Gap, ReadView};
+use kv_raft::types::LeaderInfo;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::index::{Index, Which};
+
+/// Bytes that are read at once.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Portions that a watch has not taken yet, and their bytes, but for a single larger one; beyond it is left behind.
+const UNTAKEN: usize = 8;
+const UNTAKEN_BYTES: usize = 128 << 10;
+
+/// Watches that nothing concerns are told of their place this often, while it moves: a few at a time, or all others would wait for them.
+const MARK: Duration = Duration::from_secs(2);
+const MARK_STEP: Duration = Duration::from_millis(20);
+const MARK_STEPS: usize = 100;
+
+/// And no more often than so many times that for each of them: thousands would cost more than what is told of changes.
+const MARK_EACH: Duration = Duration::from_millis(10);
+const MARK_MAX: Duration = Duration::from_secs(15);
+
+/// Without watches a feed ends after this.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// A replica that has heard of no leader for so long may know of no changes: its watches go elsewhere.
+const LEADERLESS: Duration = Duration::from_secs(3);
+
+/// What concerns a watch.
+pub(super) struct Portion {
+    pub(super) changes: Vec<Change>,
+    /// With these it has all up to here.
+    pub(super) reached: Timestamp,
+}
+
+impl Portion {
+    fn bytes(&self) -> usize {
+        self.changes.iter().map(Change::bytes).sum()
+    }
+}
+
+/// A place among those who are given what concerns them.
+pub(super) struct Seat {
+    portions: mpsc::Receiver<Portion>,
+    /// Up to where all that concerns it was given, once it was left behind.
+    left_at: Arc<AtomicU64>,
+    /// Of the portions that were not taken yet.
+    untaken: Arc<AtomicUsize>,
+    id: u64,
+    feed: Arc<Feed>,
+}
+
+impl Seat {
+    /// What comes next; or the place from which on it has to read by itself.
+    pub(super) async fn next(&mut self) -> Result<Portion, Timestamp> {
+        let portion = self.portions.recv().await;
+        let portion = portion.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
+        self.untaken.fetch_sub(portion.bytes(), Ordering::Relaxed);
+        Ok(portion)
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.feed.state.lock().leave(self.id);
+    }
+}
+
+struct Member {
+    which: Which,
+    /// Only keys of these.
+    slots: Option<Slots>,
+    range: KeyRange,
+    /// What came up to here it has.
+    joined_at: Timestamp,
+    portions: mpsc::Sender<Portion>,
+    left_at: Arc<AtomicU64>,
+    untaken: Arc<AtomicUsize>,
+}
+
+impl Member {
+    /// Whether there was room.
+    fn give(&self, portion: Portion) -> bool {
+        let bytes = portion.bytes();
+        let before = self.untaken.fetch_add(bytes, Ordering::Relaxed);
+        (before == 0 || before + bytes <= UNTAKEN_BYTES) && self.portions.try_send(portion).is_ok()
+    }
+}
+
+struct State {
+    place: Timestamp,
+    range: KeyRange,
+    index: Index,
+    members: BTreeMap<u64, Member>,
+    next: u64,
+    /// Since when there are none.
+    empty: Option<Instant>,
+    ended: bool,
+}
+
+impl State {
+    fn leave(&mut self, id: u64) {
+        let Some(member) = self.members.remove(&id) else { return };
+        self.index.remove(id, &member.which);
+        member.left_at.store(self.place.max(member.joined_at).0, Ordering::Release);
+        if self.members.is_empty() {
+            self.empty = Some(Instant::now());
+        }
+    }
+
+    fn all_leave(&mut self) {
+        let all: Vec<u64> = self.members.keys().copied().collect();
+        all.into_iter().for_each(|id| self.leave(id));
+    }
+
+    /// Gives what was found to those whom it concerns.
+    fn give(&mut self, layout: Layout, found: Changes) {
+        if found.range != self.range {
+            let gone = self.members.iter().filter(|(_, member)| !found.range.covers(&member.range));
+            let gone: Vec<u64> = gone.map(|(id, _)| *id).collect();
+            gone.into_iter().for_each(|id| self.leave(id));
+            self.range = found.range;
+        }
+        let mut concerned: BTreeMap<u64, Vec<Change>> = BTreeMap::new();
+        for change in found.changes {
+            let Some(key) = keys::decode(layout, &change.key) else { continue };
+            self.index.find(&key, |id| {
+                let is_new = |member: &Member| change.place > member.joined_at && member.range.contains(&change.key);
+                let is_own = |member: &Member| member.slots.is_none_or(|slots| slots.hold(&key));
+                if self.members.get(&id).is_some_and(|member| is_new(member) && is_own(member)) {
+                    concerned.entry(id).or_default().push(change.clone());
+                }
+            });
+        }
+        let reached = found.reached;
+        for (id, changes) in concerned {
+            if !self.members.get(&id).is_some_and(|member| member.give(Portion { changes, reached })) {
+                self.leave(id);
+            }
+        }
+        self.place = reached;
+    }
+
+    /// Between two times that all are told of the place.
+    fn mark_interval(&self) -> Duration {
+        let members = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
+        MARK_EACH.saturating_mul(members).clamp(MARK, MARK_MAX)
+    }
+
+    /// Tells the next ones of the place; which comes after them, if any is left.
+    fn mark(&self, from: u64) -> Option<u64> {
+        let mut left = self.members.range(from..);
+        for (_, member) in left.by_ref().take(self.members.len() / MARK_STEPS + 1) {
+            // Who has no room has something to come.
+            let reached = self.place.max(member.joined_at);
+            let _ = member.portions.try_send(Portion { changes: Vec::new(), reached });
+        }
+        left.next().map(|(id, _)| *id)
+    }
+}
+
+/// See the module.
+pub(super) struct Feed {
+    follower: Follower,
+    data: DataEngine,
+    layout: Layout,
+    state: Mutex<State>,
+}
+
+impl Feed {
+    pub(super) fn new((data, follower): (DataEngine, Follower), layout: Layout) -> Self {
+        let state = State {
+            place: follower.reached(),
+            range: KeyRange::all(),
+            index: Index::default(),
+            members: BTreeMap::new(),
+            next: 0,
+            empty: Some(Instant::now()),
+            ended: false,
+        };
+        Self { follower, data, layout, state: Mutex::new(state) }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.state.lock().ended
+    }
+
+    /// What was changed after a place, for those who read by themselves.
+    pub(super) fn after(&self, place: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
+        self.follower.after(place, Some(range), PAGE_BYTES)
+    }
+
+    /// What the replica holds now; None if it is gone. It stays for as long as somebody reads.
+    pub(super) fn view(&self) -> Option<ReadView> {
+        self.data.view(self.follower.shard()).ok()
+    }
+
+    /// The same where memory does not reach back so far, for keyspaces that keep old versions.
+    pub(super) async fn noted_after(&self, place: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
+        let Some(view) = self.view() else { return Err(Gap::Ended) };
+        let range = range.clone();
+        let read = spawn_blocking(move || view.changes_after(place, &range, PAGE_BYTES)).await;
+        match read {
+            Ok(Ok(changes)) => Ok(changes),
+            Ok(Err(DataError::TooOld { oldest, .. })) => Err(Gap::Since(oldest)),
+            Ok(Err(_)) | Err(_) => Err(Gap::Ended),
+        }
+    }
+
+    /// Whether all is known that came after a place; what is gone by now is found out later.
+    pub(super) fn knows(&self, place: Timestamp, range: &KeyRange) -> Result<(), Timestamp> {
+        let Err(Gap::Since(since)) = self.follower.knows(place, range) else { return Ok(()) };
+        match self.view().map(|view| view.noted_since(place)) {
+            Some(Err(DataError::TooOld { oldest, .. })) => Err(since.min(oldest)),
+            Some(Ok(()) | Err(_)) | None => Ok(()),
+        }
+    }
+
+    /// Gives what concerns a watch from this place on, if the feed is not ahead of it and the shard holds its keys.
+    pub(super) fn join(
+        self: &Arc<Self>,
+        which: &Which,
+        slots: Option<Slots>,
+        range: &KeyRange,
+        place: Timestamp,
+    ) -> Option<Seat> {
+        let mut state = self.state.lock();
+        if state.ended || place < state.place || !state.range.covers(range) {
+            return None;
+        }
+        let id = state.next;
+        state.next += 1;
+        let (sender, portions) = mpsc::channel(UNTAKEN);
+        let left_at = Arc::new(AtomicU64::new(place.0));
+        let untaken = Arc::<AtomicUsize>::default();
+        let (which, range, left) = (which.clone(), range.clone(), Arc::clone(&left_at));
+        state.index.add(id, &which);
+        let own = Arc::clone(&untaken);
+        let member = Member { which, slots, range, joined_at: place, portions: sender, left_at: left, untaken: own };
+        state.members.insert(id, member);
+        state.empty = None;
+        Some(Seat { portions, left_at, untaken, id, feed: Arc::clone(self) })
+    }
+
+    /// Until the shard is gone, nobody watches it any more, or `stop`.
+    pub(super) async fn run(&self, mut leader: watch::Receiver<Option<LeaderInfo>>, stop: &CancellationToken) {
+        let mut follower = self.follower.clone();
+        // The place that all are told of, or were, when that began, and who is next.
+        let (mut marked, mut marked_at, mut next) = (follower.reached(), Instant::now(), None);
+        let mut stepped_at = marked_at;
+        let mut leaderless = None;
+        loop {
+            let place = self.state.lock().place;
+            match follower.after(place, None, PAGE_BYTES) {
+                Ok(found) => {
+                    let is_more = found.reached > place;
+                    self.state.lock().give(self.layout, found);
+                    if is_more {
+                        tokio::task::yield_now().await;
+                        continue;
+                    }
+                }
+                // More came at once than is kept: each finds out for itself whether that concerned it.
+                Err(Gap::Since(since)) => {
+                    let mut state = self.state.lock();
+                    state.all_leave();
+                    state.place = since;
+                    continue;
+                }
+                Err(Gap::Ended) => break,
+            }
+            let (now, interval) = (Instant::now(), self.state.lock().mark_interval());
+            if next.is_none() && place > marked && now >= marked_at + interval {
+                (marked, marked_at, next) = (place, now, Some(0));
+            }
+            if let Some(from) = next.filter(|_| now >= stepped_at + MARK_STEP) {
+                next = self.state.lock().mark(from);
+                stepped_at = now;
+            }
+            leaderless = leaderless.or(Some(now)).filter(|_| leader.borrow_and_update().is_none());
+            if leaderless.is_some_and(|since: Instant| now >= since + LEADERLESS) {
+                break;
+            }
+            let empty = self.state.lock().empty;
+            if empty.is_some_and(|since| now >= since + IDLE) {
+                break;
+            }
+            let mark = (place > marked).then_some(marked_at + interval);
+            let mark = next.map(|_| stepped_at + MARK_STEP).or(mark);
+            let ends = [mark, leaderless.map(|since| since + LEADERLESS), empty.map(|since| since + IDLE)];
+            let wakes = ends.into_iter().flatten().min();
+            tokio::select! {
+                () = follower.news() => {}
+                changed = leader.changed() => if changed.is_err() { break },
+                () = sleep_until(wakes.unwrap_or(now)), if wakes.is_some() => {}
+                () = stop.cancelled() => break,
+            }
+        }
+        let mut state = self.state.lock();
+        state.ended = true;
+        state.all_leave();
+    }
+}

@@ -1,0 +1,127 @@
+//! Which watches a key concerns. Pure.
+//!
+//! Invariants: what a key costs does not grow with the number of watches of other keys or prefixes.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+
+/// The user's keys that a watch is of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Which {
+    Key(Bytes),
+    /// Empty for all.
+    Prefix(Bytes),
+    /// From the first on and before the last; an empty one is no bound.
+    Range(Bytes, Bytes),
+}
+
+impl Which {
+    pub(super) fn takes(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Key(own) => *own == key,
+            Self::Prefix(prefix) => key.starts_with(prefix),
+            Self::Range(start, end) => *start <= key && (end.is_empty() || key < *end),
+        }
+    }
+}
+
+type Ids = Vec<u64>;
+
+/// Watches by what they are of.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    keys: HashMap<Bytes, Ids>,
+    /// By their length: a key has one prefix of each.
+    prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
+    ranges: Vec<(u64, Which)>,
+}
+
+fn leave(ids: &mut HashMap<Bytes, Ids>, of: &Bytes, id: u64) {
+    if let Some(own) = ids.get_mut(of) {
+        own.retain(|known| *known != id);
+        if own.is_empty() {
+            ids.remove(of);
+        }
+    }
+}
+
+impl Index {
+    pub(super) fn add(&mut self, id: u64, which: &Which) {
+        match which {
+            Which::Key(key) => self.keys.entry(key.clone()).or_default().push(id),
+            Which::Prefix(prefix) => {
+                self.prefixes.entry(prefix.len()).or_default().entry(prefix.clone()).or_default().push(id);
+            }
+            Which::Range(..) => self.ranges.push((id, which.clone())),
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: u64, which: &Which) {
+        match which {
+            Which::Key(key) => leave(&mut self.keys, key, id),
+            Which::Prefix(prefix) => {
+                if let Some(own) = self.prefixes.get_mut(&prefix.len()) {
+                    leave(own, prefix, id);
+                    if own.is_empty() {
+                        self.prefixes.remove(&prefix.len());
+                    }
+                }
+            }
+            Which::Range(..) => self.ranges.retain(|(known, _)| *known != id),
+        }
+    }
+
+    /// Tells of each watch that a key concerns.
+    pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
+        self.keys.get(key).into_iter().flatten().for_each(|id| found(*id));
+        for (length, prefixes) in &self.prefixes {
+            let Some(prefix) = key.get(..*length) else { break };
+            prefixes.get(prefix).into_iter().flatten().for_each(|id| found(*id));
+        }
+        self.ranges.iter().filter(|(_, which)| which.takes(key)).for_each(|(id, _)| found(*id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key() -> impl Strategy<Value = Bytes> {
+        prop::collection::vec(prop::sample::select(b"ab".to_vec()), 0..4).prop_map(Bytes::from)
+    }
+
+    fn which() -> impl Strategy<Value = Which> {
+        prop_oneof![
+            key().prop_map(Which::Key),
+            key().prop_map(Which::Prefix),
+            (key(), key()).prop_map(|(start, end)| Which::Range(start, end)),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn a_key_finds_the_watches_that_take_it(
+            all in prop::collection::vec((which(), any::<bool>()), 0..12), keys in prop::collection::vec(key(), 1..8),
+        ) {
+            let mut index = Index::default();
+            let all: Vec<_> = (0..).zip(all).collect();
+            all.iter().for_each(|(id, (which, _))| index.add(*id, which));
+            all.iter().filter(|(_, (_, goes))| *goes).for_each(|(id, (which, _))| index.remove(*id, which));
+            for key in keys {
+                let mut found = Vec::new();
+                index.find(&key, |id| found.push(id));
+                let takes = all.iter().filter(|(_, (which, goes))| !goes && which.takes(&key));
+                let expected: BTreeSet<u64> = takes.map(|(id, _)| *id).collect();
+                prop_assert_eq!(found.len(), expected.len(), "each once");
+                prop_assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), expected);
+            }
+            all.iter().for_each(|(id, (which, _))| index.remove(*id, which));
+            prop_assert!(index.keys.is_empty() && index.prefixes.is_empty() && index.ranges.is_empty());
+        }
+    }
+}

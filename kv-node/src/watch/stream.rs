@@ -1,0 +1,197 @@
+//! The watches of one client.
+//!
+//! Invariants: a watch ends alone; all end with the stream.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
+use kv_proto::errors::ServiceError;
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout};
+use kv_proto::levels::LEASES;
+use kv_proto::limits::KEY_BYTES_MAX;
+use kv_proto::pb::v1::start_watch::Keys;
+use kv_proto::pb::v1::watch_request::Request;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{StartWatch, UserRange, WatchRequest, WatchResponse};
+use kv_proto::positions::Positions;
+use kv_proto::slot::{SLOTS, Slots};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Status;
+
+use super::Feeds;
+use super::index::Which;
+use super::watching::{self, Wants, Watching, span};
+use crate::access::caller::Caller;
+use crate::errors::overloaded;
+use crate::requests::validate::{Faults, header_of};
+
+/// Watches of one stream: each takes about a kibibyte.
+const WATCHES_MAX: usize = 16_384;
+
+/// Messages that the client has not taken: one is sent while the next is made.
+pub const UNSENT: usize = 2;
+
+/// The watches that go on, by their ids.
+type Running = Arc<Mutex<HashMap<u64, DropGuard>>>;
+
+impl Which {
+    fn of(keys: Option<Keys>) -> Self {
+        match keys {
+            None => Self::Prefix(Bytes::new()),
+            Some(Keys::Key(key)) => Self::Key(key),
+            Some(Keys::Prefix(prefix)) => Self::Prefix(prefix),
+            Some(Keys::Range(UserRange { start, end })) => Self::Range(start, end),
+        }
+    }
+
+    pub(super) fn to_pb(&self) -> Keys {
+        match self {
+            Self::Key(key) => Keys::Key(key.clone()),
+            Self::Prefix(prefix) => Keys::Prefix(prefix.clone()),
+            Self::Range(start, end) => Keys::Range(UserRange { start: start.clone(), end: end.clone() }),
+        }
+    }
+
+    fn check(&self, faults: &mut Faults) {
+        let mut bound = |field: &str, bytes: &Bytes| {
+            if bytes.len() > KEY_BYTES_MAX {
+                faults.at_most(field, bytes.len(), KEY_BYTES_MAX);
+            }
+        };
+        match self {
+            Self::Key(key) => bound("start.key", key),
+            Self::Prefix(prefix) => bound("start.prefix", prefix),
+            Self::Range(start, end) => {
+                bound("start.range.start", start);
+                bound("start.range.end", end);
+                if !end.is_empty() && end <= start {
+                    faults.add("start.range.end", "must come after start");
+                }
+            }
+        }
+        if matches!(self, Self::Key(key) if key.is_empty()) {
+            faults.add("start.key", "is empty; name a prefix to watch many keys");
+        }
+    }
+}
+
+/// Serves the watches of a stream until the client closes it, or `stop`.
+pub async fn run(
+    feeds: Arc<Feeds>,
+    caller: Caller,
+    requests: impl Stream<Item = Result<WatchRequest, Status>>,
+    out: mpsc::Sender<WatchResponse>,
+) {
+    let mut requests = std::pin::pin!(requests);
+    let running = Running::default();
+    loop {
+        let next = tokio::select! {
+            next = requests.next() => next,
+            () = out.closed() => None,
+            () = feeds.stop.cancelled() => None,
+        };
+        let Some(Ok(WatchRequest { watch_id, request })) = next else { break };
+        let begun = match request {
+            Some(Request::Start(start)) => begin(&feeds, &caller, (watch_id, start), &out, &running),
+            Some(Request::Stop(_)) => {
+                running.lock().remove(&watch_id);
+                Ok(())
+            }
+            None => Err(ServiceError::invalid("request", "is needed")),
+        };
+        if let Err(error) = begun {
+            feeds.stop.run_until_cancelled(out.send(ended(watch_id, &error))).await;
+        }
+    }
+    // Each watch holds this as well.
+    running.lock().clear();
+}
+
+fn ended(watch_id: u64, error: &ServiceError) -> WatchResponse {
+    WatchResponse { watch_id, response: Some(Response::Ended(error.to_failure())) }
+}
+
+fn begin(
+    feeds: &Arc<Feeds>,
+    caller: &Caller,
+    (id, start): (u64, StartWatch),
+    out: &mpsc::Sender<WatchResponse>,
+    running: &Running,
+) -> Result<(), ServiceError> {
+    let shared = &feeds.shared;
+    let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes } = start;
+    let wants = Wants { keys_only, previous, puts: !without_puts, deletes: !without_deletes };
+    let mut header = header_of(&header).clone();
+    if *caller != Caller::Node && shared.view.load().access().is_required() {
+        header.hops = 0;
+    }
+    let which = Which::of(keys);
+    let mut faults = Faults::default();
+    which.check(&mut faults);
+    let known = slots.and_then(Slots::from_pb);
+    if slots.is_some() && known.is_none() {
+        faults.add("start.slots", format!("must be slots below {SLOTS}, the first first"));
+    }
+    if without_puts && without_deletes {
+        faults.add("start.without_deletes", "leaves nothing together with without_puts");
+    }
+    faults.finish_without_deadline(&header, shared.cluster_id())?;
+    let view = shared.view.load_full();
+    let space = shared.situation(&view).space(&header)?;
+    let level = shared.host.context().level();
+    if level < LEASES && (previous || without_puts || without_deletes || slots.is_some()) {
+        // Another node that is asked would not heed it.
+        let why = format!(
+            "such a watch needs feature level {LEASES}, and the cluster is at {level}: `kvctl upgrade finish` raises it"
+        );
+        return Err(ServiceError::Refused { why, force: String::new() });
+    }
+    if previous && !space.keeps_history {
+        let why = "needs a keyspace that keeps old versions: `kvctl keyspace update NAME --retention 1h`";
+        return Err(ServiceError::invalid("start.previous", why));
+    }
+    let after =
+        Positions::from_pb(&after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
+    let whole = if header.hops == 0 { span(&space, &which) } else { keys::keyspace_range(space.id) };
+    let from = watching::begin(&space, &which, known, &after);
+    let is_lost = from.is_empty() && !watching::begin(&space, &which, known, &Positions::default()).is_empty();
+    if is_lost || after.iter().any(|(range, _): (&KeyRange, _)| !whole.covers(range)) {
+        return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys"));
+    }
+    // The ranges of a hash keyspace are those of slots.
+    let slots = known.filter(|_| space.layout == Layout::Range);
+    let (feeds, caller, out) = (Arc::clone(feeds), caller.clone(), out.clone());
+    let watching = Watching { id, feeds, caller, header, space, which, slots, wants, telling: Default::default(), out };
+    watching.check()?;
+    let stop = CancellationToken::new();
+    {
+        let mut running = running.lock();
+        if running.len() >= WATCHES_MAX {
+            return Err(overloaded("the number of watches on this stream"));
+        }
+        if running.contains_key(&id) {
+            return Err(ServiceError::invalid("watch_id", "is another watch's on this stream"));
+        }
+        running.insert(id, stop.clone().drop_guard());
+    }
+    let (running, feeds) = (Arc::clone(running), Arc::clone(&watching.feeds));
+    let tasks = feeds.tasks.clone();
+    tasks.spawn(async move {
+        feeds.metrics.watches.inc();
+        let goes_on = async {
+            if let Err(error) = watching.run(from).await {
+                // Dropped, it would end this before it is said.
+                let _stop = running.lock().remove(&id);
+                let _ = watching.out.send(ended(id, &error)).await;
+            }
+        };
+        stop.run_until_cancelled(feeds.stop.run_until_cancelled(goes_on)).await;
+        feeds.metrics.watches.dec();
+    });
+    Ok(())
+}

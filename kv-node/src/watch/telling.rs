@@ -1,0 +1,155 @@
+//! What a watch is told: its changes as messages of bounded length, with what was there before if it asked for that.
+//!
+//! Invariants: what one request changed is told together: nothing of another part comes in between.
+//!
+//! Not here: where changes come from (part, feed).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
+use kv_proto::positions::position;
+use kv_raft::blocking::spawn_blocking;
+use kv_raft::command::{Ends, Versioned};
+use kv_raft::data_engine::{Change, DataError, ReadView};
+
+use super::feed::Portion;
+use super::watching::Watching;
+use crate::errors::internal;
+use crate::tenants::sealer::Sealer;
+
+/// Bytes of a message, but for a larger single change.
+const MESSAGE_BYTES: usize = 1 << 20;
+
+/// Changes of which it is looked up at once what was there before.
+const LOOKED_UP: usize = 256;
+
+impl Watching {
+    /// Tells of changes that concern this watch, if there are any.
+    pub(super) async fn tell(
+        &self,
+        range: &KeyRange,
+        mut portion: Portion,
+        past: Option<ReadView>,
+    ) -> Result<bool, ServiceError> {
+        let layout = self.space.layout;
+        let takes = |key: Bytes| self.which.takes(&key) && self.slots.is_none_or(|slots| slots.hold(&key));
+        portion
+            .changes
+            .retain(|change| self.wants.takes(change) && keys::decode(layout, &change.key).is_some_and(takes));
+        let has_news = !portion.changes.is_empty();
+        if has_news {
+            self.tell_all(range, portion, past).await?;
+        }
+        Ok(has_news)
+    }
+
+    /// Tells of changes, and of the place. `past` is where it is found what was there before.
+    pub(super) async fn tell_all(
+        &self,
+        range: &KeyRange,
+        Portion { changes, reached }: Portion,
+        past: Option<ReadView>,
+    ) -> Result<(), ServiceError> {
+        let sealer = self.sealer()?;
+        let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.wants.takes(change)).collect();
+        let (mut message, mut bytes, mut last) = (WatchChanges::default(), 0, None);
+        // Other parts of the watch wait meanwhile: a client puts together what follows each other.
+        let _alone = self.telling.lock().await;
+        while !left.is_empty() {
+            let before = match &past {
+                Some(past) => replaced(past, &left).await?,
+                None => vec![None; left.len()],
+            };
+            for (change, before) in left.drain(..before.len()).zip(before) {
+                let own = change.bytes() + before.as_ref().map_or(0, |before| before.value.len());
+                if bytes > 0 && bytes + own > MESSAGE_BYTES {
+                    message.goes_on = last == Some(change.place);
+                    message.position = last.filter(|_| !message.goes_on).map(|last| position(range, last));
+                    self.send(Response::Changes(std::mem::take(&mut message))).await;
+                    bytes = 0;
+                }
+                (bytes, last) = (bytes + own, Some(change.place));
+                message.changes.extend(self.to_pb(change, before, sealer.as_deref())?);
+            }
+        }
+        message.position = Some(position(range, reached));
+        message.timestamp = self.feeds.shared.told(reached);
+        self.send(Response::Changes(message)).await;
+        Ok(())
+    }
+
+    /// What another node told of one part.
+    pub(super) async fn pass_on(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
+        if let Some(sealer) = self.sealer()? {
+            let told = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
+                let is_there = !change.deleted;
+                change.entry.iter_mut().filter(move |_| is_there).chain(&mut change.previous)
+            });
+            for entry in told {
+                entry.value = opened(&sealer, &entry.key, &entry.value)?;
+            }
+        }
+        let _alone = self.telling.lock().await;
+        for message in messages {
+            self.send(Response::Changes(message)).await;
+        }
+        Ok(())
+    }
+
+    /// What opens values now, if they are sealed and wanted. Another node gets them as they are.
+    fn sealer(&self) -> Result<Option<Arc<Sealer>>, ServiceError> {
+        if self.wants.keys_only || self.header.hops > 0 { Ok(None) } else { self.feeds.shared.sealer(self.space.id.0) }
+    }
+
+    fn to_pb(
+        &self,
+        change: Change,
+        before: Option<Versioned>,
+        sealer: Option<&Sealer>,
+    ) -> Result<Option<KeyChange>, ServiceError> {
+        let Some(key) = keys::decode(self.space.layout, &change.key) else { return Ok(None) };
+        let place = change.place.0;
+        let previous = before.map(|before| self.entry(key.clone(), before, sealer)).transpose()?;
+        let (entry, deleted) = match change.version {
+            Some(version) => (self.entry(key, version, sealer)?, false),
+            None => (KeyValue { key, commit_timestamp: change.commit.0, ..KeyValue::default() }, true),
+        };
+        Ok(Some(KeyChange { entry: Some(entry), deleted, place, previous }))
+    }
+
+    fn entry(&self, key: Bytes, version: Versioned, sealer: Option<&Sealer>) -> Result<KeyValue, ServiceError> {
+        let value = match sealer {
+            _ if self.wants.keys_only => Bytes::new(),
+            Some(sealer) => opened(sealer, &key, &version.value)?,
+            None => version.value,
+        };
+        let wall = || self.feeds.shared.clock.wall_millis();
+        let ttl_ms = version.ends.at().map(|at| at.millis().saturating_sub(wall()));
+        let lease_id = if let Ends::With(lease) = version.ends { lease.0 } else { 0 };
+        Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id })
+    }
+}
+
+/// What was there before the first changes, as many as fit a message.
+async fn replaced(past: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Option<Versioned>>, ServiceError> {
+    let (past, changes) = (past.clone(), changes.iter().take(LOOKED_UP).cloned().collect::<Vec<_>>());
+    match spawn_blocking(move || past.replaced(&changes, MESSAGE_BYTES)).await {
+        Ok(Ok(before)) => Ok(before),
+        Ok(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
+        Ok(Err(error)) => Err(internal(&error.to_string(), Outcome::NotApplied)),
+        Err(stopped) => Err(internal(&stopped.to_string(), Outcome::NotApplied)),
+    }
+}
+
+fn opened(sealer: &Sealer, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
+    sealer.open(key, value).ok_or_else(|| {
+        let why = format!("key {:?} was sealed by a key of its tenant that is gone", key.escape_ascii().to_string());
+        ServiceError::Refused { why, force: String::new() }
+    })
+}

@@ -1,0 +1,306 @@
+//! One watch, from its begin to its end.
+//!
+//! Invariants: it has begun once each part of its keys has a place that comes after all that was acknowledged before; it ends when
+//! its caller may not read the keys any more.
+//!
+//! Not here: its parts (part); the stream it is told on (stream).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, FuturesUnordered};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::NodeId;
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout};
+use kv_proto::limits::MESSAGE_BYTES_MAX;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::watch_request::Request;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, WatchResponse, WatchStarted};
+use kv_proto::positions::{Positions, position};
+use kv_proto::slot::Slots;
+use kv_proto::timestamp::Timestamp;
+use kv_raft::data_engine::Change;
+use kv_raft::replica::ReadMode;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{Instant, interval, sleep};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::Feeds;
+use super::index::Which;
+use super::part::{Far, Left, Part, Source};
+use crate::access::caller::{Caller, Reach};
+use crate::catalog::ShardInfo;
+use crate::controller::run::now_ms;
+use crate::errors;
+use crate::requests::scan::ranges::below;
+use crate::router::{Space, no_leader};
+
+/// A shard whose leader is lost has another one before that.
+const OPEN_WITHIN: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Nodes that are asked beside the first whether they know what changed after a place: all that have a replica, as a rule.
+const OTHERS_MAX: usize = 2;
+
+/// For another node to be reached.
+const REACH_WITHIN: Duration = Duration::from_secs(1);
+
+/// Shards that are asked at once where a watch begins.
+const SHARDS_AT_ONCE: usize = 32;
+
+/// Between two looks whether the caller may still read the keys.
+const CHECK: Duration = Duration::from_secs(30);
+
+/// What a watch is told of changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wants {
+    pub(super) keys_only: bool,
+    /// What the keys held before.
+    pub(super) previous: bool,
+    pub(super) puts: bool,
+    pub(super) deletes: bool,
+}
+
+impl Wants {
+    pub(super) fn takes(self, change: &Change) -> bool {
+        if change.version.is_some() { self.puts } else { self.deletes }
+    }
+}
+
+/// See the module.
+pub(super) struct Watching {
+    pub(super) id: u64,
+    pub(super) feeds: Arc<Feeds>,
+    pub(super) caller: Caller,
+    pub(super) header: RequestHeader,
+    pub(super) space: Space,
+    pub(super) which: Which,
+    /// Only keys of these, where the ranges that are watched do not say so already.
+    pub(super) slots: Option<Slots>,
+    pub(super) wants: Wants,
+    /// Held while what belongs together is told.
+    pub(super) telling: Mutex<()>,
+    pub(super) out: mpsc::Sender<WatchResponse>,
+}
+
+/// The encoded keys that hold all that a watch is of, and perhaps others.
+pub(super) fn span(space: &Space, which: &Which) -> KeyRange {
+    let whole = || keys::keyspace_range(space.id);
+    match which {
+        Which::Key(key) => {
+            let first = space.encode(key);
+            let next = [&first[..], &[0]].concat();
+            KeyRange::new(first, next).unwrap_or_else(whole)
+        }
+        Which::Prefix(prefix) => {
+            let (start, end) = below(prefix.clone());
+            keys::range(space.id, space.layout, &start, &end).unwrap_or_else(whole)
+        }
+        Which::Range(start, end) => keys::range(space.id, space.layout, start, end).unwrap_or_else(whole),
+    }
+}
+
+/// The keys that are watched, each part after its place, or from now on where that is 0. None if the slots have none of them.
+pub(super) fn begin(space: &Space, which: &Which, slots: Option<Slots>, after: &Positions) -> Left {
+    let all: Left = if after.is_empty() {
+        vec![(span(space, which), Timestamp(0))]
+    } else {
+        after.iter().map(|(range, place)| (range.clone(), place)).collect()
+    };
+    let Some(slots) = slots.filter(|_| space.layout == Layout::Hash) else { return all };
+    let own = keys::slots_range(space.id, slots);
+    all.into_iter().filter_map(|(range, place)| Some((range.intersection(&own)?, place))).collect()
+}
+
+impl Watching {
+    /// Whether the caller may read the keys, which are there.
+    pub(super) fn check(&self) -> Result<(), ServiceError> {
+        let view = self.feeds.shared.view.load();
+        let standing = self.caller.standing(view.access(), now_ms)?;
+        let space = self.feeds.shared.situation(&view).space(&self.header)?;
+        let name = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
+        if space.id != self.space.id {
+            return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() });
+        }
+        let range = |(start, end): (Bytes, Bytes)| KeyRange::new(start, end).map_or(Reach::Some, Reach::Range);
+        let reach = match &self.which {
+            Which::Key(key) => Reach::Key(key),
+            Which::Prefix(prefix) => range(below(prefix.clone())),
+            Which::Range(start, end) => range((start.clone(), end.clone())),
+        };
+        standing.may_touch(Verb::Read, (space.id.0, name), &reach)
+    }
+
+    /// Until it ends by itself, and why.
+    pub(super) async fn run(&self, from: Left) -> Result<(), ServiceError> {
+        let (mut version, mut checks) = (self.feeds.shared.current.watch(), interval(CHECK));
+        let opened = self.open(from).await?;
+        let mut positions = Positions::default();
+        opened.iter().for_each(|part| positions.reach(&part.range, part.place));
+        self.send(Response::Started(WatchStarted { positions: positions.to_pb() })).await;
+        let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.go_on(part)).collect();
+        loop {
+            tokio::select! {
+                Some(opened) = parts.next() => parts.extend(opened?.into_iter().map(|part| self.go_on(part))),
+                changed = version.changed() => match changed {
+                    Ok(()) => self.check()?,
+                    Err(_) => return Ok(()),
+                },
+                // What proves who the caller is may have expired.
+                _ = checks.tick() => self.check()?,
+            }
+        }
+    }
+
+    /// Follows a part to its end, and finds those that go on.
+    async fn go_on(&self, part: Part) -> Result<Vec<Part>, ServiceError> {
+        let left = part.follow(self).await?;
+        self.open(left).await
+    }
+
+    /// The parts of these keys, each after its place, or from now on where that is 0.
+    async fn open(&self, from: Left) -> Result<Vec<Part>, ServiceError> {
+        let view = self.feeds.shared.view.load_full();
+        let pieces = from.into_iter().flat_map(|(range, place)| {
+            let held: Vec<KeyRange> =
+                view.shards_in(&range).iter().filter_map(|shard| shard.range.intersection(&range)).collect();
+            // What no shard holds now another will.
+            let pieces = if held.is_empty() { vec![range] } else { held };
+            pieces.into_iter().map(move |piece| (piece, place))
+        });
+        let opened = stream::iter(pieces).map(|(piece, place)| self.open_piece(piece, place)).buffered(SHARDS_AT_ONCE);
+        opened.try_concat().await
+    }
+
+    async fn open_piece(&self, piece: KeyRange, place: Timestamp) -> Result<Vec<Part>, ServiceError> {
+        let (mut until, mut tries, mut ignorant) = (Instant::now() + OPEN_WITHIN, 0, 0);
+        let (mut parts, mut left) = (Vec::new(), Some(piece));
+        while let Some(rest) = left.take() {
+            match self.open_first(&rest, place, tries).await {
+                Ok(part) => {
+                    // The shard may hold less by now than it did.
+                    let end = part.range.end().clone();
+                    left = KeyRange::new(end.clone(), rest.end().clone())
+                        .filter(|_| !end.is_empty() && end != *rest.end());
+                    parts.push(part);
+                    until = Instant::now() + OPEN_WITHIN;
+                }
+                Err(error) => {
+                    // Whoever asked for another node looks elsewhere by itself.
+                    if Instant::now() >= until || self.header.hops > 0 {
+                        return Err(error);
+                    }
+                    if matches!(error, ServiceError::PositionCollected { .. }) && ignorant < OTHERS_MAX {
+                        // Others may know more.
+                        ignorant += 1;
+                    } else if !error.retry().helps() {
+                        return Err(error);
+                    }
+                    (left, tries) = (Some(rest), tries + 1);
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+        Ok(parts)
+    }
+
+    /// The part of these keys that the first shard holds.
+    async fn open_first(&self, keys: &KeyRange, place: Timestamp, tries: usize) -> Result<Part, ServiceError> {
+        let shared = &self.feeds.shared;
+        let view = shared.view.load_full();
+        let not_ready = |why: &str| ServiceError::NotReady { why: why.to_owned(), retry_after: PAUSE };
+        let shard = view.shard_of_key(keys.start()).ok_or_else(|| not_ready("no shard holds the keys yet"))?;
+        let range = keys.intersection(&shard.range).ok_or_else(|| not_ready("its shards are changing"))?;
+        let replica = shared.host.replica(shard.id()).filter(|replica| {
+            let is_sound = !replica.is_quarantined() && !replica.is_frozen();
+            is_sound && replica.leader().is_some()
+        });
+        // A shard names a node that is lost until another one has taken its place.
+        let others = shard.nodes().filter(|node| *node != shared.node());
+        let mut others: Vec<(NodeId, &str)> = others.filter_map(|node| Some((node, view.address(node)?))).collect();
+        let leader = shared.leaders.leader(shard.id()).map(|leader| leader.node);
+        others.sort_by_key(|(node, _)| Some(*node) != leader);
+        // This node first, then the others in turn; whoever asked for another node asks the others by itself.
+        let own = usize::from(replica.is_some());
+        let turn = if self.header.hops > 0 { 0 } else { tries.checked_rem(others.len() + own).unwrap_or(0) };
+        let Some(replica) = replica.filter(|_| turn == 0) else {
+            let other = others.get(turn - own).filter(|_| self.header.hops == 0);
+            let (_, address) = other.ok_or_else(|| no_leader(shard))?;
+            return self.open_far(shard, address, range, place).await;
+        };
+        // Changes are kept from here on.
+        let feed = self.feeds.of(&replica, self.space.layout).await?;
+        if self.wants.previous && !feed.view().is_some_and(|view| view.has_retention()) {
+            return Err(not_ready("its shards are about to keep old versions"));
+        }
+        let place = if place == Timestamp(0) {
+            let read = replica.read(ReadMode::Stale { max_staleness: Some(Duration::ZERO) });
+            let read = tokio::time::timeout(OPEN_WITHIN, read).await.map_err(|_| no_leader(shard))?;
+            let read = read.map_err(|error| errors::read(error, &shared.situation(&view), shard, 0))?;
+            if !read.range().covers(&range) {
+                return Err(not_ready("its shards are changing"));
+            }
+            // 0 means from now on, also for whoever goes on later.
+            read.last_commit().max(Timestamp(1))
+        } else {
+            let known = feed.knows(place, &range);
+            known.map_err(|since| ServiceError::PositionCollected { since: since.0 })?;
+            place
+        };
+        Ok(Part { range, place, source: Source::Near(feed) })
+    }
+
+    /// The same at another node that has a replica.
+    async fn open_far(
+        &self,
+        shard: &ShardInfo,
+        address: &str,
+        range: KeyRange,
+        place: Timestamp,
+    ) -> Result<Part, ServiceError> {
+        let shared = &self.feeds.shared;
+        let channel = shared.peers.channel(address, REACH_WITHIN).await?;
+        let mut client = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let start = StartWatch {
+            header: Some(RequestHeader { hops: 1, cluster_id: shared.cluster_id().to_owned(), ..self.header.clone() }),
+            keys: Some(self.which.to_pb()),
+            after: vec![position(&range, place)],
+            keys_only: self.wants.keys_only,
+            previous: self.wants.previous,
+            without_puts: !self.wants.puts,
+            without_deletes: !self.wants.deletes,
+            slots: self.slots.map(Slots::to_pb),
+        };
+        let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
+        let (requests, sent) = mpsc::channel(1);
+        // There is room for the first.
+        let _ = requests.try_send(start);
+        let status = |status: tonic::Status| {
+            let told = ServiceError::from_status(&status);
+            if told.is_broken_connection() { no_leader(shard) } else { told }
+        };
+        let begun = async {
+            let mut answers = client.watch(ReceiverStream::new(sent)).await.map_err(status)?.into_inner();
+            let first = answers.message().await.map_err(status)?.and_then(|answer| answer.response);
+            match first {
+                Some(Response::Started(started)) => Ok((answers, started)),
+                Some(Response::Ended(failure)) => Err(ServiceError::from_failure(failure)),
+                Some(Response::Changes(_)) | None => Err(no_leader(shard)),
+            }
+        };
+        let (answers, started) =
+            tokio::time::timeout(OPEN_WITHIN, begun).await.map_err(|_| no_leader(shard)).and_then(|begun| begun)?;
+        let place = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(place);
+        Ok(Part { range, place, source: Source::Far(Box::new(Far { answers, requests })) })
+    }
+
+    pub(super) async fn send(&self, response: Response) {
+        // Whoever does not take it any more has ended the watch.
+        let _ = self.out.send(WatchResponse { watch_id: self.id, response: Some(response) }).await;
+    }
+}

@@ -1,0 +1,103 @@
+//! How far each part of a range of keys was followed.
+//!
+//! Invariants: parts do not overlap, and stand in the order of their keys.
+//!
+//! Not here: what a place is (kv-raft, tail).
+
+use crate::key_range::KeyRange;
+use crate::pb::v1::WatchPosition;
+use crate::timestamp::Timestamp;
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Positions(Vec<(KeyRange, Timestamp)>);
+
+impl Positions {
+    /// Parts with their places, in the order of their keys.
+    pub fn iter(&self) -> impl Iterator<Item = (&KeyRange, Timestamp)> {
+        self.0.iter().map(|(range, place)| (range, *place))
+    }
+
+    /// Whether nothing was followed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// These keys were followed up to this place, whatever was known of them.
+    pub fn reach(&mut self, range: &KeyRange, place: Timestamp) {
+        if let Some((_, own)) = self.0.iter_mut().find(|(own, _)| own == range) {
+            *own = place;
+            return;
+        }
+        let mut parts = Vec::with_capacity(self.0.len() + 2);
+        for (own, before) in self.0.drain(..) {
+            let first = KeyRange::new(own.start().clone(), range.start().clone());
+            let first = first.filter(|_| !range.start().is_empty() && own.start() < range.start());
+            let last =
+                (!range.end().is_empty()).then(|| KeyRange::new(range.end().clone(), own.end().clone())).flatten();
+            let rest = first.into_iter().chain(last).filter_map(|rest| rest.intersection(&own));
+            parts.extend(rest.map(|rest| (rest, before)));
+        }
+        parts.push((range.clone(), place));
+        parts.sort_by(|(one, _), (other, _)| one.start().cmp(other.start()));
+        self.0 = parts;
+    }
+
+    /// As messages have them.
+    #[must_use]
+    pub fn to_pb(&self) -> Vec<WatchPosition> {
+        self.iter().map(|(range, place)| position(range, place)).collect()
+    }
+
+    /// None if one of them is no range.
+    #[must_use]
+    pub fn from_pb(told: &[WatchPosition]) -> Option<Self> {
+        let mut positions = Self::default();
+        for own in told {
+            positions.reach(&KeyRange::new(own.start.clone(), own.end.clone())?, Timestamp(own.place));
+        }
+        Some(positions)
+    }
+}
+
+/// One part as messages have it.
+#[must_use]
+pub fn position(range: &KeyRange, place: Timestamp) -> WatchPosition {
+    WatchPosition { start: range.start().clone(), end: range.end().clone(), place: place.0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The place of each of ten keys.
+    fn places(positions: &Positions) -> Vec<u64> {
+        let place =
+            |key: u8| positions.iter().find(|(range, _)| range.contains(&[key])).map_or(0, |(_, place)| place.0);
+        (1..=10).map(place).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn each_key_has_the_place_told_last(told in prop::collection::vec((0u8..11, 0u8..12, 1u64..100), 0..12)) {
+            let (mut positions, mut expected) = (Positions::default(), vec![0; 10]);
+            for (start, end, place) in told {
+                // 0 and 11 stand for no bound.
+                let bound = |key: u8| if key.is_multiple_of(11) { Vec::new() } else { vec![key] };
+                let Some(range) = KeyRange::new(bound(start), bound(end)) else { continue };
+                positions.reach(&range, Timestamp(place));
+                for (key, own) in (1u8..=10).zip(&mut expected) {
+                    if range.contains(&[key]) {
+                        *own = place;
+                    }
+                }
+                prop_assert_eq!(&places(&positions), &expected);
+                prop_assert!(positions.0.is_sorted_by(|(one, _), (next, _)| one.end() <= next.start() && !one.end().is_empty()));
+            }
+            prop_assert_eq!(Positions::from_pb(&positions.to_pb()), Some(positions));
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! What was changed is told from the disk as it was from memory, also by those who got it from another shard or another node.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_proto::levels::LEASES;
+
+use super::merge::{halves, join};
+use super::snapshots::{current, receive};
+use super::split::{CHILD, KEY, cut, order};
+use super::*;
+use crate::command::Ends;
+use crate::data_engine::{Changes, DataError};
+use crate::order::{Order, Split};
+use crate::state_machine::SnapshotData;
+
+type Versions = BTreeMap<(Timestamp, Bytes), Option<Bytes>>;
+
+/// By place and key.
+fn versions(changes: Changes, into: &mut Versions) -> Timestamp {
+    let version =
+        |change: crate::data_engine::Change| ((change.place, change.key), change.version.map(|version| version.value));
+    into.extend(changes.changes.into_iter().map(version));
+    changes.reached
+}
+
+/// All after a place, in small pages.
+fn noted(engine: &DataEngine, shard: ShardId, mut place: Timestamp) -> Versions {
+    let (view, mut all) = (engine.view(shard).unwrap(), Versions::new());
+    while place < view.last_commit() {
+        let page = view.changes_after(place, &KeyRange::all(), 300).unwrap();
+        assert!(page.reached > place, "a page moves on");
+        place = versions(page, &mut all);
+    }
+    all
+}
+
+/// Entries that end by cutting the shard, whose new half goes on with its past.
+fn cut_with_past(seed: u64, count: u64) -> Vec<Entry> {
+    let mut entries = cut(seed, count);
+    let split = Split { key: KEY.to_vec(), child: CHILD.0, range_epoch: 0, leader: 1 };
+    *entries.last_mut().unwrap() = order(count + 1, &Order::SplitWithPast(split));
+    entries
+}
+
+fn of(range: &KeyRange, mut all: Versions, after: Timestamp) -> Versions {
+    all.retain(|(place, key), _| range.contains(key) && *place > after);
+    all
+}
+
+#[tokio::test]
+async fn the_disk_tells_what_memory_told_also_after_a_split_and_to_another_node() {
+    for seed in 81..87 {
+        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (engine, mut whole) = replica(dir.path(), HOUR);
+        let follower = engine.follow(SHARD).unwrap();
+        let entries = cut_with_past(seed, 200);
+        apply(&mut whole, &entries[..200]).await;
+        let mut told = Versions::new();
+        versions(follower.after(Timestamp(0), None, usize::MAX).unwrap(), &mut told);
+        assert_eq!(noted(&engine, SHARD, Timestamp(0)), told, "seed {seed}");
+        let middle = *told.keys().nth(told.len() / 2).map(|(place, _)| place).unwrap();
+        apply(&mut whole, &entries[200..]).await;
+
+        let mut half = machine(&engine, CHILD);
+        let stamp = Timestamp::from_millis(3_000_000);
+        reply_to(&half, &batch(1, stamp, &[put(b"k7", b"later")]));
+        let range = engine.view(CHILD).unwrap().range().clone();
+        let all = noted(&engine, CHILD, middle);
+        let (last, before) = (all.keys().last().unwrap().1.clone(), of(&range, told, middle));
+        assert_eq!((last.as_ref(), all.len()), (&b"k7"[..], before.len() + 1), "seed {seed}");
+        assert!(before.iter().all(|(at, value)| all.get(at) == Some(value)));
+
+        let receiver = open(other.path());
+        for node in [&engine, &receiver] {
+            node.note_level(LEASES).unwrap();
+            node.set_level(LEASES);
+        }
+        let spec = NewReplica { shard: SHARD, replica: ReplicaId(1), range, range_epoch: 0, retention: Duration::ZERO };
+        receiver.create(spec).unwrap();
+        let mut received = machine(&receiver, SHARD);
+        let (meta, view) = current(&mut half).await;
+        let view = receive(&receiver, &meta, view).await;
+        received.install_snapshot(&meta, SnapshotData::Received(view)).await.unwrap();
+        assert_eq!(noted(&receiver, SHARD, middle), all);
+        assert_eq!(receiver.holding(SHARD).unwrap().retention(), HOUR, "as where it came from");
+        assert_eq!(receiver.checksum(SHARD).unwrap(), engine.checksum(CHILD).unwrap());
+
+        // The old half goes, and with it nothing that the new one knows.
+        drop((whole, half, follower));
+        engine.destroy(SHARD).unwrap();
+        engine.flush().await.unwrap();
+        assert_eq!(noted(&engine, CHILD, middle), all);
+        engine.close().await;
+        drop(engine);
+        assert_eq!(noted(&open(dir.path()), CHILD, middle), all);
+    }
+}
+
+#[tokio::test]
+async fn what_is_not_noted_is_said_to_be_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut whole) = replica(dir.path(), HOUR);
+    apply(&mut whole, &cut(88, 60)).await;
+    let gone = |shard, place| match engine.view(shard).unwrap().changes_after(place, &KeyRange::all(), 1) {
+        Err(DataError::TooOld { oldest, .. }) => Some(oldest),
+        found => found.map(|_| None).unwrap(),
+    };
+    let cut_at = engine.view(CHILD).unwrap().last_commit();
+    assert_eq!(gone(CHILD, Timestamp(1)), Some(cut_at), "the entry that cut it says nothing of a past");
+    assert_eq!((gone(CHILD, cut_at), gone(SHARD, Timestamp(1))), (None, None));
+    join(&engine, &mut halves(&engine, whole), [62, 1], [1, 1]).await;
+    let joined_at = engine.view(SHARD).unwrap().last_commit();
+    assert_eq!((gone(SHARD, Timestamp(1)), gone(SHARD, joined_at)), (Some(joined_at), None));
+}
+
+/// A replica that is made anew begins with what is wanted by now, and must come to what the others hold.
+#[tokio::test]
+async fn the_retention_changes_at_one_entry_for_all_replicas() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let [(first, mut one), (second, mut other)] =
+        [replica(dirs[0].path(), Duration::ZERO), replica(dirs[1].path(), HOUR)];
+    let entries = recorded(89, 120);
+    let retain = |index, before: Duration, retention: Duration| {
+        let (before_ms, retention_ms) = (before.as_millis() as u64, retention.as_millis() as u64);
+        order(index, &Order::Retain { before_ms, retention_ms, epoch: index })
+    };
+    let changed = [&entries[..50], &[retain(51, Duration::ZERO, HOUR)], &entries[51..99]].concat();
+    apply(&mut one, &changed).await;
+    apply(&mut other, &changed).await;
+    assert_eq!(first.checksum(SHARD).unwrap(), second.checksum(SHARD).unwrap());
+    let kept = first.view(SHARD).unwrap();
+    assert!(kept.safepoint() < kept.last_commit());
+    assert!(!noted(&first, SHARD, kept.safepoint()).is_empty());
+    let late = Order::Retain { before_ms: 1, retention_ms: 0, epoch: 51 };
+    apply(&mut one, &[order(100, &late)]).await;
+    assert_eq!(first.holding(SHARD).unwrap().retention(), HOUR, "of an older catalog");
+    apply(&mut one, &[retain(101, HOUR, Duration::ZERO), entries[101].clone()]).await;
+    let gone = first.view(SHARD).unwrap();
+    assert_eq!(gone.safepoint(), gone.last_commit());
+}
+
+#[tokio::test]
+async fn what_was_there_before_is_told_or_that_nobody_knows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = replica(dir.path(), HOUR);
+    let follower = engine.follow(SHARD).unwrap();
+    let stamp = |second| Timestamp::from_millis(second * 1000);
+    let delete = Command { operations: vec![Operation::Delete { key: b"a" }], ..put(b"a", b"") };
+    let commands = [put(b"a", b"1"), put(b"a", b"2"), delete, put(b"a", b"3")];
+    for (at, command) in (1..).zip(&commands) {
+        reply_to(&machine, &batch(at, stamp(at), std::slice::from_ref(command)));
+    }
+    let changes = follower.after(Timestamp(0), None, usize::MAX).unwrap().changes;
+    let replaced = |some| engine.view(SHARD).unwrap().replaced(some, usize::MAX);
+    let before = replaced(&changes[1..]).unwrap().into_iter().map(|before| before.map(|before| before.value));
+    assert_eq!(before.collect::<Vec<_>>(), [Some("1".into()), Some("2".into()), None]);
+    assert_eq!(engine.view(SHARD).unwrap().replaced(&changes[1..], 1).unwrap().len(), 1, "no more than fits");
+    reply_to(&machine, &batch(5, stamp(3602), &[]));
+    reply_to(&machine, &batch(6, stamp(3602), &[put(b"b", b"1")]));
+    assert!(matches!(replaced(&changes[1..2]), Err(DataError::TooOld { .. })));
+    assert!(replaced(&changes[2..3]).is_ok());
+}
+
+/// Whoever leads knows what lives by a lease, and nothing that does not any more.
+#[tokio::test]
+async fn what_is_deleted_or_written_again_is_no_more_kept_for_a_lease() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = replica(dir.path(), Duration::ZERO);
+    let (leased, lease) = (Arc::clone(&engine.holding(SHARD).unwrap().leased), kv_proto::ids::LeaseId(7));
+    let with =
+        |key, expiry| Command { operations: vec![Operation::PutUntil { key, value: b"v", expiry }], ..put(key, b"") };
+    leased.begin();
+    let delete = Command { operations: vec![Operation::Delete { key: b"a" }], ..put(b"a", b"") };
+    let kept = [with(b"a", Expiry::With(lease)), with(b"b", Expiry::With(lease)), with(b"c", Expiry::With(lease))];
+    reply_to(&machine, &batch(1, Timestamp(1), &kept));
+    assert_eq!(leased.kept(lease).len(), 3);
+    reply_to(&machine, &batch(2, Timestamp(2), &[delete, with(b"b", Expiry::After(9))]));
+    assert_eq!(leased.kept(lease), ["c"]);
+    let release = Command { operations: vec![Operation::Release { key: b"c", lease }], ..put(b"c", b"") };
+    reply_to(&machine, &batch(3, Timestamp(3), &[release]));
+    assert!(leased.keeping().is_empty());
+    // One that was read, and deleted before all was.
+    leased.begin();
+    reply_to(&machine, &batch(4, Timestamp(4), &[with(b"d", Expiry::With(lease))]));
+    let delete = Command { operations: vec![Operation::Delete { key: b"d" }], ..put(b"d", b"") };
+    reply_to(&machine, &batch(5, Timestamp(5), &[delete]));
+    leased.found(vec![(Bytes::from_static(b"d"), Ends::With(lease))]);
+    assert!(leased.keeping().is_empty());
+}

@@ -1,0 +1,153 @@
+//! Whoever takes in the changes of a replica, from any place on, has what the replica has.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::merge::{halves, join};
+use super::snapshots::{current, receive};
+use super::split::{CHILD, KEY, cut, keys_of};
+use super::*;
+use crate::data_engine::{Changes, Follower, Gap};
+use crate::state_machine::SnapshotData;
+
+/// Keys with their values, as a follower has them.
+type Copy = BTreeMap<Bytes, Bytes>;
+
+fn take_in(copy: &mut Copy, found: Changes) -> Timestamp {
+    for change in found.changes {
+        match change.version {
+            Some(version) => copy.insert(change.key, version.value),
+            None => copy.remove(&change.key),
+        };
+    }
+    found.reached
+}
+
+/// Everything after a place, in small portions.
+fn catch_up(copy: &mut Copy, follower: &Follower, mut place: Timestamp) -> Timestamp {
+    loop {
+        let found = follower.after(place, None, 300).unwrap();
+        let is_all = found.reached == follower.reached();
+        place = take_in(copy, found);
+        if is_all {
+            return place;
+        }
+    }
+}
+
+/// Without keys that have expired and were not removed: nobody has been told of these.
+fn state(engine: &DataEngine, shard: ShardId) -> Copy {
+    keys_of(engine, shard).into_iter().collect()
+}
+
+#[tokio::test]
+async fn what_a_follower_takes_in_is_what_the_replica_holds() {
+    for seed in 61..71 {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
+        let follower = engine.follow(SHARD).unwrap();
+        let entries = recorded(seed, 300);
+        let (mut copy, mut place) = (Copy::new(), Timestamp(0));
+        for some in entries.chunks(37) {
+            apply(&mut machine, some).await;
+            place = catch_up(&mut copy, &follower, place);
+            let held = state(&engine, SHARD);
+            assert!(held.iter().all(|(key, value)| copy.get(key) == Some(value)), "seed {seed}");
+        }
+        let again = follower.after(Timestamp(0), None, usize::MAX).unwrap().changes;
+        assert!(again.is_sorted_by_key(|change| change.place));
+        for commit in again.chunk_by(|one, other| one.place == other.place) {
+            let keys: std::collections::BTreeSet<_> = commit.iter().map(|change| &change.key).collect();
+            assert_eq!(keys.len(), commit.len(), "a key that one command writes twice changes once");
+        }
+    }
+}
+
+#[tokio::test]
+async fn who_followed_a_shard_goes_on_in_the_half_that_was_cut_off_and_after_both_are_joined() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
+    let follower = engine.follow(SHARD).unwrap();
+    let entries = cut(72, 100);
+    apply(&mut whole, &entries[..60]).await;
+    let mut copy = Copy::new();
+    let place = catch_up(&mut copy, &follower, Timestamp(0));
+    apply(&mut whole, &entries[60..]).await;
+
+    let found = follower.after(place, None, usize::MAX).unwrap();
+    assert_eq!(&found.range.end()[..], KEY, "what comes after may lack keys of the other half");
+    let half = engine.follow(CHILD).unwrap();
+    let of_half = half.after(place, None, usize::MAX).unwrap();
+    assert_eq!(&of_half.range.start()[..], KEY);
+    for mut found in [found, of_half] {
+        found.changes.retain(|change| found.range.contains(&change.key));
+        take_in(&mut copy, found);
+    }
+    let both = [state(&engine, SHARD), state(&engine, CHILD)];
+    assert!(both.iter().flatten().all(|(key, value)| copy.get(key) == Some(value)));
+
+    let mut halves = halves(&engine, whole);
+    let stamp = Timestamp::from_millis(3_000_000);
+    reply_to(&halves[1], &batch(1, stamp, &[put(b"k7", b"before")]));
+    let last = half.reached();
+    join(&engine, &mut halves, [102, 3], [1, 1]).await;
+    reply_to(&halves[0], &batch(103, stamp, &[put(b"k7", b"after")]));
+    let range = half.after(last, None, 1).unwrap().range;
+    let after = follower.after(last, Some(&range), usize::MAX).unwrap();
+    let values: Vec<_> = after.changes.into_iter().filter_map(|change| Some(change.version?.value)).collect();
+    assert_eq!(values, ["after"]);
+    assert_eq!(follower.after(place, Some(&range), 1).unwrap_err(), Gap::Since(last), "only the other shard knew it");
+    assert!(follower.after(place, Some(&KeyRange::new("a", "b").unwrap()), 1).is_ok());
+
+    drop(halves);
+    engine.destroy(CHILD).unwrap();
+    assert_eq!(half.after(last, None, 1).unwrap_err(), Gap::Ended);
+}
+
+/// The usual merge is of shards that nobody writes to.
+#[tokio::test]
+async fn who_followed_a_quiet_shard_misses_nothing_when_a_busy_one_takes_its_keys_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
+    apply(&mut whole, &cut(74, 100)).await;
+    let (quiet, mut halves) = (engine.follow(CHILD).unwrap(), halves(&engine, whole));
+    let (place, range) = (quiet.reached(), engine.view(CHILD).unwrap().range().clone());
+    let stamp = Timestamp::from_millis(9_000_000);
+    reply_to(&halves[0], &batch(102, stamp, &[put(b"a", b"busy")]));
+    // Nobody follows the busy one yet.
+    engine.holding(SHARD).unwrap().tail.end();
+    join(&engine, &mut halves, [103, 1], [1, 1]).await;
+    reply_to(&halves[0], &batch(104, stamp, &[put(b"k7", b"after"), put(b"b", b"other")]));
+    let busy = engine.follow(SHARD).unwrap();
+    assert_eq!(busy.knows(place, &range), Ok(()));
+    let mut found = busy.after(place, Some(&range), usize::MAX).unwrap().changes;
+    found.retain(|change| range.contains(&change.key));
+    assert_eq!(found.len(), 1);
+    assert!(busy.knows(place, &KeyRange::all()).is_err(), "what else the busy one changed is not known");
+}
+
+#[tokio::test]
+async fn nothing_is_kept_for_nobody_and_what_is_not_known_is_said() {
+    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (_leader, mut leading) = replica(from.path(), Duration::ZERO);
+    let (engine, mut machine) = replica(to.path(), Duration::ZERO);
+    let entries = recorded(73, 200);
+    // As if it had begun long ago.
+    engine.holding(SHARD).unwrap().tail.end();
+    apply(&mut machine, &entries[..50]).await;
+    let begun = engine.view(SHARD).unwrap().last_commit();
+    let mut follower = engine.follow(SHARD).unwrap();
+    assert_eq!(follower.after(Timestamp(0), None, 1).unwrap_err(), Gap::Since(begun));
+    apply(&mut machine, &entries[50..80]).await;
+    follower.news().await;
+    assert!(!follower.after(begun, None, 1).unwrap().changes.is_empty());
+
+    apply(&mut leading, &entries).await;
+    let (meta, view) = current(&mut leading).await;
+    let received = receive(&engine, &meta, view).await;
+    machine.install_snapshot(&meta, SnapshotData::Received(received)).await.unwrap();
+    let now = follower.reached();
+    assert_eq!(follower.after(begun, None, 1).unwrap_err(), Gap::Since(now), "a snapshot does not say what led there");
+    assert!(follower.after(now, None, 1).unwrap().changes.is_empty());
+}

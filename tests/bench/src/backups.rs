@@ -1,0 +1,189 @@
+//! Backups beside a load: how fast keys are copied and come back, what that costs others meanwhile, and how far behind an archive is.
+//!
+//! Not here: whether all of it is right (`tests/tests/backup.rs`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use kv_backup::archiving::{Told, archive};
+use kv_backup::create::{self, create};
+use kv_backup::listing::{Wanted, find};
+use kv_backup::progress::Progress;
+use kv_backup::restore::{self, restore};
+use kv_backup::target::Target;
+use kv_client::latest::admin::CreateKeyspaceRequest;
+use kv_client::{Client, Keyspace};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use tokio::task::JoinSet;
+
+use crate::record::{Backups, rounded};
+
+const KEYS: u64 = 1_000_000;
+const BATCH: u64 = 100;
+const VALUE_BYTES: usize = 128;
+/// Of one shard, with history.
+const NAME: &str = "copied";
+/// Together they keep the nodes busy, but none of them waiting for a processor: that would be measured as well.
+const WRITERS: u64 = 16;
+/// Between two writes of one.
+const BETWEEN: Duration = Duration::from_millis(5);
+const ROUND: Duration = Duration::from_secs(15);
+/// Rounds alone, during backups, and while changes are archived.
+const ROUNDS: usize = 2;
+
+/// Work on a thread of its own, as another process would do it, until it is told to stop.
+struct Beside<T> {
+    stop: Arc<AtomicBool>,
+    thread: std::thread::JoinHandle<Result<T>>,
+}
+
+impl<T: Send + 'static> Beside<T> {
+    fn start<F: Future<Output = Result<T>>>(
+        endpoints: Vec<String>,
+        work: impl FnOnce(Client, Arc<AtomicBool>) -> F + Send + 'static,
+    ) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let stopped = Arc::clone(&stop);
+        let thread = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(async { work(Client::connect(endpoints).await?, stopped).await })
+        });
+        Self { stop, thread }
+    }
+
+    async fn end(self) -> Result<T> {
+        self.stop.store(true, Ordering::Relaxed);
+        let ended = tokio::task::spawn_blocking(|| self.thread.join()).await?;
+        ended.map_err(|_| anyhow::anyhow!("it panicked"))?
+    }
+}
+
+/// One run.
+pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
+    let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    let request = CreateKeyspaceRequest { name: NAME.into(), shards: 1, retention_seconds: 600, ..Default::default() };
+    client.admin().latest().create_keyspace(request).await?;
+    let keyspace = client.keyspace(NAME);
+    let loaded = load(&keyspace).await?;
+    let dir = tempfile::tempdir()?;
+    let name = dir.path().display().to_string();
+    let target = Target::open(&name, true)?;
+    let only = vec![NAME.to_owned()];
+    let options = create::Options { keyspaces: only.clone(), ..create::Options::default() };
+    let begun = Instant::now();
+    create(&client, &target, &options, &Progress::default()).await?;
+    let copied = begun.elapsed();
+    let manifest = find(&target, Wanted { keyspaces: &only, ..Wanted::default() }).await?;
+    let renamed = [(NAME.to_owned(), "again".to_owned())].into();
+    let asked = restore::Options { keyspaces: only, renamed, ..restore::Options::default() };
+    let begun = Instant::now();
+    let restored = restore(&client, &target, manifest, &asked, &Progress::default()).await?;
+    let came_back = begun.elapsed();
+    ensure!(format!("{restored:?}").contains(&KEYS.to_string()), "{restored:?}");
+
+    let (mut alone, mut during, mut archived, mut behind) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    write(&keyspace, Duration::from_secs(3)).await?;
+    for _ in 0..ROUNDS {
+        alone.extend(write(&keyspace, ROUND).await?);
+        let (of_backups, options) = (target.clone(), options.clone());
+        let backups = Beside::start(endpoints.clone(), |client, stop| async move {
+            while !stop.load(Ordering::Relaxed) {
+                create(&client, &of_backups, &options, &Progress::default()).await?;
+            }
+            Ok(())
+        });
+        during.extend(write(&keyspace, ROUND).await?);
+        backups.end().await?;
+        let of_archive = target.clone();
+        let archiving = Beside::start(endpoints.clone(), |client, stop| follow(client, of_archive, stop));
+        archived.extend(write(&keyspace, ROUND).await?);
+        behind.extend(archiving.end().await?);
+    }
+    client.close().await;
+    cluster.discard().await?;
+    let [alone, during, archived] = [alone, during, archived].map(|mut all: Vec<f64>| {
+        all.sort_unstable_by(f64::total_cmp);
+        all
+    });
+    let at = |sorted: &[f64], part: usize| {
+        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("something was measured")
+    };
+    let per_second = |took: Duration| rounded(KEYS as f64 / took.as_secs_f64());
+    let found = Backups {
+        keys: KEYS,
+        loaded_per_second: per_second(loaded),
+        copied_per_second: per_second(copied),
+        restored_per_second: per_second(came_back),
+        alone_p50_ms: at(&alone, 50)?,
+        alone_p99_ms: at(&alone, 99)?,
+        during_p50_ms: at(&during, 50)?,
+        during_p99_ms: at(&during, 99)?,
+        archived_p50_ms: at(&archived, 50)?,
+        archived_p99_ms: at(&archived, 99)?,
+        behind_seconds: behind.into_iter().map(rounded).fold(0.0, f64::max),
+    };
+    eprintln!("  {found:?}");
+    Ok(found)
+}
+
+/// How long one client takes that writes batches one after the other.
+async fn load(keyspace: &Keyspace) -> Result<Duration> {
+    let begun = Instant::now();
+    for first in (0..KEYS).step_by(usize::try_from(BATCH)?) {
+        let keys = first..first + BATCH;
+        keys.fold(keyspace.batch(), |batch, key| batch.put(format!("{key:012}"), [b'v'; VALUE_BYTES])).await?;
+    }
+    Ok(begun.elapsed())
+}
+
+/// How many seconds of writes an archive lacked, each time just before it had more.
+async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result<Vec<f64>> {
+    let behind = std::cell::RefCell::new((None, Vec::new()));
+    let told = |told: Told<'_>| {
+        if let Told::Reached(at) = told {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+            let (last, found) = &mut *behind.borrow_mut();
+            found.extend(last.map(|last: f64| now - last));
+            *last = Some(at.millis() as f64 / 1e3);
+        }
+    };
+    let stopped = async {
+        while !stop.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let only = [NAME.to_owned()];
+    tokio::select! {
+        ended = archive(&client, &target, &only, Duration::from_secs(5), &told) => ended?,
+        () = stopped => {}
+    }
+    Ok(behind.into_inner().1)
+}
+
+/// Milliseconds that each write took.
+async fn write(keyspace: &Keyspace, time: Duration) -> Result<Vec<f64>> {
+    let (until, mut writers) = (Instant::now() + time, JoinSet::new());
+    for writer in 0..WRITERS {
+        let keyspace = keyspace.clone();
+        writers.spawn(async move {
+            let mut took = Vec::new();
+            while Instant::now() < until {
+                let number = (took.len() as u64 * 7919 + writer * 104_729) % KEYS;
+                let begun = Instant::now();
+                keyspace.put(format!("{number:012}"), [b'w'; VALUE_BYTES]).await?;
+                took.push(begun.elapsed().as_secs_f64() * 1e3);
+                tokio::time::sleep(BETWEEN).await;
+            }
+            Ok::<_, kv_client::Error>(took)
+        });
+    }
+    let mut all = Vec::new();
+    while let Some(written) = writers.join_next().await {
+        all.extend(written??);
+    }
+    Ok(all)
+}

@@ -1,0 +1,308 @@
+//! Puts while thousands watch: what that costs them, and how soon the watches are told. On a cluster of ours and on etcd in turns.
+//!
+//! Not here: whether all is told (`tests/tests/watch.rs`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::Consistency;
+use kv_load::{ClusterTarget, Operation, Target};
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::start_watch::Keys;
+use kv_proto::pb::v1::watch_request::Request;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{StartWatch, WatchRequest};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use rand::RngExt as _;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::etcd::{Etcd, Spread};
+use crate::etcd_client;
+use crate::footprint::{pids, raise, resident};
+use crate::record::{Watched, WatchedSystem, rounded};
+
+/// Of each stream.
+const WATCHES: u64 = 100;
+/// One stream in so many is read by nobody. Its watches are of all keys.
+const STALLED_ONE_IN: u64 = 10;
+const PREFIX: &str = "watched/";
+/// The first key behind all of them.
+const BEHIND: &str = "watched0";
+const WRITERS: usize = 64;
+/// Between two writes of one: the nodes are busy, and nobody waits for a processor.
+const BETWEEN: Duration = Duration::from_millis(10);
+const VALUE_BYTES: usize = 128;
+
+/// The values that a stream of watches is told, which goes on for as long as this is kept.
+type Told = BoxStream<'static, Result<Vec<Bytes>>>;
+
+/// How much is measured.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Extent {
+    /// There is a key for each watch, and most are of one.
+    pub(crate) streams: u64,
+    /// Without watches and with them in turn.
+    pub(crate) rounds: u64,
+    pub(crate) round: Duration,
+}
+
+impl Extent {
+    fn keys(self) -> u64 {
+        self.streams * WATCHES
+    }
+
+    fn stalled(self) -> u64 {
+        self.streams / STALLED_ONE_IN
+    }
+}
+
+/// Which keys a watch is of.
+#[derive(Clone, Debug)]
+enum Which {
+    One(String),
+    All,
+}
+
+/// Whose protocol.
+#[derive(Clone, Copy)]
+enum Protocol {
+    Kv,
+    Etcd,
+}
+
+/// One system under the load, and what was measured of it so far.
+struct System<T> {
+    protocol: Protocol,
+    extent: Extent,
+    /// One connection or client each.
+    targets: Vec<T>,
+    addresses: Vec<String>,
+    pids: Vec<u32>,
+    /// Milliseconds of writes without watches, ...
+    alone: Vec<f64>,
+    /// ... of writes with them, ...
+    watched: Vec<f64>,
+    /// ... and from when a write was sent until its watch was told.
+    told: Vec<f64>,
+    /// Memory of each node, in MiB.
+    before: Vec<f64>,
+    most: Vec<f64>,
+}
+
+fn key(number: u64) -> String {
+    format!("{PREFIX}{number:06}")
+}
+
+/// One run; both systems are there all the time and are asked in turns.
+pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd>) -> Result<Watched> {
+    let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
+    let client = cluster.client().await?;
+    let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
+    let began = Instant::now();
+    let mut kv =
+        System::begin((Protocol::Kv, extent), vec![target], cluster.endpoints(), pids(&cluster), began).await?;
+    let mut other = match etcd {
+        None => None,
+        Some(etcd) => {
+            let targets = etcd.targets(Spread::Members, false).await?;
+            Some(System::begin((Protocol::Etcd, extent), targets, etcd.addresses().to_vec(), etcd.pids(), began).await?)
+        }
+    };
+    for _ in 0..extent.rounds {
+        kv.round(began).await?;
+        if let Some(other) = &mut other {
+            other.round(began).await?;
+        }
+    }
+    client.close().await;
+    cluster.discard().await?;
+    let etcd = other.map(System::found).transpose()?;
+    let found = Watched { watches: extent.keys(), stalled: extent.stalled() * WATCHES, kv: kv.found()?, etcd };
+    eprintln!("  {found:?}");
+    Ok(found)
+}
+
+impl<T: Target> System<T> {
+    async fn begin(
+        (protocol, extent): (Protocol, Extent),
+        targets: Vec<T>,
+        addresses: Vec<String>,
+        pids: Vec<u32>,
+        began: Instant,
+    ) -> Result<Self> {
+        let (alone, watched, told) = (Vec::new(), Vec::new(), Vec::new());
+        let mut system = Self {
+            protocol,
+            extent,
+            targets,
+            addresses,
+            pids,
+            alone,
+            watched,
+            told,
+            before: Vec::new(),
+            most: Vec::new(),
+        };
+        system.write(began, Duration::from_secs(2)).await?;
+        system.before = resident(&system.pids)?;
+        system.most.clone_from(&system.before);
+        Ok(system)
+    }
+
+    async fn round(&mut self, began: Instant) -> Result<()> {
+        self.alone.extend(self.write(began, self.extent.round).await?);
+        let ended = Arc::new(AtomicBool::new(false));
+        let (mut readers, mut stalled) = (JoinSet::new(), Vec::new());
+        for number in 0..self.extent.streams {
+            let told = self.open(number).await?;
+            if number < self.extent.stalled() {
+                stalled.push(told);
+            } else {
+                readers.spawn(read(told, began, Arc::clone(&ended)));
+            }
+        }
+        self.watched.extend(self.write(began, self.extent.round).await?);
+        raise(&mut self.most, resident(&self.pids)?);
+        ended.store(true, Ordering::Relaxed);
+        // One more change for each wakes those that read.
+        let last = stream::iter(0..self.extent.keys())
+            .map(|number| self.put(usize::try_from(number).unwrap_or(0), key(number), vec![0; 8]));
+        last.buffer_unordered(WRITERS).try_collect::<Vec<()>>().await?;
+        while let Some(read) = readers.join_next().await {
+            self.told.extend(read??);
+        }
+        Ok(())
+    }
+
+    /// By one of the targets in turn.
+    fn put(&self, turn: usize, key: String, value: Vec<u8>) -> impl Future<Output = Result<()>> + Send + use<T> {
+        let target = self.targets.get(turn % self.targets.len().max(1)).cloned();
+        async move {
+            let target = target.context("there are targets")?;
+            let put = target.operate(Operation::Put(key.into(), value.into())).await;
+            put.map(drop).map_err(|error| anyhow::anyhow!("{error}"))
+        }
+    }
+
+    /// Milliseconds that each write took.
+    async fn write(&self, began: Instant, time: Duration) -> Result<Vec<f64>> {
+        let until = Instant::now() + time;
+        let writers = (0..WRITERS).map(|writer| async move {
+            let mut took = Vec::new();
+            while Instant::now() < until {
+                let sent = Instant::now();
+                let mut value = vec![b'v'; VALUE_BYTES];
+                let nanos = u64::try_from((sent - began).as_nanos())?;
+                value.splice(..8, nanos.to_be_bytes());
+                let number = rand::rng().random_range(0..self.extent.keys());
+                self.put(writer, key(number), value).await?;
+                took.push(sent.elapsed().as_secs_f64() * 1e3);
+                tokio::time::sleep(BETWEEN).await;
+            }
+            Ok::<_, anyhow::Error>(took)
+        });
+        Ok(futures::future::try_join_all(writers).await?.concat())
+    }
+
+    /// Begins the watches of a stream, and waits until they have.
+    async fn open(&self, number: u64) -> Result<Told> {
+        let node = usize::try_from(number)? % self.addresses.len().max(1);
+        let address = self.addresses.get(node).context("there are nodes")?;
+        let which =
+            |watch| if number < self.extent.stalled() { Which::All } else { Which::One(key(number * WATCHES + watch)) };
+        let watches: Vec<_> = (0..WATCHES).map(which).collect();
+        match self.protocol {
+            Protocol::Kv => open_kv(address, watches).await,
+            Protocol::Etcd => {
+                let range = |which| match which {
+                    Which::One(key) => (key.into(), Bytes::new()),
+                    Which::All => (PREFIX.into(), BEHIND.into()),
+                };
+                etcd_client::watch(address, watches.into_iter().map(range).collect()).await
+            }
+        }
+    }
+
+    fn found(self) -> Result<WatchedSystem> {
+        let sorted = |mut all: Vec<f64>| {
+            all.sort_unstable_by(f64::total_cmp);
+            all
+        };
+        let [alone, watched, told] = [self.alone, self.watched, self.told].map(sorted);
+        let at = |sorted: &[f64], part: usize| {
+            sorted.get(sorted.len() * part / 100).copied().map(rounded).context("something was measured")
+        };
+        let grown = self.before.iter().zip(&self.most).map(|(before, most)| rounded(most - before));
+        Ok(WatchedSystem {
+            writes_per_second: rounded(
+                watched.len() as f64 / (self.extent.round.as_secs_f64() * self.extent.rounds as f64),
+            ),
+            alone_p50_ms: at(&alone, 50)?,
+            alone_p99_ms: at(&alone, 99)?,
+            watched_p50_ms: at(&watched, 50)?,
+            watched_p99_ms: at(&watched, 99)?,
+            told: u64::try_from(told.len())?,
+            told_p50_ms: at(&told, 50)?,
+            told_p99_ms: at(&told, 99)?,
+            node_mib: grown.fold(0.0, f64::max),
+        })
+    }
+}
+
+async fn open_kv(address: &str, watches: Vec<Which>) -> Result<Told> {
+    let mut client = KvServiceClient::connect(format!("http://{address}")).await?;
+    let (requests, sent) = mpsc::channel(watches.len());
+    let mut waiting = watches.len();
+    for (watch_id, which) in (1..).zip(watches) {
+        let keys = Some(match which {
+            Which::One(key) => Keys::Key(key.into()),
+            Which::All => Keys::Prefix(PREFIX.into()),
+        });
+        let start = Some(Request::Start(StartWatch { keys, ..Default::default() }));
+        requests.try_send(WatchRequest { watch_id, request: start })?;
+    }
+    let mut answers = client.watch(ReceiverStream::new(sent)).await?.into_inner();
+    while waiting > 0 {
+        match answers.message().await?.and_then(|answer| answer.response).context("the stream ended")? {
+            Response::Started(_) => waiting -= 1,
+            Response::Changes(_) => {}
+            Response::Ended(failure) => anyhow::bail!("{}", failure.message),
+        }
+    }
+    // The stream ends once there can be no more requests.
+    let told = stream::try_unfold((answers, requests), |(mut answers, requests)| async move {
+        let Some(answer) = answers.message().await? else { return Ok(None) };
+        let changes = if let Some(Response::Changes(changes)) = answer.response { changes.changes } else { Vec::new() };
+        let values = changes.into_iter().filter_map(|change| Some(change.entry?.value)).collect();
+        Ok(Some((values, (answers, requests))))
+    });
+    Ok(told.boxed())
+}
+
+/// Milliseconds from when each write was sent until the watch was told, until there is nothing more to come.
+async fn read(mut told: Told, began: Instant, ended: Arc<AtomicBool>) -> Result<Vec<f64>> {
+    let (mut took, mut last) = (Vec::new(), 0);
+    while let Some(values) = told.try_next().await? {
+        for value in values {
+            let nanos = value.first_chunk().map_or(0, |sent| u64::from_be_bytes(*sent));
+            if nanos > 0 {
+                took.push((began.elapsed() - Duration::from_nanos(nanos)).as_secs_f64() * 1e3);
+            } else if ended.load(Ordering::Relaxed) {
+                last += 1;
+            }
+        }
+        if last == WATCHES {
+            return Ok(took);
+        }
+    }
+    ensure!(last == WATCHES, "a stream of watches ended");
+    Ok(took)
+}

@@ -1,0 +1,79 @@
+//! Property: what somebody writes has a higher version than all that they had been told of before, in whichever shards: a state at one
+//! timestamp that shows an effect also shows its cause.
+//!
+//! Invariants: only what a process was told itself counts as a cause. Nothing is promised of clocks that are far off: a history is judged up to its
+//! first fault of clocks.
+//!
+//! Not here: the order within one shard (monotonic_commits); that a state at one timestamp is whole (consistent_cut).
+
+use std::collections::HashMap;
+
+use crate::history::{Fault, History, Operation};
+use crate::violation::Violation;
+
+const PROPERTY: &str = "causal_cut";
+
+/// When a clock was set wrong first.
+fn sound_until(history: &History) -> u64 {
+    let of_clocks = |fault: &&Fault| ["clock", "drift"].iter().any(|kind| fault.what.starts_with(kind));
+    history.faults.iter().filter(of_clocks).map(|fault| fault.at).min().unwrap_or(u64::MAX)
+}
+
+/// Judges each process; how many of its writes came after something it had been told, and what is wrong.
+#[must_use]
+pub fn check(history: &History) -> (usize, Vec<Violation>) {
+    let until = sound_until(history);
+    let mut operations: Vec<&Operation> =
+        history.operations.iter().filter(|operation| operation.complete.is_some_and(|at| at < until)).collect();
+    operations.sort_by_key(|operation| operation.invoke);
+    let mut told: HashMap<u64, u64> = HashMap::new();
+    let (mut judged, mut violations) = (0, Vec::new());
+    for operation in operations {
+        let told = told.entry(operation.process).or_default();
+        if let Some(version) = operation.outcome.written().filter(|_| *told > 0) {
+            judged += 1;
+            if version <= *told {
+                let Operation { process, invoke, .. } = operation;
+                let what =
+                    format!("process {process} wrote version {version} at {invoke}, after it was told of {told}");
+                violations.push(Violation::new(PROPERTY, what));
+            }
+        }
+        *told = operation.outcome.latest().max(*told);
+    }
+    (judged, violations)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{Call, Outcome, Versioned};
+
+    fn operation(process: u64, invoke: u64, outcome: Outcome) -> Operation {
+        let call = Call::read(&format!("key {invoke}"));
+        Operation { process, shard: Some(invoke), invoke, complete: Some(invoke + 1), call, outcome }
+    }
+
+    fn found(version: u64) -> Outcome {
+        Outcome::Found { entry: Some(Versioned { value: String::new(), version }) }
+    }
+
+    fn judged(operations: Vec<Operation>) -> (usize, usize) {
+        let (judged, violations) = check(&History { operations, ..History::default() });
+        (judged, violations.len())
+    }
+
+    #[test]
+    fn an_effect_that_is_before_its_cause_is_caught() {
+        let written = |version| Outcome::Written { version };
+        let effect = |version| vec![operation(1, 1, found(7)), operation(1, 3, written(version))];
+        assert_eq!(judged(effect(8)), (1, 0));
+        assert_eq!(judged(effect(7)), (1, 1));
+        assert_eq!(judged(vec![operation(1, 3, written(4)), operation(1, 1, written(5))]), (1, 1), "of writes as well");
+    }
+
+    #[test]
+    fn what_others_were_told_is_no_cause() {
+        assert_eq!(judged(vec![operation(1, 1, found(7)), operation(2, 3, Outcome::Written { version: 6 })]), (0, 0));
+    }
+}

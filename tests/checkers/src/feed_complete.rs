@@ -1,0 +1,419 @@
+//! Property: whoever watches is told every change of its keys once, each key's in the order of their versions, and what one request
+//! changed in a shard together. Where that cannot be it is told so and begins anew; what it was told before still holds.
+//!
+//! Keys of one hash tag always share a shard: of these it is known what has to come together.
+//!
+//! Invariants: a write of unknown outcome may be told or not, but once at most; one that was asked for before a watch began may be missing, unless
+//! something older of its key was told.
+//!
+//! Not here: what reads see (linearizability).
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use crate::history::{Call, Change, Fate, Feed, History, News, Outcome, Watched};
+use crate::known_writes::{hash_tag, written};
+use crate::violation::Violation;
+
+const PROPERTY: &str = "feed_complete";
+
+/// Faults told of one watcher: each further one most likely has the same cause.
+const TOLD: usize = 5;
+
+/// Judges all watchers; how many changes they were told, and what is wrong.
+#[must_use]
+pub fn check(history: &History) -> (usize, Vec<Violation>) {
+    if history.feeds.is_empty() {
+        return (0, Vec::new());
+    }
+    let requests = requests(history);
+    let keys = by_key(&requests);
+    let (mut judged, mut violations) = (0, Vec::new());
+    for feed in &history.feeds {
+        let heard = Heard::of(feed);
+        judged +=
+            heard.told.iter().filter(|(key, _)| keys.contains_key(*key)).map(|(_, told)| told.len()).sum::<usize>();
+        let failed = feed.news.iter().filter_map(|news| match news {
+            News::Failed { reason } => Some(format!("the watch failed: {reason}")),
+            News::Began { .. } | News::Commit { .. } | News::Collected => None,
+        });
+        let wrong = watched(&keys, &feed.of)
+            .filter_map(|(key, writes)| Some(format!("key {key}: {}", heard.judge(key, writes)?)));
+        let faults = failed.chain(wrong).chain(parted(feed, &requests, &keys));
+        let name = |fault| format!("process {}, which watches {:?}: {fault}", feed.process, feed.of);
+        violations.extend(faults.take(TOLD).map(|fault| Violation::new(PROPERTY, name(fault))));
+    }
+    (judged, violations)
+}
+
+/// What a write leaves of a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Left<'h> {
+    Nothing,
+    Value(&'h str),
+    Count(u64),
+}
+
+impl Left<'_> {
+    fn is(self, told: Option<&str>) -> bool {
+        match self {
+            Self::Nothing => told.is_none(),
+            Self::Value(value) => told == Some(value),
+            Self::Count(count) => told.is_some_and(|told| told.parse() == Ok(count)),
+        }
+    }
+}
+
+/// A request that wrote, or tried to.
+struct Request<'h> {
+    invoke: u64,
+    fate: Fate,
+    version: Option<u64>,
+    writes: Vec<(&'h str, Left<'h>)>,
+}
+
+/// Refusals wrote nothing.
+fn requests(history: &History) -> Vec<Request<'_>> {
+    let operations = history.operations.iter().map(|operation| {
+        let mut writes: Vec<_> = written(operation)
+            .into_iter()
+            .map(|(key, value)| (key, value.map_or(Left::Nothing, Left::Value)))
+            .collect();
+        if let (Call::Increment { key, from }, false) =
+            (&operation.call, matches!(operation.outcome, Outcome::Refused { .. }))
+        {
+            writes.push((key, Left::Count(from + 1)));
+        }
+        (operation.invoke, &operation.outcome, writes)
+    });
+    let transactions = history.transactions.iter().map(|one| {
+        let writes = one.writes.iter().map(|(key, value)| (key.as_str(), Left::Value(value)));
+        (one.invoke, &one.outcome, writes.collect())
+    });
+    let all = operations.chain(transactions).filter(|(_, _, writes): &(_, _, Vec<_>)| !writes.is_empty());
+    all.map(|(invoke, outcome, writes)| Request { invoke, fate: outcome.fate(), version: outcome.written(), writes })
+        .collect()
+}
+
+/// A write to one key, and its request's place among all.
+#[derive(Clone, Copy)]
+struct Write<'h> {
+    request: usize,
+    invoke: u64,
+    left: Left<'h>,
+}
+
+/// The writes to one key.
+#[derive(Default)]
+struct Writes<'h> {
+    /// Those that were acknowledged, by their versions.
+    known: BTreeMap<u64, Write<'h>>,
+    /// Of unknown outcome.
+    perhaps: Vec<Write<'h>>,
+}
+
+type Keys<'h> = BTreeMap<&'h str, Writes<'h>>;
+
+fn by_key<'h>(requests: &[Request<'h>]) -> Keys<'h> {
+    let mut keys = Keys::new();
+    for (request, Request { invoke, fate, version, writes }) in requests.iter().enumerate() {
+        for (key, left) in writes {
+            let write = Write { request, invoke: *invoke, left: *left };
+            let own = keys.entry(*key).or_default();
+            match (fate, version) {
+                (Fate::Applied, Some(version)) => _ = own.known.insert(*version, write),
+                (Fate::Applied, None) | (Fate::Unknown, _) => own.perhaps.push(write),
+                (Fate::NotApplied, _) => {}
+            }
+        }
+    }
+    keys
+}
+
+/// The keys that a watch is of.
+fn watched<'k, 'h>(keys: &'k Keys<'h>, of: &'k Watched) -> impl Iterator<Item = (&'h str, &'k Writes<'h>)> {
+    let (Watched::Key(first) | Watched::Prefix(first)) = of;
+    let from = (Bound::Included(first.as_str()), Bound::Unbounded);
+    keys.range::<str, _>(from).take_while(|(key, _)| of.takes(key)).map(|(key, writes)| (*key, writes))
+}
+
+impl<'h> Writes<'h> {
+    /// Which request left this.
+    fn source(&self, change: &Change) -> Option<usize> {
+        let known = self.known.get(&change.version);
+        let write = known.or_else(|| self.perhaps.iter().find(|write| write.left.is(change.value.as_deref())));
+        write.map(|write| write.request)
+    }
+
+    /// Whether the write of this version has changed anything: a key that is not there can be deleted, and nobody is told.
+    fn has_changed(&self, version: u64, write: &Write<'_>) -> bool {
+        let before = self.known.range(..version).next_back();
+        let was_there = before.is_some_and(|(_, before)| before.left != Left::Nothing);
+        write.left != Left::Nothing || was_there && self.perhaps.iter().all(|write| write.left != Left::Nothing)
+    }
+}
+
+/// One of a watcher's watches.
+struct Watch {
+    began: u64,
+    /// It went on to the end.
+    is_last: bool,
+}
+
+/// A change that was told, and by which watch.
+struct Told<'h> {
+    watch: usize,
+    value: Option<&'h str>,
+    version: u64,
+}
+
+/// What a watcher was told, by key.
+struct Heard<'h> {
+    watches: Vec<Watch>,
+    told: BTreeMap<&'h str, Vec<Told<'h>>>,
+}
+
+impl<'h> Heard<'h> {
+    fn of(feed: &'h Feed) -> Self {
+        let mut heard = Self { watches: Vec::new(), told: BTreeMap::new() };
+        for news in &feed.news {
+            match news {
+                News::Began { at } => {
+                    heard.end();
+                    heard.watches.push(Watch { began: *at, is_last: true });
+                }
+                News::Collected => heard.end(),
+                News::Failed { .. } => {}
+                News::Commit { changes } => {
+                    let watch = heard.watches.len().saturating_sub(1);
+                    for Change { key, value, version } in changes {
+                        let told = Told { watch, value: value.as_deref(), version: *version };
+                        heard.told.entry(key).or_default().push(told);
+                    }
+                }
+            }
+        }
+        heard
+    }
+
+    fn end(&mut self) {
+        if let Some(watch) = self.watches.last_mut() {
+            watch.is_last = false;
+        }
+    }
+
+    /// What is wrong with what was told of a key.
+    fn judge(&self, key: &str, writes: &Writes<'_>) -> Option<String> {
+        let told = self.told.get(key).map(Vec::as_slice).unwrap_or_default();
+        let (mut last, mut perhaps) = (0, writes.perhaps.clone());
+        for Told { value, version, .. } in told {
+            let name = || format!("{} is told at version {version}", text(*value));
+            if *version <= last {
+                return Some(format!("{}, after version {last}", name()));
+            }
+            last = *version;
+            let is_right = match writes.known.get(version) {
+                Some(write) => write.left.is(*value),
+                None => {
+                    let source = perhaps.iter().position(|write| write.left.is(*value));
+                    source.map(|source| perhaps.swap_remove(source)).is_some()
+                }
+            };
+            if !is_right {
+                return Some(format!("{}, which nobody wrote then", name()));
+            }
+        }
+        let missing = writes.known.iter().find(|(version, write)| {
+            let is_told = told.binary_search_by_key(*version, |told| told.version).is_ok();
+            !is_told && writes.has_changed(**version, write) && self.had_to_come(told, write.invoke, **version)
+        });
+        missing
+            .map(|(version, write)| format!("what was written at {}, as version {version}, is not told", write.invoke))
+    }
+
+    /// Whether one of the watches had to tell of a write: it had begun before, and went on beyond it.
+    fn had_to_come(&self, told: &[Told<'_>], invoke: u64, version: u64) -> bool {
+        self.watches.iter().enumerate().any(|(watch, Watch { began, is_last })| {
+            let mut own = told.iter().filter(|told| told.watch == watch).map(|told| told.version);
+            let is_after = |first: u64| first < version;
+            let has_begun = *began < invoke || own.clone().next().is_some_and(is_after);
+            has_begun && (*is_last || own.any(|told| told > version))
+        })
+    }
+}
+
+/// Changes that came without others of the same request in the same shard.
+fn parted<'h>(feed: &'h Feed, requests: &'h [Request<'h>], keys: &'h Keys<'h>) -> impl Iterator<Item = String> + 'h {
+    let commits =
+        feed.news.iter().filter_map(|news| if let News::Commit { changes } = news { Some(changes) } else { None });
+    commits.flat_map(move |changes| {
+        changes.iter().filter_map(move |change| {
+            let tag = hash_tag(&change.key)?;
+            let request = requests.get(keys.get(change.key.as_str())?.source(change)?)?;
+            let mut others = request.writes.iter().map(|(key, _)| *key);
+            let missing = others.find(|key| {
+                let is_concerned = feed.of.takes(key) && hash_tag(key) == Some(tag);
+                is_concerned && !changes.iter().any(|change| change.key == *key)
+            })?;
+            Some(format!(
+                "key {} is told at version {} without {missing}, of the same request",
+                change.key, change.version
+            ))
+        })
+    })
+}
+
+fn text(value: Option<&str>) -> String {
+    value.map_or_else(|| "its deletion".to_owned(), |value| format!("{:?}", value.trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{Operation, Transaction};
+
+    fn operation(at: u64, call: Call, outcome: Outcome) -> Operation {
+        Operation { process: 0, shard: None, invoke: at, complete: Some(at + 1), call, outcome }
+    }
+
+    /// At this time, as this version.
+    fn write(at: u64, key: &str, value: &str) -> Operation {
+        operation(at, Call::Write { key: key.into(), value: value.into() }, Outcome::Written { version: at })
+    }
+
+    fn delete(at: u64, key: &str) -> Operation {
+        operation(at, Call::Delete { key: key.into() }, Outcome::Written { version: at })
+    }
+
+    fn unknown(operation: Operation) -> Operation {
+        Operation { outcome: Outcome::Unknown { reason: String::new() }, ..operation }
+    }
+
+    fn commit(changes: &[(&str, &str, u64)]) -> News {
+        let change = |(key, value, version): &(&str, &str, u64)| Change {
+            key: (*key).into(),
+            value: (!value.is_empty()).then(|| (*value).into()),
+            version: *version,
+        };
+        News::Commit { changes: changes.iter().map(change).collect() }
+    }
+
+    fn one(key: &str, value: &str, version: u64) -> News {
+        commit(&[(key, value, version)])
+    }
+
+    const BEGAN: News = News::Began { at: 0 };
+
+    fn judged(operations: Vec<Operation>, news: Vec<News>) -> Vec<String> {
+        let feeds = vec![Feed { process: 1, of: Watched::Prefix(String::new()), news }];
+        let (_, violations) = check(&History { operations, feeds, ..History::default() });
+        violations.into_iter().map(|violation| violation.what).collect()
+    }
+
+    #[track_caller]
+    fn broken(operations: Vec<Operation>, news: Vec<News>, part: &str) {
+        let found = judged(operations, news);
+        assert!(!found.is_empty() && found.iter().all(|what| what.contains(part)), "{part:?} is not all of {found:?}");
+    }
+
+    #[test]
+    fn each_change_once_and_in_order_passes() {
+        let writes =
+            || vec![write(1, "a", "1"), write(2, "b", "1"), write(3, "a", "2"), delete(4, "a"), delete(5, "c")];
+        let news = vec![BEGAN, one("b", "1", 2), one("a", "1", 1), one("a", "2", 3), one("a", "", 4)];
+        assert_eq!(judged(writes(), news), [""; 0]);
+        let late = vec![News::Began { at: 2 }, one("a", "2", 3), one("a", "", 4)];
+        assert_eq!(judged(writes(), late), [""; 0]);
+    }
+
+    #[test]
+    fn a_change_that_is_missing_is_caught() {
+        broken(vec![write(1, "a", "1")], vec![BEGAN], "version 1, is not told");
+        broken(vec![write(1, "a", "1"), write(2, "a", "2")], vec![BEGAN, one("a", "2", 2)], "version 1, is not told");
+        broken(vec![write(1, "a", "1"), delete(2, "a")], vec![BEGAN, one("a", "1", 1)], "version 2, is not told");
+        let all = vec![write(1, "a", "1"), write(2, "a", "2"), write(5, "a", "3")];
+        // Asked for before the watch began, but something older was told.
+        broken(all, vec![News::Began { at: 3 }, one("a", "1", 1), one("a", "3", 5)], "version 2, is not told");
+    }
+
+    #[test]
+    fn a_change_that_comes_twice_or_out_of_order_is_caught() {
+        let writes = || vec![write(1, "a", "1"), write(2, "a", "2")];
+        broken(writes(), vec![BEGAN, one("a", "1", 1), one("a", "1", 1), one("a", "2", 2)], "after version 1");
+        broken(writes(), vec![BEGAN, one("a", "2", 2), one("a", "1", 1)], "after version 2");
+    }
+
+    #[test]
+    fn a_change_that_nobody_made_is_caught() {
+        broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "2", 1)], "nobody wrote");
+        broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "1", 1), one("a", "", 2)], "nobody wrote");
+        let refused = Operation { outcome: Outcome::NotApplied { reason: String::new() }, ..write(1, "a", "1") };
+        broken(vec![refused], vec![BEGAN, one("a", "1", 1)], "nobody wrote");
+    }
+
+    #[test]
+    fn a_write_of_unknown_outcome_may_be_told_or_not_but_not_twice() {
+        let writes = || vec![unknown(write(1, "a", "1")), write(2, "a", "2"), unknown(delete(3, "a")), delete(4, "a")];
+        assert_eq!(judged(writes(), vec![BEGAN, one("a", "2", 2)]), [""; 0]);
+        assert_eq!(judged(writes(), vec![BEGAN, one("a", "2", 2), one("a", "1", 3), one("a", "", 4)]), [""; 0]);
+        broken(writes(), vec![BEGAN, one("a", "1", 1), one("a", "2", 2), one("a", "1", 3)], "nobody wrote");
+    }
+
+    #[test]
+    fn counters_are_told_by_their_numbers() {
+        let count = |at, from, outcome| operation(at, Call::Increment { key: "n".into(), from }, outcome);
+        let counts = || {
+            let refused = count(2, 0, Outcome::Refused { current: None });
+            vec![count(1, 0, Outcome::Written { version: 1 }), refused, count(3, 1, Outcome::Written { version: 3 })]
+        };
+        assert_eq!(judged(counts(), vec![BEGAN, one("n", "1", 1), one("n", "2", 3)]), [""; 0]);
+        broken(counts(), vec![BEGAN, one("n", "1", 1)], "version 3, is not told");
+        broken(counts(), vec![BEGAN, one("n", "1", 1), one("n", "1", 2), one("n", "2", 3)], "nobody wrote");
+    }
+
+    #[test]
+    fn what_nobody_knew_any_more_may_be_missing_and_the_rest_still_holds() {
+        let writes = || (1..=6).map(|at| write(at, "a", &at.to_string())).collect::<Vec<_>>();
+        let news = |told: &[u64], then: &[u64]| {
+            let all = |told: &[u64]| told.iter().map(|at| one("a", &at.to_string(), *at)).collect::<Vec<_>>();
+            [vec![BEGAN], all(told), vec![News::Collected, News::Began { at: 4 }], all(then)].concat()
+        };
+        assert_eq!(judged(writes(), news(&[1, 2], &[5, 6])), [""; 0]);
+        assert_eq!(judged(writes(), news(&[], &[4, 5, 6])), [""; 0]);
+        broken(writes(), news(&[1, 3], &[5, 6]), "version 2, is not told");
+        broken(writes(), news(&[1, 2], &[6]), "version 5, is not told");
+        broken(writes(), news(&[1, 2], &[5]), "version 6, is not told");
+        broken(writes(), news(&[1, 2], &[2, 5, 6]), "after version 2");
+        let ended = vec![BEGAN, one("a", "1", 1), News::Collected];
+        assert_eq!(judged(writes(), ended), [""; 0]);
+    }
+
+    #[test]
+    fn a_batch_that_comes_in_parts_is_caught_where_its_keys_share_a_shard() {
+        let batch = |keys: [&str; 2]| {
+            let entries = keys.map(|key| (key.to_owned(), "1".to_owned())).into();
+            vec![operation(1, Call::WriteMany { entries }, Outcome::Written { version: 1 })]
+        };
+        let (tagged, apart) = (["{t}a", "{t}b"], ["a", "{t}b"]);
+        assert_eq!(judged(batch(tagged), vec![BEGAN, commit(&[("{t}a", "1", 1), ("{t}b", "1", 1)])]), [""; 0]);
+        assert_eq!(judged(batch(apart), vec![BEGAN, one("a", "1", 1), one("{t}b", "1", 1)]), [""; 0]);
+        let parts = || vec![BEGAN, one("{t}a", "1", 1), one("{t}b", "1", 1)];
+        broken(batch(tagged), parts(), "of the same request");
+        broken(batch(tagged).into_iter().map(unknown).collect(), parts(), "of the same request");
+    }
+
+    #[test]
+    fn a_watch_is_only_of_its_own_keys_and_of_transactions_too() {
+        let writes = vec![("a".to_owned(), "1".to_owned()), ("b".to_owned(), "1".to_owned())];
+        let outcome = Outcome::Written { version: 3 };
+        let transactions =
+            vec![Transaction { process: 1, invoke: 1, complete: Some(2), reads: Vec::new(), writes, outcome }];
+        let judged = |news| {
+            let feeds = vec![Feed { process: 1, of: Watched::Key("a".into()), news }];
+            check(&History { transactions: transactions.clone(), feeds, ..History::default() })
+        };
+        assert_eq!(judged(vec![BEGAN, one("a", "1", 3)]), (1, Vec::new()));
+        assert_eq!(judged(vec![BEGAN]).1.len(), 1);
+        assert_eq!(judged(vec![BEGAN, one("a", "1", 3), News::Failed { reason: "x".into() }]).1.len(), 1);
+    }
+}

@@ -1,0 +1,145 @@
+//! Property: what an exclusive lock guards is written by one holder after the other. Whoever claims the lock later has a higher token, and
+//! once a holder has written, nothing that an earlier one guarded is applied any more: what two holders write never interleaves.
+//!
+//! Invariants: the order of writes is that of their versions, which no client's clock has a part in; a write whose version nothing tells demands
+//! nothing.
+//!
+//! Not here: whether a guarded write that was acknowledged is there (linearizability, nothing_lost).
+
+use std::collections::BTreeMap;
+
+use crate::history::{History, Turn};
+use crate::known_writes::KnownWrites;
+use crate::violation::Violation;
+
+const PROPERTY: &str = "fenced";
+
+/// Judges all locks; how many guarded writes, and what is wrong.
+#[must_use]
+pub fn check(history: &History) -> (usize, Vec<Violation>) {
+    if history.turns.is_empty() {
+        return (0, Vec::new());
+    }
+    let known = KnownWrites::of(history);
+    let mut locks: BTreeMap<&str, Vec<&Turn>> = BTreeMap::new();
+    for turn in &history.turns {
+        locks.entry(&turn.lock).or_default().push(turn);
+    }
+    let (mut judged, mut violations) = (0, Vec::new());
+    for (lock, turns) in locks {
+        let writes = by_key(&turns, &known);
+        judged += writes.values().map(Vec::len).sum::<usize>();
+        let overtaken = writes.into_iter().filter_map(|(key, writes)| Some(format!("key {key}: {}", late(writes)?)));
+        let faults = back(&turns).into_iter().chain(overtaken);
+        violations.extend(faults.map(|what| Violation::new(PROPERTY, format!("lock {lock}: {what}"))));
+    }
+    (judged, violations)
+}
+
+/// A token that is not higher than that of somebody who held the lock before it was claimed.
+fn back(turns: &[&Turn]) -> Option<String> {
+    let (mut by_claim, mut by_hold) = (turns.to_vec(), turns.to_vec());
+    by_claim.sort_by_key(|turn| turn.invoke);
+    by_hold.sort_by_key(|turn| turn.held);
+    let (mut held, mut highest) = (by_hold.into_iter().peekable(), 0);
+    by_claim.into_iter().find_map(|turn| {
+        while let Some(before) = held.next_if(|before| before.held < turn.invoke) {
+            highest = highest.max(before.token);
+        }
+        let Turn { process, invoke, token, .. } = turn;
+        (*token <= highest)
+            .then(|| format!("process {process} got token {token} at {invoke}, after {highest} had held it"))
+    })
+}
+
+/// The versions of guarded writes that were applied, with their tokens.
+fn by_key<'h>(turns: &[&'h Turn], known: &KnownWrites<'_>) -> BTreeMap<&'h str, Vec<(u64, u64)>> {
+    let mut writes: BTreeMap<&str, Vec<(u64, u64)>> = BTreeMap::new();
+    for turn in turns {
+        for (key, value) in &turn.writes {
+            let write = known.of_key(key).iter().find(|write| write.value == Some(value.as_str()));
+            if let Some(version) = write.and_then(|write| write.version) {
+                writes.entry(key).or_default().push((version, turn.token));
+            }
+        }
+    }
+    writes
+}
+
+/// A write that was applied after one of a later holder.
+fn late(mut writes: Vec<(u64, u64)>) -> Option<String> {
+    writes.sort_unstable();
+    let mut pairs = writes.iter().zip(writes.iter().skip(1));
+    let ((_, later), (version, earlier)) = pairs.find(|((_, before), (_, after))| before > after)?;
+    Some(format!("version {version}, guarded by token {earlier}, was applied after a write of token {later}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{Call, Change, Feed, News, Operation, Outcome, Watched};
+
+    /// A turn that was claimed at its token's time and held at the next, with versions of its writes; 0 for one of unknown outcome.
+    fn turn(token: u64, versions: &[u64]) -> (Turn, Vec<Operation>) {
+        let value = |number: usize| format!("{token}/{number}");
+        let writes = (0..versions.len()).map(|number| ("k".to_owned(), value(number))).collect();
+        let operations = versions.iter().enumerate().map(|(number, version)| Operation {
+            process: token,
+            shard: None,
+            invoke: token,
+            complete: Some(token + 1),
+            call: Call::Write { key: "k".into(), value: value(number) },
+            outcome: match version {
+                0 => Outcome::Unknown { reason: String::new() },
+                version => Outcome::Written { version: *version },
+            },
+        });
+        (Turn { process: token, lock: "l".into(), invoke: token, held: token + 1, token, writes }, operations.collect())
+    }
+
+    fn history(turns: Vec<(Turn, Vec<Operation>)>) -> History {
+        let (turns, operations): (Vec<_>, Vec<_>) = turns.into_iter().unzip();
+        History { turns, operations: operations.concat(), ..History::default() }
+    }
+
+    #[track_caller]
+    fn broken(history: &History, part: &str) {
+        let (_, found) = check(history);
+        assert!(found.len() == 1 && found[0].what.contains(part), "{part:?} is not what {found:?} says");
+    }
+
+    #[test]
+    fn holders_in_turn_pass() {
+        assert_eq!(check(&history(vec![turn(1, &[10, 11]), turn(5, &[12, 0]), turn(9, &[13])])), (4, Vec::new()));
+    }
+
+    #[test]
+    fn a_write_of_an_earlier_holder_after_one_of_a_later_is_caught() {
+        broken(
+            &history(vec![turn(1, &[10, 13]), turn(5, &[12])]),
+            "guarded by token 1, was applied after a write of token 5",
+        );
+        broken(&history(vec![turn(1, &[10, 12]), turn(5, &[11, 13])]), "guarded by token 1");
+    }
+
+    #[test]
+    fn a_late_write_of_unknown_outcome_is_caught_once_somebody_saw_it() {
+        let mut history = history(vec![turn(1, &[0]), turn(5, &[12])]);
+        assert!(check(&history).1.is_empty());
+        let changes = vec![Change { key: "k".into(), value: Some("1/0".into()), version: 13 }];
+        let news = vec![News::Began { at: 0 }, News::Commit { changes }];
+        history.feeds = vec![Feed { process: 1, of: Watched::Key("k".into()), news }];
+        broken(&history, "version 13, guarded by token 1");
+    }
+
+    #[test]
+    fn a_token_that_goes_back_is_caught() {
+        let mut turns = vec![turn(1, &[10]), turn(5, &[])];
+        turns[1].0.token = 1;
+        broken(&history(turns), "got token 1 at 5, after 1 had held it");
+        // Whoever claimed it before the other held it may have come first.
+        let mut turns = vec![turn(1, &[]), turn(5, &[])];
+        (turns[0].0.token, turns[0].0.held) = (9, 5);
+        assert!(check(&history(turns)).1.is_empty());
+    }
+}

@@ -1,0 +1,204 @@
+//! A store that speaks as S3 does, in memory and with its faults: answers that are late, refused for a while or broken off, and lists that
+//! come in pages.
+//!
+//! Invariants: it is reached on loopback alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::Result;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{DefaultBodyLimit, Query, State};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::stream;
+use parking_lot::Mutex;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+/// Entries of a page: few, so that there are many.
+const PAGE: usize = 3;
+
+/// One request in so many goes wrong, each time in another way.
+const FAULT_EVERY: usize = 7;
+
+/// See the module. It ends when it is dropped.
+#[derive(Debug)]
+pub struct Bucket {
+    address: SocketAddr,
+    store: Arc<Store>,
+    serving: JoinHandle<()>,
+}
+
+#[derive(Debug, Default)]
+struct Store {
+    objects: Mutex<BTreeMap<String, Bytes>>,
+    asked: AtomicUsize,
+}
+
+impl Bucket {
+    /// An empty one.
+    ///
+    /// # Errors
+    /// If no port is free.
+    pub async fn serve() -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let (address, store) = (listener.local_addr()?, Arc::new(Store::default()));
+        let routes = Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Arc::clone(&store));
+        #[expect(clippy::disallowed_methods, reason = "it ends with its owner")]
+        let serving = tokio::spawn(async move { drop(axum::serve(listener, routes).await) });
+        Ok(Self { address, store, serving })
+    }
+
+    /// What the tools of AWS, and kvctl, find it by.
+    #[must_use]
+    pub fn variables(&self) -> Vec<(&'static str, String)> {
+        vec![
+            ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),
+            ("AWS_ACCESS_KEY_ID", "somebody".to_owned()),
+            ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
+        ]
+    }
+
+    /// Names of all objects.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        self.store.objects.lock().keys().cloned().collect()
+    }
+
+    /// Changes an object; None deletes it.
+    pub fn change(&self, name: &str, change: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) {
+        let mut objects = self.store.objects.lock();
+        let before = objects.remove(name).unwrap_or_default();
+        if let Some(after) = change(before.to_vec()) {
+            objects.insert(name.to_owned(), after.into());
+        }
+    }
+}
+
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        self.serving.abort();
+    }
+}
+
+fn refusal(status: StatusCode, code: &str) -> Response {
+    (status, format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>as told</Message></Error>"))
+        .into_response()
+}
+
+/// Says so many bytes of a body, and breaks off.
+fn broken(bytes: &Bytes) -> Response {
+    let half = bytes.slice(..bytes.len() / 2);
+    let parts = [Ok(half), Err(std::io::Error::other("the connection is broken"))];
+    let length = bytes.len().to_string();
+    ([("content-length", length)], Body::from_stream(stream::iter(parts))).into_response()
+}
+
+async fn answer(
+    State(store): State<Arc<Store>>,
+    method: Method,
+    uri: Uri,
+    Query(query): Query<BTreeMap<String, String>>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let is_signed = headers.get("authorization").is_some_and(|by| by.as_bytes().starts_with(b"AWS4-HMAC-SHA256 "));
+    if !is_signed {
+        return refusal(StatusCode::FORBIDDEN, "AccessDenied");
+    }
+    let asked = store.asked.fetch_add(1, Ordering::Relaxed);
+    let fault = asked.is_multiple_of(FAULT_EVERY).then_some(asked / FAULT_EVERY % 4);
+    match fault {
+        Some(0) => return refusal(StatusCode::SERVICE_UNAVAILABLE, "SlowDown"),
+        Some(1) => return refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"),
+        Some(2) => sleep(Duration::from_millis(300)).await,
+        Some(_) | None => {}
+    }
+    // Of /BUCKET/NAME.
+    let name = uri.path().trim_start_matches('/').split_once('/').map_or("", |(_, name)| name).to_owned();
+    let mut objects = store.objects.lock();
+    match method {
+        Method::PUT if headers.contains_key("if-none-match") && objects.contains_key(&name) => {
+            refusal(StatusCode::PRECONDITION_FAILED, "PreconditionFailed")
+        }
+        Method::PUT => {
+            objects.insert(name, body);
+            [("etag", "\"1\"")].into_response()
+        }
+        Method::POST if query.contains_key("delete") => {
+            let body = String::from_utf8_lossy(&body).into_owned();
+            let mut text = "<?xml version=\"1.0\"?><DeleteResult>".to_owned();
+            for part in body.split("<Key>").skip(1) {
+                let name = part.split("</Key>").next().unwrap_or_default();
+                objects.remove(name);
+                let _ = write!(text, "<Deleted><Key>{name}</Key></Deleted>");
+            }
+            (text + "</DeleteResult>").into_response()
+        }
+        Method::DELETE => {
+            objects.remove(&name);
+            StatusCode::NO_CONTENT.into_response()
+        }
+        Method::GET if name.is_empty() => list(&objects, &query),
+        Method::GET | Method::HEAD => match objects.get(&name) {
+            None => refusal(StatusCode::NOT_FOUND, "NoSuchKey"),
+            Some(object) if fault == Some(3) => broken(object),
+            Some(object) => object_answer(object, headers.get("range").and_then(|range| range.to_str().ok())),
+        },
+        _ => refusal(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed"),
+    }
+}
+
+fn object_answer(object: &Bytes, range: Option<&str>) -> Response {
+    let facts = [("etag", "\"1\""), ("last-modified", "Wed, 21 Oct 2015 07:28:00 GMT")];
+    let Some(wanted) = range.and_then(|range| range.strip_prefix("bytes=")) else {
+        return (facts, object.clone()).into_response();
+    };
+    let (first, last) = wanted.split_once('-').unwrap_or((wanted, ""));
+    let (first, last) = match (first.parse::<usize>(), last.parse::<usize>()) {
+        (Ok(first), Ok(last)) => (first, (last + 1).min(object.len())),
+        (Ok(first), Err(_)) => (first, object.len()),
+        (Err(_), Ok(tail)) => (object.len().saturating_sub(tail), object.len()),
+        (Err(_), Err(_)) => return refusal(StatusCode::BAD_REQUEST, "InvalidArgument"),
+    };
+    let told = format!("bytes {first}-{}/{}", last.saturating_sub(1), object.len());
+    (StatusCode::PARTIAL_CONTENT, facts, [("content-range", told)], object.slice(first..last)).into_response()
+}
+
+fn list(objects: &BTreeMap<String, Bytes>, query: &BTreeMap<String, String>) -> Response {
+    let said = |name: &str| query.get(name).map(String::as_str).unwrap_or_default();
+    let (prefix, delimiter, after) = (said("prefix"), said("delimiter"), said("continuation-token"));
+    // A folder stands for all that is in it.
+    let listed = |name: &String| {
+        let rest = name.strip_prefix(prefix)?;
+        let end = if delimiter.is_empty() { None } else { rest.find(delimiter) };
+        Some(end.map_or_else(|| name.clone(), |end| format!("{prefix}{}", rest.get(..=end).unwrap_or_default())))
+    };
+    let all: BTreeSet<String> = objects.keys().filter_map(listed).filter(|name| name.as_str() > after).collect();
+    let mut text = "<?xml version=\"1.0\"?><ListBucketResult>".to_owned();
+    for name in all.iter().take(PAGE) {
+        let _ = match objects.get(name) {
+            None => write!(text, "<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>"),
+            Some(object) => write!(
+                text,
+                "<Contents><Key>{name}</Key><LastModified>2015-10-21T07:28:00.000Z</LastModified><ETag>\"1\"</ETag><Size>{}</Size></Contents>",
+                object.len()
+            ),
+        };
+    }
+    let next = all.iter().take(PAGE).next_back().filter(|_| all.len() > PAGE);
+    let _ = write!(text, "<IsTruncated>{}</IsTruncated>", next.is_some());
+    if let Some(next) = next {
+        let _ = write!(text, "<NextContinuationToken>{next}</NextContinuationToken>");
+    }
+    text.push_str("</ListBucketResult>");
+    text.into_response()
+}

@@ -1,0 +1,159 @@
+//! A PostgreSQL server of its own for a test, on loopback, with a password.
+//!
+//! Not here: what is mirrored into it (tests/mirror).
+
+use std::fs;
+use std::os::unix::fs::chown;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+use tokio_postgres::{NoTls, SimpleQueryMessage};
+
+use crate::ports::free_port;
+use crate::ran::Ran;
+use crate::wait;
+
+/// PostgreSQL refuses to run as root, and is `nobody` then.
+const NOBODY: u32 = 65_534;
+
+const PASSWORD: &str = "p:\\w";
+
+const STARTED_WITHIN: Duration = Duration::from_secs(60);
+
+/// See the module. It ends with this, and its data with it.
+#[derive(Debug)]
+pub struct Postgres {
+    programs: PathBuf,
+    folder: TempDir,
+    port: u16,
+    server: Option<Child>,
+}
+
+/// A row as text, NULL as None.
+pub type Row = Vec<Option<String>>;
+
+impl Postgres {
+    /// Fails where it is not installed.
+    pub async fn start() -> Result<Self> {
+        let folder = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;
+        if geteuid().is_root() {
+            chown(folder.path(), Some(NOBODY), Some(NOBODY))?;
+        }
+        let mut postgres = Self { programs: programs()?, folder, port: free_port()?, server: None };
+        let (data, password) = (postgres.path("data"), postgres.path("password"));
+        fs::write(&password, PASSWORD)?;
+        let mut create = postgres.command("initdb");
+        create.args([
+            "--username=kv",
+            "--auth=scram-sha-256",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--no-sync",
+            "--pwfile",
+        ]);
+        let Ran { code, stderr, .. } = Ran::of(create.arg(password).arg("--pgdata").arg(data)).await?;
+        ensure!(code == Some(0), "initdb: {stderr}");
+        postgres.start_again().await?;
+        Ok(postgres)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.folder.path().join(name).display().to_string()
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command.current_dir(self.folder.path()).env("LC_ALL", "C").kill_on_drop(true);
+        if geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+
+    /// On its data.
+    pub async fn start_again(&mut self) -> Result<()> {
+        let log = fs::File::options().create(true).append(true).open(self.path("log"))?;
+        let mut command = self.command("postgres");
+        command.args(["-D", &self.path("data"), "-k", &self.path(""), "-p", &self.port.to_string()]);
+        command.args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off"]).stdout(log.try_clone()?).stderr(log);
+        self.server = Some(command.spawn()?);
+        let started = wait::until("PostgreSQL to answer", STARTED_WITHIN, || self.rows("SELECT 1")).await;
+        started.with_context(|| fs::read_to_string(self.path("log")).unwrap_or_default())?;
+        Ok(())
+    }
+
+    /// As if its machine had failed.
+    pub async fn crash(&mut self) -> Result<()> {
+        let mut server = self.server.take().context("it runs")?;
+        end(&server);
+        server.wait().await?;
+        Ok(())
+    }
+
+    /// For `kvctl mirror`.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("postgres://kv:p%3A%5Cw@127.0.0.1:{}/postgres", self.port)
+    }
+
+    /// What a statement answers.
+    pub async fn rows(&self, sql: &str) -> Result<Vec<Row>> {
+        let (client, connection) = tokio_postgres::connect(&self.url(), NoTls).await?;
+        let ask = async {
+            let answer = client.simple_query(sql).await;
+            drop(client);
+            answer
+        };
+        let (answer, ended) = tokio::join!(ask, connection);
+        let answer = answer.with_context(|| sql.to_owned())?;
+        ended?;
+        let rows = answer.into_iter().filter_map(|message| {
+            let SimpleQueryMessage::Row(row) = message else { return None };
+            Some((0..row.len()).map(|at| row.get(at).map(str::to_owned)).collect())
+        });
+        Ok(rows.collect())
+    }
+
+    /// The only field of the only row.
+    pub async fn value(&self, sql: &str) -> Result<Option<String>> {
+        let rows = self.rows(sql).await?;
+        let [row] = rows.as_slice() else { bail!("{sql} gives {rows:?}") };
+        Ok(row.first().cloned().flatten())
+    }
+}
+
+/// It ends its own processes, and leaves nothing in shared memory.
+fn end(server: &Child) {
+    if let Some(pid) = server.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
+        // It may have ended by itself.
+        let _ = kill_process(pid, Signal::QUIT);
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        let Some(mut server) = self.server.take() else { return };
+        end(&server);
+        for _ in 0..100 {
+            if !matches!(server.try_wait(), Ok(None)) {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+/// The folder of its programs: that of a path, or the newest of Debian's.
+fn programs() -> Result<PathBuf> {
+    let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let mut known: Vec<PathBuf> = debian.map(|version| version.path().join("bin")).collect();
+    known.sort();
+    known.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
+    let found =
+        known.into_iter().rev().find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file());
+    found.context("PostgreSQL is not installed: scripts/install does that, or put initdb and postgres on the PATH")
+}

@@ -1,0 +1,329 @@
+//! Whoever reads as a consumer is told each change until it is acknowledged, and what is written with an acknowledgement is written once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use kv_client::{Client, Consumer, Delivery, Keyspace, Transaction};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::{kvctl, wait};
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+const WRITERS: u64 = 4;
+const KEYS: u64 = 8;
+
+/// For a dead member to be missed.
+const LEASE: Duration = Duration::from_secs(1);
+
+/// For what was written to be delivered, also after an election.
+const SOON: Duration = Duration::from_secs(30);
+
+/// The number that each key was given last.
+type Numbers = BTreeMap<String, u64>;
+
+/// Counts each key up until it is told to stop.
+async fn count(keys: Keyspace, writer: u64, ended: Arc<AtomicBool>) -> Result<Numbers> {
+    let mut numbers = Numbers::new();
+    while !ended.load(Ordering::Relaxed) {
+        for key in 0..KEYS {
+            let key = format!("count/{writer}/{key}");
+            let number = numbers.entry(key.clone()).or_default();
+            *number += 1;
+            keys.put(&key, number.to_string()).timeout(SOON).await?;
+        }
+    }
+    Ok(numbers)
+}
+
+/// How many changes of each key were taken in, and which number the last one had.
+async fn seen(keys: &Keyspace, key: &str) -> Result<(u64, u64)> {
+    let Some(entry) = keys.get(format!("seen/{key}")).timeout(SOON).await? else { return Ok((0, 0)) };
+    let (changes, last) = std::str::from_utf8(&entry.value)?.split_once(' ').context("two numbers")?;
+    Ok((changes.parse()?, last.parse()?))
+}
+
+/// Writes what was seen of each key with the acknowledgement; whether that was taken.
+async fn take_in(keys: &Keyspace, mut delivery: Delivery) -> Result<bool> {
+    let (mut all, mut gap) = (BTreeMap::new(), None);
+    for event in delivery.events() {
+        let key = String::from_utf8(event.key().to_vec())?;
+        let number: u64 = std::str::from_utf8(event.value().context("nothing is deleted")?)?.parse()?;
+        let (changes, last) = match all.get(&key) {
+            Some(seen) => *seen,
+            None => seen(keys, &key).await?,
+        };
+        if number != last + 1 {
+            gap = Some(format!("{key} is told as {number} after {last}"));
+        }
+        all.insert(key, (changes + 1, number));
+    }
+    let put = |batch: kv_client::Batch, (key, (changes, last)): (&String, &(u64, u64))| {
+        batch.put(format!("seen/{key}"), format!("{changes} {last}"))
+    };
+    match delivery.acknowledge_with(all.iter().fold(keys.batch(), put)).await {
+        // One that has lost the part may have seen what the next one wrote.
+        Ok(_) => gap.map_or(Ok(true), |gap| bail!(gap)),
+        Err(_) => Ok(false),
+    }
+}
+
+async fn work(keys: Keyspace, consumer: Arc<Consumer>, taken: Arc<AtomicBool>) -> Result<()> {
+    loop {
+        if take_in(&keys, consumer.next().await?).await? {
+            taken.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A member that works until its task is ended; and whether it was given anything by then.
+async fn member(keys: &Keyspace, workers: &mut JoinSet<Result<()>>) -> Result<(Arc<Consumer>, Arc<AtomicBool>)> {
+    let consumer = Arc::new(keys.consumer("counts").prefix("count/").lease(LEASE * 5).await?);
+    let taken = Arc::new(AtomicBool::new(false));
+    workers.spawn(work(keys.clone(), Arc::clone(&consumer), Arc::clone(&taken)));
+    Ok((consumer, taken))
+}
+
+async fn until_all_is_seen(keys: &Keyspace, last: &Numbers) -> Result<()> {
+    wait::until("all changes to be taken in once", SOON, || async {
+        for (key, number) in last {
+            let seen = seen(keys, key).await?;
+            ensure!(seen == (*number, *number), "{key} was written {number} times, and taken in as {seen:?}");
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shards_come_and_go() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
+    let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
+    let (keys, mut workers) = (client.keyspace("default"), JoinSet::new());
+    let (_first, first_has) = member(&keys, &mut workers).await?;
+    let mut writers = JoinSet::new();
+    for writer in 0..WRITERS {
+        writers.spawn(count(keys.clone(), writer, Arc::clone(&ended)));
+    }
+    // One joins, and goes without a word.
+    let dying = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let client = cluster.client().await?;
+    let died = dying.spawn(async move {
+        let (keys, mut workers) = (client.keyspace("default"), JoinSet::new());
+        let consumer = Arc::new(keys.consumer("counts").lease(LEASE).await?);
+        let taken = Arc::new(AtomicBool::new(false));
+        workers.spawn(work(keys, consumer, Arc::clone(&taken)));
+        while !taken.load(Ordering::Relaxed) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        Ok::<_, anyhow::Error>(workers)
+    });
+    let _workers = timeout(SOON, died).await.context("it is given nothing")???;
+    dying.shutdown_background();
+    let mut admin = cluster.admin().await?;
+    let shard = *admin.shard_ids("default").await?.first().context("it has shards")?;
+    admin.cut(shard, "").await?;
+    // One joins and leaves in order, while a node is lost.
+    let mut second_workers = JoinSet::new();
+    let (second, second_has) = member(&keys, &mut second_workers).await?;
+    cluster.node_mut(2).kill().await?;
+    wait::until("the second to have its share", SOON, || async {
+        ensure!(second_has.load(Ordering::Relaxed), "it was given nothing");
+        Ok(())
+    })
+    .await?;
+    second_workers.shutdown().await;
+    Arc::into_inner(second).context("nobody else has it")?.leave().await;
+    cluster.start_missing().await?;
+    cluster.ready().await?;
+    cluster.admin().await?.join(shard).await?;
+    ended.store(true, Ordering::Relaxed);
+    let mut last = Numbers::new();
+    while let Some(written) = writers.join_next().await {
+        last.extend(written??);
+    }
+    let all = until_all_is_seen(&keys, &last).await;
+    if let Some(ended) = workers.try_join_next() {
+        ended??;
+        bail!("a member ended by itself");
+    }
+    all?;
+    ensure!(first_has.load(Ordering::Relaxed));
+    println!("{} changes", last.values().sum::<u64>());
+    workers.shutdown().await;
+    cluster.finish().await
+}
+
+/// Its process stands still: neither does it renew its place nor know that others have its part.
+#[test]
+fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_given() -> Result<()> {
+    let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let (others, paused) = (runtime()?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    let cluster = others.block_on(Cluster::of_three())?;
+    let endpoints = cluster.endpoints();
+    let connect = || Client::connect(endpoints.clone());
+    let (_old, mut late, client) = paused.block_on(async {
+        let client = connect().await?;
+        let old = client.consumer("jobs").prefix("job/").lease(LEASE).owner("old").await?;
+        client.put("job/1", "a").await?;
+        let delivery = timeout(SOON, old.next()).await??;
+        Ok::<_, anyhow::Error>((old, delivery, client))
+    })?;
+    others.block_on(async {
+        let client = connect().await?;
+        let new = client.consumer("jobs").prefix("job/").owner("new").await?;
+        let mut again = timeout(SOON, new.next()).await??;
+        ensure!(again.events() == late.events(), "{again:?}");
+        let elsewhere = client.keyspace("other").batch().put("result", "new");
+        ensure!(again.acknowledge_with(elsewhere).await.is_err_and(|error| error.to_string().contains("of keyspace")));
+        let refused = again.acknowledge_with(client.batch().require_exists("no such key").put("result", "x")).await?;
+        ensure!(!refused.applied(), "a condition does not hold, and it can be tried again");
+        ensure!(again.acknowledge_with(client.batch().put("result", "new")).await?.applied());
+        new.leave().await;
+        Ok(())
+    })?;
+    paused.block_on(async {
+        let refused = late.acknowledge_with(client.batch().put("result", "old")).await;
+        let error = refused.err().context("it comes too late")?;
+        ensure!(error.to_string().contains("went to another member"), "{error}");
+        ensure!(client.get("result").await?.context("it was written")?.value == "new");
+        Ok(())
+    })?;
+    others.block_on(cluster.finish())
+}
+
+/// Adds up what came, in transactions that acknowledge it.
+async fn add_up(client: &Client, delivery: Delivery) -> Result<()> {
+    let delivery = Arc::new(delivery);
+    let added = client.transaction(move |transaction: Transaction| {
+        let delivery = Arc::clone(&delivery);
+        async move {
+            let before = transaction.get("sum").await?.map_or(0, |entry| entry.value.len());
+            transaction.put("sum", vec![b'|'; before + delivery.events().len()]);
+            delivery.acknowledge_in(&transaction).await
+        }
+    });
+    Ok(added.await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_what_they_went_by() -> Result<()> {
+    let cluster = Cluster::of_three().await?;
+    let request =
+        CreateKeyspaceRequest { name: "ordered".into(), kind: KeyspaceKind::Range.into(), ..Default::default() };
+    cluster.admin().await?.create_keyspace(request).await?;
+    let client = Client::builder().endpoints(cluster.endpoints()).keyspace("ordered").connect().await?;
+    let everything = client.consumer("everything").await?;
+    let consumer = client.consumer("sums").prefix("{").parts(4).full_at(3).await?;
+    let names: Vec<String> = (0..40).map(|number| format!("{{{}}}/{number}", number % 10)).collect();
+    for name in &names {
+        client.put(name, "1").await?;
+    }
+    let (mut parts, mut came, mut is_given_up) = (BTreeMap::new(), Vec::new(), false);
+    while came.len() < names.len() {
+        let delivery = timeout(SOON, consumer.next()).await.context("nothing more comes")??;
+        if came.len() >= 20 && !is_given_up {
+            // It comes again.
+            is_given_up = true;
+            continue;
+        }
+        for event in delivery.events() {
+            let key = String::from_utf8(event.key().to_vec())?;
+            let tag = key.split('/').next().unwrap_or_default().to_owned();
+            ensure!(*parts.entry(tag).or_insert(delivery.part()) == delivery.part(), "one tag stays in one part");
+            came.push(key);
+        }
+        add_up(&client, delivery).await?;
+    }
+    consumer.leave().await;
+    ensure!(came.iter().collect::<BTreeSet<_>>() == names.iter().collect(), "{came:?}");
+    ensure!(came.len() == names.len() && parts.values().collect::<BTreeSet<_>>().len() > 1, "{came:?} in {parts:?}");
+    let sum = client.get("sum").await?.context("it was written")?.value.len();
+    ensure!(sum == names.len(), "{sum} changes were added up");
+    let left = client.consumer("sums").state().await?.context("it outlives its members")?;
+    ensure!(left.members.is_empty() && left.parts.iter().all(|part| part.reader.is_none() && part.waiting.is_none()));
+
+    // What acknowledges is no change, or there would be no end of them.
+    let mut changes = 0;
+    while let Ok(delivery) = timeout(Duration::from_secs(2), everything.next()).await {
+        let delivery = delivery?;
+        ensure!(delivery.events().iter().all(|event| !event.key().starts_with(b"consumer:")), "{delivery:?}");
+        changes += delivery.events().len();
+        delivery.acknowledge().await?;
+    }
+    ensure!(changes > names.len(), "{changes} came");
+    everything.leave().await;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() -> Result<()> {
+    let mut cluster = Cluster::of_three().await?;
+    let (client, endpoints, folder) = (cluster.client().await?, cluster.endpoints(), tempfile::tempdir()?);
+    let log = folder.path().join("log");
+    let lines = || -> BTreeSet<String> {
+        std::fs::read_to_string(&log).unwrap_or_default().lines().map(str::to_owned).collect()
+    };
+    let note = |who: &str, then: &str| format!("echo {who} $KV_CHANGE $KV_KEY $(cat) >> {}; {then}", log.display());
+    let read = ["consumer", "read", "jobs", "--prefix", "job/", "--owner", "first", "--lease", "1s", "--", "sh", "-c"];
+    let slow = note("first", "sleep 3");
+    let mut first = kvctl::start(&endpoints, &[&read[..], &[slow.as_str()]].concat())?;
+    let show = || async {
+        let shown = kvctl::expect(&endpoints, &["-o", "json", "consumer", "show", "jobs"], 0).await?;
+        Ok::<_, anyhow::Error>(serde_json::from_str::<Value>(&shown.stdout)?)
+    };
+    wait::until("all parts to be read", SOON, || async {
+        let shown = show().await?;
+        let parts = shown["parts"].as_array().context("it has parts")?;
+        ensure!(parts.len() == 8 && parts.iter().all(|part| part["reader"] == "first"), "{shown}");
+        Ok(())
+    })
+    .await?;
+    client.put("job/1", "a").await?;
+    wait::until("the first to begin", SOON, || async {
+        ensure!(lines().contains("first put job/1 a"), "{:?}", lines());
+        Ok(())
+    })
+    .await?;
+    let waiting = show().await?;
+    let waits = waiting["parts"].as_array().context("parts")?.iter().filter(|part| part["waiting_since_ms"].is_u64());
+    ensure!(waits.count() == 1, "{waiting}");
+    kvctl::expect(&endpoints, &["consumer", "delete", "jobs"], 1).await?;
+    first.kill().await?;
+    client.delete("job/1").await?;
+    client.put("job/2", "b").await?;
+    client.put("other", "c").await?;
+    let failing = note("failing", "exit 7");
+    let read = ["consumer", "read", "jobs", "--idle", "10s", "-n"];
+    kvctl::expect(&endpoints, &[&read[..], &["1", "--", "sh", "-c", failing.as_str()]].concat(), 7).await?;
+    let second = note("second", "true");
+    kvctl::expect(&endpoints, &[&read[..], &["3", "--", "sh", "-c", second.as_str()]].concat(), 0).await?;
+    let taken: Vec<String> = lines().into_iter().filter(|line| line.starts_with("second")).collect();
+    ensure!(taken == ["second delete job/1", "second put job/1 a", "second put job/2 b"], "{taken:?}");
+    ensure!(show().await?["parts"].as_array().context("parts")?.iter().all(|part| part["waiting_since_ms"].is_null()));
+
+    let other = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "--prefix", "other"], 2).await?;
+    ensure!(other.stderr.contains("follows keys that begin with \"job/\""), "{}", other.stderr);
+    for node in 1..=3 {
+        // Memory is all that knows of changes, and what a log still holds.
+        cluster.node_mut(node).stop().await?;
+        cluster.restart(node).await?;
+    }
+    let lost = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "--idle", "10s"], 1).await?;
+    ensure!(lost.stderr.contains("kvctl consumer reset jobs"), "{}", lost.stderr);
+    kvctl::expect(&endpoints, &["consumer", "reset", "jobs"], 0).await?;
+    client.put("job/3", "d").await?;
+    let printed = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "-n", "1", "--idle", "10s"], 0).await?;
+    ensure!(printed.stdout == "put  job/3  d\n", "{}", printed.stdout);
+    let listed = kvctl::expect(&endpoints, &["consumer", "list"], 0).await?;
+    ensure!(listed.stdout.contains("jobs") && listed.stdout.contains("job/*"), "{}", listed.stdout);
+    kvctl::expect(&endpoints, &["consumer", "delete", "jobs"], 0).await?;
+    kvctl::expect(&endpoints, &["consumer", "delete", "jobs"], 1).await?;
+    ensure!(client.keyspace("default").consumers().await?.is_empty());
+    cluster.finish().await
+}

@@ -1,0 +1,130 @@
+//! A keyspace that keeps old versions tells whoever was away what changed meanwhile, and what was there before.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
+use kv_client::latest::admin::UpdateKeyspaceRequest;
+use kv_client::{Client, Commit, Event, WatchStream};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+use tokio::time::timeout;
+
+const SOON: Duration = Duration::from_secs(20);
+
+async fn next(changes: &mut WatchStream) -> Result<Commit> {
+    timeout(SOON, changes.try_next()).await.context("nothing is told")??.context("the watch ended")
+}
+
+/// Has `default` keep old versions for so long, once all of its shards do.
+async fn keep(cluster: &Cluster, client: &Client, seconds: u64) -> Result<()> {
+    let name = "default".to_owned();
+    let request = UpdateKeyspaceRequest { name, retention_seconds: Some(seconds), ..Default::default() };
+    cluster.admin().await?.service().update_keyspace(request).await?;
+    wait::until("old versions are kept", SOON, async || {
+        let mut changes = client.watch().previous().await?;
+        for key in 0..16 {
+            client.put(format!("probe/{key}"), "old").await?;
+            client.put(format!("probe/{key}"), "new").await?;
+        }
+        let mut kept = 0;
+        for _ in 0..32 {
+            kept += next(&mut changes).await?.previous.iter().flatten().filter(|before| before.value == "old").count();
+        }
+        ensure!(kept >= 16, "only {kept} of 16 were kept");
+        Ok(())
+    })
+    .await
+}
+
+/// No majority is left, and no leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
+    let mut cluster = Cluster::of_three().await?;
+    let client = cluster.client().await?;
+    client.put("a", "1").await?;
+    let snapshot = client.snapshot().await?;
+    client.put("a", "2").await?;
+    // Once each replica has come so far.
+    let whole = wait::until("all replicas have it", SOON, async || {
+        for _ in 0..6 {
+            ensure!(snapshot.get("a").await?.is_some_and(|entry| entry.value == "1"));
+        }
+        Ok(())
+    });
+    whole.await?;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for node in 1..=2 {
+        cluster.node_mut(node).kill().await?;
+    }
+    let alone = snapshot.get("a").await?.context("one replica has it")?;
+    ensure!(alone.value == "1");
+    cluster.start_missing().await?;
+    cluster.ready().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_goes_on_after_all_nodes_were_away_and_tells_what_was_there_before() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
+    let client = cluster.client().await?;
+    client.put("a", "1").await?;
+    let refused = client.watch().key("a").previous().await.err().context("nothing is kept yet")?;
+    ensure!(refused.to_string().contains("keeps old versions"), "{refused}");
+    keep(&cluster, &client, 3600).await?;
+
+    let mut changes = client.watch().key("a").previous().await?;
+    client.put("a", "2").await?;
+    let commit = next(&mut changes).await?;
+    ensure!(commit.previous.iter().flatten().any(|before| before.value == "1"), "{commit:?}");
+    let position = changes.position();
+    drop(changes);
+    client.put("a", "3").await?;
+    client.delete("a").await?;
+    let mut admin = cluster.admin().await?;
+    for shard in admin.shard_ids("default").await? {
+        admin.cut(shard, "").await?;
+    }
+    for node in 1..=3 {
+        cluster.node_mut(node).kill().await?;
+    }
+    cluster.start_missing().await?;
+    cluster.ready().await?;
+
+    let client = cluster.client().await?;
+    let mut told = Vec::new();
+    let mut changes = client.watch().key("a").previous().after(position.clone()).await?;
+    while told.len() < 2 {
+        let commit = next(&mut changes).await?;
+        let before = commit.previous.iter().flatten().map(|before| before.value.clone());
+        told.extend(before.zip(commit.events.iter().map(|event| event.value().cloned())));
+    }
+    ensure!(told == [("2".into(), Some("3".into())), ("3".into(), None)], "{told:?}");
+    let mut deleted = client.watch().key("a").only_deletes().after(position).await?;
+    ensure!(matches!(next(&mut deleted).await?.events.as_slice(), [Event::Deleted { .. }]));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_can_be_read_for_as_long_as_it_is_prolonged() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().shards(3)).await?;
+    let client = cluster.client().await?;
+    let take = || client.snapshot().keep(Duration::from_secs(1)).timeout(Duration::from_secs(5));
+    client.put("a", "1").await?;
+    let first = take().await?;
+    client.put("a", "2").await?;
+    let second = take().await?;
+    for number in 3..6 {
+        client.put("a", number.to_string()).await?;
+        take().keep(Duration::from_secs(60)).prolonging(&second).await?;
+    }
+    wait::until("the first one to end", SOON * 2, async || {
+        client.put("a", "later").await?;
+        ensure!(first.get("a").await.is_err(), "it can be read");
+        Ok(())
+    })
+    .await?;
+    ensure!(second.get("a").await?.is_some_and(|entry| entry.value == "2"), "it has changed");
+    cluster.finish().await
+}

@@ -1,0 +1,355 @@
+//! A second cluster follows a first one: it always shows a moment that the first one had, and takes over with all that it should have.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
+use kv_client::{Client, TimeToLive, Timestamp};
+use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
+use kv_tests::bank::{Bank, Place};
+use kv_tests::cluster::Cluster;
+use kv_tests::kvctl;
+use kv_tests::recorder::Recorder;
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+use serde_json::Value;
+use tokio::process::Child;
+use tokio::task::JoinSet;
+
+/// Another process takes over, nodes elect, and all of it is on two cores.
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// The clusters: the one that is followed, and the one that follows.
+struct Sites {
+    source: Cluster,
+    target: Cluster,
+    from: String,
+}
+
+impl Sites {
+    async fn start(nodes: usize) -> Result<Self> {
+        let source = Cluster::start(Settings::default().nodes(nodes).shards(3)).await?;
+        let target = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
+        let from = source.endpoints().join(",");
+        Ok(Self { source, target, from })
+    }
+
+    /// Brings changes until it is dropped.
+    fn run(&self, options: &[&str]) -> Result<Child> {
+        let run = ["replicate", "run", "--from", &self.from, "--interval", "300ms"];
+        kvctl::start(&self.target.endpoints(), &[&run, options].concat())
+    }
+
+    async fn status(&self) -> Result<Value> {
+        let told = kvctl::expect(&self.target.endpoints(), &["-o", "json", "replicate", "status"], 0).await?;
+        Ok(serde_json::from_str(&told.stdout)?)
+    }
+
+    /// Waits until the target shows all that the source had committed by now.
+    async fn caught_up(&self, client: &Client) -> Result<()> {
+        let now = client.snapshot().keep(Duration::from_millis(1)).await?.timestamp();
+        wait::until("the target to have come to now", WITHIN, || async {
+            let status = self.status().await?;
+            let default = keyspace(&status)?;
+            let at: u64 = default["timestamp"].as_str().context("it shows no moment yet")?.parse()?;
+            ensure!(default["state"] == "following" && at >= now.0, "{status}");
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn keyspace(told: &Value) -> Result<&Value> {
+    let keyspaces = told["keyspaces"].as_array().context("keyspaces")?;
+    keyspaces.iter().find(|keyspace| keyspace["name"] == "default").context("it follows nobody")
+}
+
+/// Ties a keyspace to the one of another cluster, as whoever brings changes or switches does.
+async fn tie(cluster: &Cluster, name: &str, link: KeyspaceLink) -> Result<KeyspaceLink> {
+    let request = UpdateKeyspaceRequest { name: name.into(), link: Some(link), ..UpdateKeyspaceRequest::default() };
+    let changed = cluster.admin().await?.service().update_keyspace(request).await?.into_inner();
+    Ok(changed.keyspace.and_then(|keyspace| keyspace.link).unwrap_or_default())
+}
+
+fn link(role: LinkRole, cluster_id: &str) -> KeyspaceLink {
+    KeyspaceLink { role: role.into(), cluster_id: cluster_id.into(), ..KeyspaceLink::default() }
+}
+
+/// All keys with their values.
+async fn content(client: &Client) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let entries: Vec<_> = client.scan().stream().try_collect().await?;
+    Ok(entries.into_iter().map(|entry| (entry.key.to_vec(), entry.value.to_vec())).collect())
+}
+
+/// Writes new keys until it is told to stop, or refused; the versions of those that were acknowledged.
+async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> BTreeMap<String, Timestamp> {
+    let mut acknowledged = BTreeMap::new();
+    for number in 0.. {
+        let key = format!("{writer}/{number}");
+        let written = client.put(key.clone(), key.clone()).await;
+        match written {
+            Ok(version) => drop(acknowledged.insert(key, version)),
+            Err(_) => break,
+        }
+        if stop.load(Ordering::Relaxed) {
+            break;
+        }
+    }
+    acknowledged
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_dies_meanwhile() -> Result<()> {
+    let mut sites = Sites::start(3).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
+    let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
+    let mut running = JoinSet::new();
+    for _ in 0..3 {
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+    }
+    let mut first = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    let _second = sites.run(&[])?;
+    let looking = async {
+        let mut moments = 0;
+        while !ended.load(Ordering::Relaxed) {
+            bank.check(&there.snapshot().await?.batch_get(bank.keys()).await?)
+                .context("half a transaction is there")?;
+            moments += 1;
+        }
+        Ok::<_, anyhow::Error>(moments)
+    };
+    let faults = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        sites.source.node_mut(2).kill().await?;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        first.kill().await?;
+        sites.source.restart(2).await?;
+        // Only the other process can bring this.
+        let done = sites.caught_up(&client).await;
+        ended.store(true, Ordering::Relaxed);
+        done
+    };
+    let (moments, ()) = tokio::try_join!(looking, faults)?;
+    ensure!(moments > 100, "only {moments} moments were looked at");
+    while let Some(one) = running.join_next().await {
+        one?;
+    }
+    sites.caught_up(&client).await?;
+    let mut copy = content(&there).await?;
+    ensure!(copy.remove(b"replicate:state".as_slice()).is_some(), "the copy does not say how far it is");
+    ensure!(copy == content(&client).await?, "the copy is not equal");
+    sites.source.finish_storm().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_writes() -> Result<()> {
+    let sites = Sites::start(3).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let endpoints = sites.target.endpoints();
+    let _running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    let refused = there.put("mine", "x").await.unwrap_err().to_string();
+    let named = format!("follows the one of cluster {} at {}", client.cluster_id().context("an id")?, sites.from);
+    ensure!(refused.contains(&named), "{refused}");
+    let batch = there.batch().put("a", "x").put("b", "x").put("c", "x").put("d", "x");
+    ensure!(batch.await.is_err(), "a transaction over shards is a write as well");
+    let (stop, mut writing) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    for writer in 0..8 {
+        writing.spawn(write(client.clone(), writer, Arc::clone(&stop)));
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from], 0).await?;
+    let mut acknowledged = BTreeMap::new();
+    // They end since they are refused.
+    while let Some(one) = writing.join_next().await {
+        acknowledged.extend(one?);
+    }
+    let copy = content(&there).await?;
+    ensure!(acknowledged.len() > 100, "{}", acknowledged.len());
+    ensure!(acknowledged.keys().all(|key| copy.contains_key(key.as_bytes())), "an acknowledged write is lost");
+    ensure!(copy == content(&client).await?, "the clusters are not equal");
+    let refused = client.put("late", "x").await.unwrap_err().to_string();
+    ensure!(refused.contains("has taken over: write there"), "{refused}");
+    there.put("mine", "x").await?;
+    // Whoever was not told asks again.
+    kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from, "--only", "default"], 0).await?;
+    // The first cluster follows the second one, and takes over again.
+    let back = ["replicate", "run", "--from", &endpoints.join(","), "--interval", "300ms"];
+    let _back = kvctl::start(&sites.source.endpoints(), &back)?;
+    wait::until("the first cluster to follow", WITHIN, || async {
+        ensure!(client.get("mine").await?.is_some(), "it does not");
+        Ok(())
+    })
+    .await?;
+    kvctl::expect(&sites.source.endpoints(), &["replicate", "switch", "--from", &endpoints.join(",")], 0).await?;
+    client.put("late", "x").await?;
+    ensure!(there.put("late", "x").await.is_err());
+    sites.source.finish().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_takes_over_alone_has_all_up_to_the_moment_that_it_names_and_nothing_later() -> Result<()> {
+    let mut sites = Sites::start(3).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let endpoints = sites.target.endpoints();
+    let _running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    let (stop, mut writing) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    for writer in 0..8 {
+        writing.spawn(write(client.clone(), writer, Arc::clone(&stop)));
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    sites.source.kill_all().await?;
+    stop.store(true, Ordering::Relaxed);
+    let asked = kvctl::expect(&endpoints, &["replicate", "promote"], 2).await?;
+    ensure!(asked.stderr.contains("--yes"), "{asked:?}");
+    let told = kvctl::expect(&endpoints, &["-o", "json", "replicate", "promote", "--yes"], 0).await?;
+    let told: Value = serde_json::from_str(&told.stdout)?;
+    let at = Timestamp(keyspace(&told)?["timestamp"].as_str().context("a moment")?.parse()?);
+    let copy = content(&there).await?;
+    let (mut before, mut after) = (0, 0);
+    while let Some(one) = writing.join_next().await {
+        for (key, version) in one? {
+            let is_there = copy.contains_key(key.as_bytes());
+            ensure!(is_there == (version <= at), "{key} of {version:?} is there: {is_there}, as of {at:?}");
+            *(if version <= at { &mut before } else { &mut after }) += 1;
+        }
+    }
+    ensure!(before > 100 && after > 0, "{before} before and {after} after");
+    there.put("mine", "x").await?;
+    sites.source.discard().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_end_and_go_as_they_do_in_the_source_which_wins_where_others_write() -> Result<()> {
+    let sites = Sites::start(1).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let endpoints = sites.target.endpoints();
+    kvctl::expect(&sites.source.endpoints(), &["keyspace", "create", "orders", "--range", "--retention", "1h"], 0)
+        .await?;
+    client.put("gone", "x").await?;
+    client.put("both", "first").await?;
+    client.put("brief", "x").ttl(Duration::from_secs(3600)).await?;
+    there.put("mine", "x").await?;
+    let refused =
+        kvctl::expect(&endpoints, &["replicate", "run", "--from", &sites.from, "--only", "default"], 1).await?;
+    ensure!(refused.stderr.contains("has keys already") && refused.stderr.contains("--overwrite"), "{refused:?}");
+    let mut running = sites.run(&["--conflicts", "overwrite", "--overwrite"])?;
+    sites.caught_up(&client).await?;
+    let ttl = there.ttl("brief").await?;
+    ensure!(matches!(ttl, Some(TimeToLive::Left(left)) if left.as_secs() > 3500 && left.as_secs() <= 3600), "{ttl:?}");
+    ensure!(there.get("mine").await?.is_some(), "the source did not change it");
+    there.put("both", "here").await?;
+    there.put("gone", "here").await?;
+    sites.caught_up(&client).await?;
+    ensure!(there.get("both").await?.is_some_and(|entry| entry.value == "here"));
+    client.put("both", "second").await?;
+    client.delete("gone").await?;
+    sites.caught_up(&client).await?;
+    ensure!(there.get("both").await?.is_some_and(|entry| entry.value == "second"));
+    ensure!(there.get("gone").await?.is_none());
+    let listed = kvctl::expect(&endpoints, &["-o", "json", "keyspace", "list"], 0).await?;
+    let listed: Value = serde_json::from_str(&listed.stdout)?;
+    let orders = listed["keyspaces"].as_array().and_then(|all| all.iter().find(|one| one["name"] == "orders"));
+    ensure!(orders.is_some_and(|one| one["kind"] == "range" && one["retention_seconds"] == 3600), "{listed}");
+    // What others wrote is not in the source, and a copy that takes no writes says that it is as the source was.
+    running.kill().await?;
+    let _running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    ensure!(there.get("mine").await?.is_none(), "it is no copy");
+    sites.source.finish().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_that_fails_gives_back_what_it_closed_and_leaves_the_rest_as_it_was() -> Result<()> {
+    let sites = Sites::start(1).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let (here, endpoints) = (sites.source.endpoints(), sites.target.endpoints());
+    kvctl::expect(&here, &["keyspace", "create", "orders"], 0).await?;
+    let _running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    wait::until("both keyspaces to follow", WITHIN, || async {
+        let status = sites.status().await?;
+        let all = status["keyspaces"].as_array().context("keyspaces")?;
+        ensure!(all.len() == 2 && all.iter().all(|one| one["state"] == "following"), "{status}");
+        Ok(())
+    })
+    .await?;
+    // It had taken over from the other cluster, and the second keyspace cannot be handed over: it follows a third cluster.
+    let id = there.cluster_id().context("an id")?;
+    tie(&sites.source, "default", link(LinkRole::TookOver, id)).await?;
+    tie(&sites.source, "orders", link(LinkRole::Follows, "elsewhere")).await?;
+    let switch = ["replicate", "switch", "--from", &sites.from];
+    let failed = kvctl::expect(&endpoints, &switch, 1).await?;
+    ensure!(failed.stderr.contains("follows the one of cluster elsewhere"), "{failed:?}");
+    client.put("late", "x").await?;
+    let told = kvctl::expect(&here, &["-o", "json", "replicate", "status"], 0).await?;
+    let told: Value = serde_json::from_str(&told.stdout)?;
+    ensure!(keyspace(&told)?["state"] == "took over", "{told}");
+    ensure!(client.keyspace("orders").put("mine", "x").await.is_err(), "it follows no more: {told}");
+    tie(&sites.source, "orders", KeyspaceLink::default()).await?;
+    kvctl::expect(&endpoints, &switch, 0).await?;
+    ensure!(there.get("late").await?.is_some() && client.put("later", "x").await.is_err());
+    there.put("later", "x").await?;
+    sites.source.finish().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_that_was_cut_short_harms_neither_the_next_one_nor_is_harmed_by_the_way_back() -> Result<()> {
+    let sites = Sites::start(1).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let (here, endpoints) = (sites.source.endpoints(), sites.target.endpoints());
+    let mut running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    running.kill().await?;
+    client.put("last", "x").await?;
+    let id = there.cluster_id().context("an id")?;
+    let first = tie(&sites.source, "default", link(LinkRole::HandedOver, id)).await?;
+    // The second cluster lacks the last write, and has not taken over yet.
+    let _back = kvctl::start(&here, &["replicate", "run", "--from", &endpoints.join(","), "--interval", "300ms"])?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    ensure!(client.get("last").await?.is_some(), "an acknowledged write is lost");
+    kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from], 0).await?;
+    ensure!(there.get("last").await?.is_some(), "an acknowledged write is lost");
+    // Whoever began the first one wakes up, and gives back what it closed.
+    let late = KeyspaceLink { number: first.number, ..KeyspaceLink::default() };
+    ensure!(tie(&sites.source, "default", late).await.is_err(), "the first switch ended the second one");
+    ensure!(client.put("mine", "x").await.is_err(), "both clusters take writes");
+    there.put("next", "x").await?;
+    wait::until("the first cluster to follow", WITHIN, || async {
+        ensure!(client.get("next").await?.is_some(), "it does not");
+        Ok(())
+    })
+    .await?;
+    sites.source.finish().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_does_not_answer_holds_up_a_switch_before_anything_is_closed() -> Result<()> {
+    let mut sites = Sites::start(3).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    let endpoints = sites.target.endpoints();
+    let _running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    sites.source.node_mut(2).kill().await?;
+    let switch = ["replicate", "switch", "--from", &sites.from];
+    let refused = kvctl::expect(&endpoints, &switch, 1).await?;
+    ensure!(refused.stderr.contains("may still take writes") && refused.stderr.contains("--force"), "{refused:?}");
+    client.put("last", "x").await?;
+    kvctl::expect(&endpoints, &[&switch[..], &["--force"]].concat(), 0).await?;
+    ensure!(there.get("last").await?.is_some() && client.put("late", "x").await.is_err());
+    sites.source.restart(2).await?;
+    sites.source.finish_storm().await?;
+    sites.target.finish().await
+}

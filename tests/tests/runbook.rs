@@ -1,0 +1,89 @@
+//! The page on backups is run as it stands: each of its commands, in their order, on a cluster that is lost on the way.
+//!
+//! Not here: what a backup holds (backup).
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, ensure};
+use kv_tests::cluster::Cluster;
+use kv_tests::kvctl;
+use kv_tests::node::binary;
+use kv_tests::ran::Ran;
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+use tokio::process::Command;
+
+/// As the page calls the target, and the moment before a disaster.
+const TARGET: &str = "/mnt/backups";
+const MOMENT: &str = "2026-03-01T14:05:00Z";
+
+/// Commands of the page, by the heading that they stand under.
+fn blocks(page: &str) -> Vec<(&str, String)> {
+    let (mut blocks, mut heading, mut block) = (Vec::new(), "", None::<String>);
+    for line in page.lines() {
+        match &mut block {
+            Some(text) if line == "```" => {
+                blocks.push((heading, std::mem::take(text)));
+                block = None;
+            }
+            Some(text) => *text += &format!("{line}\n"),
+            None if line == "```sh" => block = Some(String::new()),
+            None => heading = line.strip_prefix('#').map_or(heading, |line| line.trim_start_matches('#').trim()),
+        }
+    }
+    blocks
+}
+
+async fn run(cluster: &Cluster, folder: &Path, script: &str) -> Result<Ran> {
+    let kvctl = binary("kvctl")?;
+    let tools = kvctl.parent().context("a folder")?.display().to_string();
+    let path = format!("{tools}:{}", std::env::var("PATH").unwrap_or_default());
+    // What runs on in the background ends with the test's own process, and says nothing.
+    let script = format!("set -eo pipefail\n{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
+    let mut command = Command::new("bash");
+    command.arg("-c").arg(script).current_dir(folder).env("PATH", path);
+    let ran = Ran::of(command.env("KV_ENDPOINTS", cluster.endpoints().join(",")).env_remove("KV_KEYSPACE")).await?;
+    ensure!(ran.code == Some(0), "{ran:?}");
+    Ok(ran)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> {
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/backup.md"))?;
+    let folder = tempfile::tempdir()?;
+    let target = folder.path().join("backups").display().to_string();
+    let settings = Settings::default().line(format!("backup_folder = {target:?}"));
+    let (cluster, new) = (Cluster::start(settings).await?, Cluster::start(Settings::default().nodes(1)).await?);
+    let client = cluster.client().await?;
+    for user in ["user:ann", "user:bob"] {
+        client.put(user, "there").await?;
+    }
+    let mut lost = false;
+    for (heading, block) in blocks(&page) {
+        let mut block = block.replace(TARGET, &target);
+        if block.contains(MOMENT) {
+            let moment = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+            let dry = ["backup", "restore", &target, "--rename", "default=x", "--at", &moment, "--dry-run"];
+            wait::until("the archive to reach this moment", Duration::from_secs(60), || async {
+                kvctl::expect(&cluster.endpoints(), &dry, 0).await.map(drop)
+            })
+            .await?;
+            client.delete("user:ann").await?;
+            block = block.replace(MOMENT, &moment);
+        }
+        lost |= heading == "The cluster is gone";
+        let ran = run(if lost { &new } else { &cluster }, folder.path(), &block).await;
+        ran.with_context(|| format!("under {heading:?}:\n{block}"))?;
+    }
+    ensure!(lost, "the page does not say what to do when the cluster is gone");
+    ensure!(client.get("user:ann").await?.is_some_and(|entry| entry.value == "there"), "what was deleted is not back");
+    ensure!(new.client().await?.get("user:bob").await?.is_some(), "the new cluster is empty");
+    let settings = kvctl::expect(&new.endpoints(), &["keyspace", "list"], 0).await?;
+    ensure!(settings.stdout.contains("1h 0m"), "the retention did not come along: {settings:?}");
+    let archiving = Command::new("pkill").args(["-f", &format!("backup archive {target}")]).status().await?;
+    ensure!(archiving.success(), "nothing went on archiving");
+    cluster.finish().await?;
+    new.finish().await
+}

@@ -1,0 +1,116 @@
+//! Backups that the cluster makes by itself: whichever node leads, and with a word if they fail.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use kv_proto::ids::SYSTEM_SHARD;
+use kv_proto::pb::admin::v1::{BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest};
+use kv_tests::cluster::Cluster;
+use kv_tests::kvctl;
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+async fn state(cluster: &Cluster, name: &str) -> Result<BackupState> {
+    let mut admin = cluster.admin().await?;
+    let listed = admin.service().list_backup_schedules(ListBackupSchedulesRequest {}).await?.into_inner().schedules;
+    let found = listed.into_iter().find(|schedule| schedule.name == name).context("no such schedule")?;
+    Ok(found.state.unwrap_or_default())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_gone() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let folder = dir.path().join("shared");
+    std::fs::create_dir(&folder)?;
+    let settings = Settings::default().closed().line(format!("backup_folder = {folder:?}"));
+    let mut cluster = Cluster::start(settings).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    kvctl::expect(&endpoints, &["keyspace", "update", "default", "--retention", "1h"], 0).await?;
+    client.put("before", "1").await?;
+    let refused = kvctl::expect(&endpoints, &["backup", "schedule", "create", "x", "/elsewhere"], 2).await?.stderr;
+    ensure!(refused.contains("only below") && refused.contains("backup_folder"), "{refused}");
+    // One is due at once, and the next in a minute.
+    let now_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
+    let schedule = BackupSchedule {
+        name: "often".to_owned(),
+        target: folder.join("often").display().to_string(),
+        first_ms: now_ms - 5_000,
+        every_seconds: 60,
+        full_every_seconds: 3600,
+        keep_seconds: 3600,
+        archive: true,
+        ..BackupSchedule::default()
+    };
+    let target = schedule.target.clone();
+    let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+    cluster.admin().await?.service().create_backup_schedule(request).await?;
+    wait::until("the first backup", PATIENCE, || async {
+        let state = state(&cluster, "often").await?;
+        ensure!(!state.done_id.is_empty() && state.archived_ms > 0, "{state:?}");
+        Ok(())
+    })
+    .await?;
+    let first = state(&cluster, "often").await?;
+    client.put("between", "2").await?;
+    let restored = async |keys: &[&str]| {
+        let restore = [
+            "backup",
+            "restore",
+            &target,
+            "--overwrite",
+            "--only",
+            "default",
+            "--rename",
+            "default=again",
+            "--at",
+            "latest",
+        ];
+        kvctl::expect(&endpoints, &restore, 0).await?;
+        let found = client.keyspace("again").batch_get(keys.iter().copied()).await?;
+        ensure!(found.iter().all(Option::is_some), "{found:?}");
+        Ok(())
+    };
+    wait::until("the archive to have what came after the backup", PATIENCE, || restored(&["before", "between"]))
+        .await?;
+    ensure!(state(&cluster, "often").await?.done_id == first.done_id, "it may have come from another backup");
+    let leader = cluster.admin().await?.leader(SYSTEM_SHARD.0).await?;
+    ensure!(leader == first.node_id, "{first:?} was made elsewhere than on node {leader}");
+    let number = usize::try_from(leader)?;
+    cluster.node_mut(number).kill().await?;
+    wait::until("a backup by another node", PATIENCE, || async {
+        let state = state(&cluster, "often").await?;
+        ensure!(state.done_id != first.done_id && state.node_id != leader, "{state:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.restart(number).await?;
+    let listed = kvctl::expect(&endpoints, &["backup", "list", &target], 0).await?.stdout;
+    ensure!(listed.matches("done").count() == 2 && listed.contains("COMPLETES"), "{listed}");
+    client.put("after", "3").await?;
+    wait::until("the archive to have the last write", PATIENCE, || restored(&["before", "between", "after"])).await?;
+    kvctl::expect(&endpoints, &["backup", "schedule", "delete", "often"], 0).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_that_fails_says_why_and_doctor_tells() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("file");
+    std::fs::write(&file, "")?;
+    let settings = Settings::default().nodes(1).line(format!("backup_folder = {:?}", dir.path()));
+    let cluster = Cluster::start(settings.expect("a backup failed")).await?;
+    let endpoints = cluster.endpoints();
+    let target = file.display().to_string();
+    kvctl::expect(&endpoints, &["backup", "schedule", "create", "daily", &target], 0).await?;
+    wait::until("the failure", PATIENCE, || async {
+        let state = state(&cluster, "daily").await?;
+        ensure!(state.failure.contains("is a file, not a folder"), "{state:?}");
+        Ok(())
+    })
+    .await?;
+    let told = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
+    ensure!(told.contains("backups-late") && told.contains("is a file, not a folder"), "{told}");
+    cluster.finish().await
+}

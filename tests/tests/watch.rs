@@ -1,0 +1,193 @@
+//! Whoever watches keys is told each of their changes once and in order, whatever happens to the nodes and shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::TryStreamExt as _;
+use kv_client::{Client, Commit, Event, WatchStream};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::wait;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+const WRITERS: u64 = 8;
+const KEYS: u64 = 16;
+
+/// For what was written to be told, also after an election.
+const SOON: Duration = Duration::from_secs(30);
+
+/// The number that each key was given last.
+type Numbers = BTreeMap<String, u64>;
+
+/// Counts each key up until it is told to stop; every fifth number deletes the key and writes it again.
+async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>) -> Result<Numbers> {
+    let mut numbers = Numbers::new();
+    while !ended.load(Ordering::Relaxed) {
+        for key in 0..KEYS {
+            let key = format!("count/{writer}/{key}");
+            let number = numbers.entry(key.clone()).or_default();
+            *number += 1;
+            if number.is_multiple_of(5) {
+                client.delete(&key).timeout(SOON).await?;
+            }
+            client.put(&key, number.to_string()).timeout(SOON).await?;
+        }
+    }
+    Ok(numbers)
+}
+
+/// Fails if a number is missing, comes twice or out of order.
+fn take_in(commit: &Commit, seen: &mut Numbers) -> Result<()> {
+    for event in &commit.events {
+        let Event::Put(entry) = event else { continue };
+        let key = String::from_utf8(entry.key.to_vec())?;
+        let number: u64 = std::str::from_utf8(&entry.value)?.parse()?;
+        let before = seen.insert(key.clone(), number).unwrap_or(0);
+        ensure!(number == before + 1, "{key} is told as {number} after {before}");
+    }
+    Ok(())
+}
+
+/// Takes in changes until each key has its last number.
+async fn follow(mut changes: WatchStream, mut seen: Numbers, last: &Numbers) -> Result<Numbers> {
+    let is_all = |seen: &Numbers| last.iter().all(|(key, number)| seen.get(key).is_some_and(|seen| seen >= number));
+    while !is_all(&seen) {
+        let next = timeout(SOON, changes.try_next()).await.context("nothing more is told")?;
+        take_in(&next?.context("the watch ended")?, &mut seen)?;
+    }
+    Ok(seen)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_nodes() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
+    let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
+    let changes = client.watch().prefix("count/").await?;
+    let mut writers = JoinSet::new();
+    for writer in 0..WRITERS {
+        writers.spawn(count(client.clone(), writer, Arc::clone(&ended)));
+    }
+    let mut follower = JoinSet::new();
+    follower.spawn(async move {
+        let mut changes = changes;
+        let (mut seen, mut events) = (Numbers::new(), 0);
+        loop {
+            // Read all the time, so that memory is enough for what comes while a node is lost.
+            let Ok(next) = timeout(Duration::from_secs(5), changes.try_next()).await else { return Ok((seen, events)) };
+            let Some(commit) = next? else { bail!("the watch ended") };
+            events += commit.events.len();
+            take_in(&commit, &mut seen)?;
+        }
+    });
+    let mut admin = cluster.admin().await?;
+    for round in 0..3 {
+        let first = *admin.shard_ids("default").await?.first().context("it has shards")?;
+        admin.cut(first, "").await?;
+        let node = round + 1;
+        cluster.node_mut(node).kill().await?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.start_missing().await?;
+        cluster.ready().await?;
+        admin = cluster.admin().await?;
+        admin.join(first).await?;
+    }
+    ended.store(true, Ordering::Relaxed);
+    let mut last = Numbers::new();
+    while let Some(written) = writers.join_next().await {
+        last.extend(written??);
+    }
+    let (seen, events) = follower.join_next().await.context("it follows")???;
+    ensure!(seen == last, "told {seen:?}, written {last:?}");
+    println!("{events} changes");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() -> Result<()> {
+    let mut cluster = Cluster::of_three().await?;
+    let client = cluster.client().await?;
+    let mut changes = client.watch().key("a").await?;
+    client.put("a", "1").await?;
+    client.put("b", "other").await?;
+    let told = timeout(SOON, changes.try_next()).await??.context("it ended")?;
+    ensure!(matches!(&told.events[..], [Event::Put(entry)] if entry.value == "1"), "{told:?}");
+    let position = changes.position();
+    drop(changes);
+    client.delete("a").await?;
+    client.put("a", "2").await?;
+    let numbers = Numbers::from([("a".to_owned(), 2)]);
+    let again = client.watch().key("a").after(position.clone()).await?;
+    follow(again, Numbers::from([("a".to_owned(), 1)]), &numbers).await?;
+    let other = client.watch().key("b").after(position.clone()).await;
+    ensure!(other.is_err_and(|error| error.to_string().contains("position of a watch of other keys")));
+
+    // Memory is all that knows of changes, and what a log still holds.
+    for node in 1..=3 {
+        cluster.node_mut(node).stop().await?;
+        cluster.restart(node).await?;
+    }
+    let client = cluster.client().await?;
+    wait::until("the position to be refused", SOON, || async {
+        match client.watch().key("a").after(position.clone()).await {
+            Err(error) if error.is_position_collected() => Ok(()),
+            Err(error) => bail!("{error}"),
+            Ok(_) => bail!("it goes on"),
+        }
+    })
+    .await?;
+    cluster.finish().await
+}
+
+/// Its keys are watched on, although nobody reads what is told.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_watched_for_a_client_that_went_is_followed_no_more() -> Result<()> {
+    let cluster = Cluster::of_three().await?;
+    let client = cluster.client().await?;
+    let watches = "kv_watches";
+    let mut all = Vec::new();
+    for number in 0..50 {
+        all.push(client.watch().key(format!("k{number}")).await?);
+    }
+    ensure!(cluster.counted(watches).await? >= 50);
+    drop(all);
+    wait::until("the watches to end", SOON, || async {
+        let left = cluster.counted(watches).await?;
+        ensure!(left == 0, "{left} go on");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
+    let mut cluster = Cluster::of_three().await?;
+    let client = cluster.client().await?;
+    client.put("set/a", "1").await?;
+    client.put("other", "1").await?;
+    let mut cached = client.cached().prefix("set/").await?;
+    ensure!(cached.len() == 1 && cached.get("set/a").is_some_and(|entry| entry.value == "1"));
+    client.batch().put("set/a", "2").put("set/b", "2").await?;
+    client.delete("set/a").await?;
+    client.put("set/c", "gone soon").ttl(Duration::from_millis(300)).await?;
+    for node in 1..=3 {
+        // Each time the changes since the last position are forgotten.
+        cluster.node_mut(node).stop().await?;
+        cluster.restart(node).await?;
+        client.put(format!("set/{node}"), "3").await?;
+    }
+    timeout(SOON, async {
+        while cached.len() != 4 {
+            cached.changed().await;
+        }
+    })
+    .await
+    .with_context(|| format!("it keeps {:?}", cached.with_prefix("")))?;
+    ensure!(cached.get("set/a").is_none() && cached.get("set/b").is_some_and(|entry| entry.value == "2"));
+    ensure!(cached.behind().is_none());
+    cluster.finish().await
+}
