@@ -47,7 +47,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes and waits until every shard has a leader.
+    /// Starts the nodes and waits until every shard has a leader and, of three nodes or more, any one may die.
     pub async fn start(settings: Settings) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-test-").tempdir()?;
         let network = settings.breakable.then(|| Network::new(folder.path().to_owned()));
@@ -56,7 +56,21 @@ impl Cluster {
             cluster.join_node().await?;
         }
         cluster.ready().await?;
+        if cluster.settings.nodes >= 3 {
+            cluster.catalog_replicated().await?;
+        }
         Ok(cluster)
+    }
+
+    /// The catalog begins on the first node alone, and would go with that node for about a second after the cluster serves.
+    async fn catalog_replicated(&self) -> Result<()> {
+        wait::until("the catalog to have three voters", READY_WITHIN, || async {
+            let shard = self.admin().await?.shard(1).await?.shard.context("a listing is of a shard")?;
+            let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
+            ensure!(voters >= 3, "it has {voters}");
+            Ok(())
+        })
+        .await
     }
 
     /// As [`Cluster::start`], but node `number`, one more than the settings say if it joins, has these failpoints at its

@@ -49,7 +49,8 @@ impl Default for Load {
         Self {
             writers: 12,
             pace: Duration::from_millis(20),
-            rounds_max: 5_000,
+            // Ten minutes: a test on a slow machine must not outlive its load.
+            rounds_max: 30_000,
             value_bytes: 64,
             keyspace: "default".to_owned(),
         }

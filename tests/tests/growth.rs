@@ -96,7 +96,7 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Resu
     let settings = Settings::default().shards(1).line("merge_after = \"5s\"").line("flush_interval = \"1s\"");
     let mut cluster = Cluster::start(settings.expect("this node is no longer a member")).await?;
     let (client, goal, mut campaign) = (cluster.client().await?, goal(), Campaign::new("growth"));
-    let load = Load { writers: 6, pace: Duration::from_millis(100), rounds_max: 30_000, ..Load::default() };
+    let load = Load { writers: 6, pace: Duration::from_millis(100), ..Load::default() };
     let load = load.start(&client);
     load.progress(100).await?;
     split_above(&cluster, SPLIT_BYTES).await?;

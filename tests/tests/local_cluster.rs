@@ -1,6 +1,7 @@
 //! `scripts/cluster`: the local cluster of the first five minutes, from `up` to `wipe`, and what it refuses.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -17,10 +18,16 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 const WITHIN: Duration = Duration::from_secs(30);
-/// A command of the script; `up` looks through the workspace whether all is built.
+/// A command of the script.
 const COMMAND_WITHIN: Duration = Duration::from_secs(180);
 /// Three, one that joins, and node 0, which there is none of.
 const PORTS: u16 = 5;
+
+/// Stands before cargo on the PATH and only notes a build: a real one would take minutes, and replace the programs under all later tests.
+const CARGO: &str = r#"#!/bin/sh
+[ "$1" = build ] || PATH="${PATH#*:}" exec cargo "$@"
+echo "$*" >>"$0.builds"
+"#;
 
 /// A cluster of the script's in a folder and on ports of its own; wiped with the value.
 struct Local {
@@ -34,6 +41,9 @@ struct Local {
 impl Local {
     fn new() -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-test-local-").tempdir()?;
+        let cargo = folder.path().join("cargo");
+        fs::write(&cargo, CARGO)?;
+        fs::set_permissions(cargo, fs::Permissions::from_mode(0o755))?;
         let (base_port, base_http_port) = (free_ports(PORTS)?, free_ports(PORTS)?);
         Ok(Self { folder, base_port, base_http_port, environment: Vec::new() })
     }
@@ -42,18 +52,19 @@ impl Local {
         self.folder.path().join("home")
     }
 
+    /// The arguments of each build that the script asked for.
+    fn builds(&self) -> String {
+        fs::read_to_string(self.folder.path().join("cargo.builds")).unwrap_or_default()
+    }
+
     fn command(&self, arguments: &[&str]) -> Result<std::process::Command> {
-        // Where the tests were built, so that nothing is built again.
         let built = binary("kv-node")?;
         let target = built.ancestors().nth(2).context("a binary lies in target/release")?;
         let mut command = std::process::Command::new(workspace().join("scripts/cluster"));
-        // Of cargo's own variables for tests the build inside must not hear.
-        for (name, _) in std::env::vars_os() {
-            let name = name.to_string_lossy().into_owned();
-            if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") || name.starts_with("KV_") {
-                command.env_remove(name);
-            }
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV_")) {
+            command.env_remove(name);
         }
+        command.env("PATH", format!("{}:{}", self.folder.path().display(), std::env::var("PATH")?));
         command.args(arguments).env("CARGO_TARGET_DIR", target).env("KV_HOME", self.home()).stdin(Stdio::null());
         command.env("KV_BASE_PORT", self.base_port.to_string());
         command.env("KV_BASE_HTTP_PORT", self.base_http_port.to_string());
@@ -132,7 +143,7 @@ async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
     let up = local.done(&["up", "--nodes", "3"]).await?;
     ensure!(up.stdout.contains("The cluster is up."), "{up:?}");
     ensure!(up.stdout.contains(&format!("export KV_ENDPOINTS={}", endpoints.join(","))), "{}", up.stdout);
-    ensure!(!up.stderr.contains("Compiling librocksdb-sys"), "the storage engine was built again: {}", up.stderr);
+    ensure!(local.builds() == "build --release --workspace --bin kv-node --bin kvctl\n", "{}", local.builds());
     expect(&endpoints, &["put", "greeting", "hello"], 0).await?;
     for node in 1..=3 {
         local.is(node, "running").await?;
@@ -232,7 +243,7 @@ async fn binaries_from_elsewhere_are_not_built_and_remembered() -> Result<()> {
     local.done(&["start", "1"]).await?;
     local.is(1, "running").await?;
     local.done(&["down"]).await?;
-    ensure!(!nothing.exists(), "something was built");
+    ensure!(!nothing.exists() && local.builds().is_empty(), "something was built");
     Ok(())
 }
 
@@ -266,6 +277,7 @@ async fn nonsense_is_refused_with_a_word_on_what_is_known() -> Result<()> {
     fs::create_dir(local.home())?;
     fs::write(local.home().join("thesis.tex"), "years")?;
     local.refused(&["up"], "holds something else").await?;
+    ensure!(local.builds().is_empty(), "a refusal had to wait for a build");
     local.refused(&["wipe"], "there is no cluster in").await?;
     ensure!(fs::read_to_string(local.home().join("thesis.tex"))? == "years");
     fs::remove_dir_all(local.home())?;

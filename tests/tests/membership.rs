@@ -29,6 +29,14 @@ async fn first_shard(admin: &mut Admin) -> Result<u64> {
     Ok(listing.shard.context("a listing has its shard")?.shard_id)
 }
 
+/// Four nodes on which only the test moves replicas: the balance would begin to fill the fourth after five seconds.
+async fn with_an_empty_node() -> Result<Cluster> {
+    let mut cluster = Cluster::of_three().await?;
+    cluster.admin().await?.service().set_balance(pb::SetBalanceRequest { paused: true }).await?;
+    cluster.join_node().await?;
+    Ok(cluster)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() -> Result<()> {
     let settings = Settings::default().expect("this node is no longer a member");
@@ -69,8 +77,7 @@ async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_and_leaders_move_under_load() -> Result<()> {
-    let mut cluster = Cluster::of_three().await?;
-    cluster.join_node().await?;
+    let cluster = with_an_empty_node().await?;
     let load = Load::default().start(&cluster.client().await?);
     load.progress(200).await?;
     let mut admin = cluster.admin().await?;
@@ -141,8 +148,7 @@ async fn what_would_lose_quorum_is_refused_with_the_reason_and_the_name_that_for
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_planned_from_an_old_epoch_is_refused() -> Result<()> {
-    let mut cluster = Cluster::of_three().await?;
-    cluster.join_node().await?;
+    let cluster = with_an_empty_node().await?;
     let mut admin = cluster.admin().await?;
     let shard = first_shard(&mut admin).await?;
     let on = voters(&mut admin, shard).await?;
@@ -158,8 +164,7 @@ async fn a_change_planned_from_an_old_epoch_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_action_goes_on_after_the_leader_of_the_catalog_dies() -> Result<()> {
-    let mut cluster = Cluster::of_three().await?;
-    cluster.join_node().await?;
+    let mut cluster = with_an_empty_node().await?;
     let load = Load::default().start(&cluster.client().await?);
     load.progress(200).await?;
     let mut admin = cluster.admin().await?;
