@@ -8,16 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kv_client::WatchPosition;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use crate::copy::{Copied, Copying, kept, listed};
+use crate::copy::{Copied, Copying, PAGE, kept, listed};
 use crate::error::{Doing as _, Result};
 use crate::listing::file;
 use crate::part::{Entry, PartWriter};
 use crate::plan::now_ms;
-
-/// Keys that are read at once.
-const KEYS: usize = 2000;
 
 /// Between two looks at how far the watch is, while nothing comes.
 const LOOK: Duration = Duration::from_millis(100);
@@ -35,7 +32,8 @@ impl Copying<'_> {
         let Some(keys) = self.changed(since).await? else { return Ok(None) };
         let (mut copied, mut writer) = (Vec::new(), self.writer(&self.changes_name(0)));
         let keys: Vec<Bytes> = keys.into_iter().collect();
-        for keys in keys.chunks(KEYS) {
+        for keys in keys.chunks(PAGE) {
+            let begun = Instant::now();
             let read = self.snapshot().batch_get(keys.iter().cloned()).in_full().await;
             let entries = read.map_err(|error| self.failed(error))?;
             let (now_ms, mut bytes) = (now_ms(), 0);
@@ -46,7 +44,7 @@ impl Copying<'_> {
                 writer.push(&entry);
             }
             self.progress.add(keys.len() as u64, bytes);
-            self.progress.paced(bytes).await;
+            self.progress.rest(bytes, begun).await;
             if writer.is_full() {
                 let next = self.writer(&self.changes_name(copied.len() + 1));
                 copied.push(self.write(copied.len(), std::mem::replace(&mut writer, next)).await?);

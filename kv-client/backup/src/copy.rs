@@ -8,6 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::data::KeyValue;
 use kv_client::{Cursor, Keyspace, Snapshot};
 use kv_proto::key_range::KeyRange;
+use tokio::time::Instant;
 
 use crate::cipher::DataKey;
 use crate::error::{BackupError, Result};
@@ -21,8 +22,8 @@ use crate::target::Target;
 /// Ranges that are read at once: they lie on several nodes, and one is written while others are read.
 const AT_ONCE: usize = 4;
 
-/// As many as fit into an answer if they are small.
-const PAGE: usize = 5000;
+/// A page keeps a processor for about as long as a write takes, so a write that has to wait for one is hardly slower.
+pub(crate) const PAGE: usize = 500;
 
 /// Of a keyspace that is copied.
 pub(crate) struct Copying<'a> {
@@ -102,6 +103,7 @@ impl Copying<'_> {
     async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, End)> {
         let (mut writer, mut cursor) = (self.writer(name), cursor.map(Cursor::from_bytes));
         loop {
+            let begun = Instant::now();
             let page = self.snapshot().scan().within(range.clone()).page_size(PAGE).page(cursor).in_full().await;
             let (entries, next) = page.map_err(|error| self.failed(error))?;
             let now_ms = now_ms();
@@ -112,7 +114,7 @@ impl Copying<'_> {
                 writer.push(&entry);
             }
             self.progress.add(entries.len() as u64, bytes);
-            self.progress.paced(bytes).await;
+            self.progress.rest(bytes, begun).await;
             match next {
                 Some(next) if !writer.is_full() => cursor = Some(next),
                 next => {

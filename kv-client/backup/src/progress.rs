@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// See the module. It may be looked at from anywhere while work goes on.
 #[derive(Debug, Default)]
@@ -80,6 +80,11 @@ impl Progress {
     pub(crate) fn add(&self, entries: u64, bytes: u64) {
         self.entries.fetch_add(entries, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// After a read that began then. Without a rate it rests for as long as the read took, and so gives way the more, the busier the cluster is.
+    pub(crate) async fn rest(&self, bytes: u64, begun: Instant) {
+        if self.pace.is_some() { self.paced(bytes).await } else { sleep(begun.elapsed()).await }
     }
 
     /// Waits until so many more bytes may be moved.
