@@ -111,3 +111,12 @@ async fn some_share_a_lock_and_an_exclusive_one_waits_for_all() -> Result<()> {
     ensure!(client.lock("b").among(2).within(Duration::from_secs(5)).await?.is_some());
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_cannot_be_run_leaves_no_lock_behind() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    kv_tests::kvctl::expect(&cluster.endpoints(), &["lock", "job", "--", "/no/such/program"], 6).await?;
+    let claims = cluster.client().await?.lock("job").claims().await?;
+    ensure!(claims.is_empty(), "{claims:?}");
+    cluster.finish().await
+}

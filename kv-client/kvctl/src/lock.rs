@@ -98,7 +98,14 @@ impl Context {
             );
         };
         let token = lock.token().0.to_string();
-        let mut child = child::start(program, words, |command| command.env("KV_LOCK_TOKEN", &token))?;
+        let mut child = match child::start(program, words, |command| command.env("KV_LOCK_TOKEN", &token)) {
+            Ok(child) => child,
+            Err(failure) => {
+                // If this fails too, the lease ends it.
+                let _ = lock.release().await;
+                return Err(failure);
+            }
+        };
         let ended = tokio::select! {
             ended = child.wait() => ended,
             () = lock.lost() => {
