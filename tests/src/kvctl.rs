@@ -1,8 +1,9 @@
 //! The command line tool as a process.
 
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use crate::node::binary;
@@ -33,6 +34,13 @@ pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
 /// Starts it, for those who end it themselves; it ends when it is dropped.
 pub fn start(endpoints: &[String], arguments: &[&str]) -> Result<Child> {
     Ok(command(endpoints)?.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
+}
+
+/// Asks one that was started to end, as a service manager does, and waits until it has.
+pub async fn stop(mut running: Child) -> Result<ExitStatus> {
+    let pid = running.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("it has ended")?;
+    kill_process(pid, Signal::TERM)?;
+    Ok(running.wait().await?)
 }
 
 /// Runs it as somebody who knows no cluster's secret, with these variables; it must end with this code.

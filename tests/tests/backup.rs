@@ -290,3 +290,16 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
 fn humantime_of(ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_that_was_just_created_is_in_the_backup_whichever_node_is_asked() -> Result<()> {
+    let (cluster, folder) = (Cluster::of_three().await?, tempfile::tempdir()?);
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    for (number, asked) in endpoints.chunks(1).cycle().take(6).enumerate() {
+        let name = format!("new{number}");
+        kvctl::expect(&endpoints, &["keyspace", "create", &name], 0).await?;
+        client.keyspace(&name).put("a", "x").await?;
+        digest(&create(asked, &folder.path().display().to_string(), &[]).await?, &name)?;
+    }
+    cluster.finish().await
+}

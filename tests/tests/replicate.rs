@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, TimeToLive, Timestamp};
+use kv_mirror::state::State;
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_tests::bank::{Bank, Place};
 use kv_tests::cluster::Cluster;
@@ -148,11 +149,37 @@ async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_die
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn who_is_stopped_leaves_the_copy_to_the_next_and_its_bookmark_is_neither_exported_nor_restored() -> Result<()> {
+    let sites = Sites::start(1).await?;
+    let (client, there) = (sites.source.client().await?, sites.target.client().await?);
+    client.put("a", "x").await?;
+    client.put("replicate:state", "a user's").await?;
+    let running = sites.run(&[])?;
+    sites.caught_up(&client).await?;
+    ensure!(kvctl::stop(running).await?.success());
+    let bookmark = there.get("replicate:state").await?.context("the copy says how far it is")?;
+    let state = State::from_bytes(&bookmark.value).context("a state")?;
+    ensure!(state.owner == 0, "the next one would wait for {state:?}");
+    for (cluster, keys) in [(&sites.source, 2), (&sites.target, 1)] {
+        let (endpoints, folder) = (cluster.endpoints(), tempfile::tempdir()?);
+        let exported = kvctl::expect(&endpoints, &["export", "-"], 0).await?.stdout;
+        ensure!(exported.lines().count() == keys, "{exported}");
+        let target = folder.path().display().to_string();
+        kvctl::expect(&endpoints, &["backup", "create", &target], 0).await?;
+        kvctl::expect(&endpoints, &["backup", "restore", &target, "--rename", "default=again"], 0).await?;
+        let restored: Vec<_> = cluster.client().await?.keyspace("again").scan().stream().try_collect().await?;
+        ensure!(restored.len() == keys, "{restored:?}");
+    }
+    sites.source.finish().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_writes() -> Result<()> {
     let sites = Sites::start(3).await?;
     let (client, there) = (sites.source.client().await?, sites.target.client().await?);
     let endpoints = sites.target.endpoints();
-    let _running = sites.run(&[])?;
+    let mut running = sites.run(&[])?;
     sites.caught_up(&client).await?;
     let refused = there.put("mine", "x").await.unwrap_err().to_string();
     let named = format!("follows the one of cluster {} at {}", client.cluster_id().context("an id")?, sites.from);
@@ -177,6 +204,8 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
     let refused = client.put("late", "x").await.unwrap_err().to_string();
     ensure!(refused.contains("has taken over: write there"), "{refused}");
     there.put("mine", "x").await?;
+    let ended = tokio::time::timeout(WITHIN, running.wait()).await.context("nothing is left that follows")??;
+    ensure!(ended.success(), "who brought the changes ended with {ended}");
     // Whoever was not told asks again.
     kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from, "--only", "default"], 0).await?;
     // The first cluster follows the second one, and takes over again.
@@ -351,5 +380,25 @@ async fn a_node_that_does_not_answer_holds_up_a_switch_before_anything_is_closed
     ensure!(there.get("last").await?.is_some() && client.put("late", "x").await.is_err());
     sites.source.restart(2).await?;
     sites.source.finish_storm().await?;
+    sites.target.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_leaves_no_keyspace_behind_unasked_and_one_that_died_does_not_end_the_following() -> Result<()> {
+    let sites = Sites::start(1).await?;
+    let (client, endpoints) = (sites.source.client().await?, sites.target.endpoints());
+    kvctl::expect(&sites.source.endpoints(), &["keyspace", "create", "orders"], 0).await?;
+    let _running = sites.run(&["--only", "default"])?;
+    sites.caught_up(&client).await?;
+    let switch = ["replicate", "switch", "--from", &sites.from];
+    let refused = kvctl::expect(&endpoints, &switch, 1).await?;
+    ensure!(refused.stderr.contains("keyspace orders does not follow"), "{refused:?}");
+    // The first step of a switch.
+    let keyspaces = sites.target.admin().await?.catalog().await?.keyspaces;
+    tie(&sites.target, "default", keyspaces.into_iter().find_map(|keyspace| keyspace.link).context("a link")?).await?;
+    client.put("later", "x").await?;
+    sites.caught_up(&client).await?;
+    kvctl::expect(&endpoints, &[&switch[..], &["--only", "default"]].concat(), 0).await?;
+    sites.source.finish().await?;
     sites.target.finish().await
 }

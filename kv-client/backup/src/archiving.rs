@@ -95,7 +95,7 @@ async fn run(
 }
 
 async fn choose(client: &Client, only: &[String]) -> Result<Vec<Keyspace>> {
-    let mut chosen = keyspaces::ready(client).await?;
+    let mut chosen = keyspaces::serving(client).await?;
     let tenants = keyspaces::tenants_of(client, &chosen).await?;
     keyspaces::choose(&mut chosen, &tenants, only)?;
     chosen.retain(|keyspace| !only.is_empty() || keyspace.retention_seconds > 0);

@@ -226,7 +226,7 @@ async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_se
 
 async fn choose(client: &Client, options: &Options) -> Result<Vec<Planned>> {
     let admin = client.admin().latest();
-    let mut keyspaces = keyspaces::ready(client).await?;
+    let mut keyspaces = keyspaces::serving(client).await?;
     keyspaces.retain(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
     let tenants = keyspaces::tenants_of(client, &keyspaces).await?;
     keyspaces::choose(&mut keyspaces, &tenants, &options.keyspaces)?;

@@ -10,11 +10,16 @@ use crate::error::{BackupError, Doing as _, Result};
 ///
 /// # Errors
 /// If the cluster does not answer.
-pub async fn ready(client: &Client) -> Result<Vec<Keyspace>> {
+pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
     let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await;
     let listed = listed.doing(|| "list keyspaces".to_owned())?.keyspaces.into_iter();
     let found = listed.filter_map(|listing| listing.keyspace);
-    Ok(found.filter(|keyspace| keyspace.state() == KeyspaceState::Ready).collect())
+    Ok(found.filter(serves).collect())
+}
+
+/// A new one takes writes before the catalog calls it ready, and the node that was asked may hear of that later still.
+fn serves(keyspace: &Keyspace) -> bool {
+    matches!(keyspace.state(), KeyspaceState::Creating | KeyspaceState::Ready)
 }
 
 /// All tenants of a cluster, without their keys.
@@ -49,6 +54,13 @@ pub(crate) fn choose(keyspaces: &mut Vec<Keyspace>, tenants: &[Tenant], named: &
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_keyspace_that_is_still_being_created_is_not_left_out() {
+        let states = [KeyspaceState::Creating, KeyspaceState::Ready, KeyspaceState::Deleting];
+        let found = states.map(|state| serves(&Keyspace { state: state.into(), ..Keyspace::default() }));
+        assert_eq!(found, [true, true, false]);
+    }
 
     #[test]
     fn a_name_chooses_and_without_one_only_what_nobody_can_read_is_left_out() {

@@ -36,6 +36,7 @@ mod s3;
 pub mod part;
 mod cipher;
 mod digest;
+pub mod bookmark;
 pub mod keyspaces;
 pub mod progress;
 pub mod error;

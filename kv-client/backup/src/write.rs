@@ -14,6 +14,7 @@ use kv_client::Keyspace;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use parking_lot::Mutex;
 
+use crate::bookmark::is_bookmark;
 use crate::error::{Doing as _, Result};
 use crate::part::Entry;
 use crate::plan::now_ms;
@@ -73,7 +74,7 @@ impl<'a> Writer<'a> {
         let mut puts = Vec::new();
         for entry in entries {
             let entry = entry?;
-            if !self.is_new(&entry.key, is_last) {
+            if !self.is_new(&entry.key, is_last) || is_bookmark(&entry.key, &entry.value) {
                 continue;
             }
             match End::of(&entry, now_ms) {

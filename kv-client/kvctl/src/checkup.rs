@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use kv_mirror::standby::standbys;
 use kv_proto::pb::admin::v1::{GetBalanceRequest, ListBackupSchedulesRequest, NodeListing, NodeState};
 use serde_json::{Value, json};
 
@@ -83,6 +84,9 @@ impl Context {
         facts.balance = balance;
         // Clusters of earlier builds know of none.
         facts.schedules = schedules.unwrap_or_default().schedules;
+        if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
+            facts.standbys = Some(standbys(&self.client, &[]).await.map_err(|error| error.to_string()));
+        }
         Ok(facts)
     }
 }

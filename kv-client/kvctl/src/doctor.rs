@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_mirror::standby::Standby;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::admin::v1::{
     Action, ActionState, BackupSchedule, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState, NodeStatus,
@@ -27,6 +28,7 @@ mod nodes;
 mod security;
 mod shards;
 mod silent;
+mod standbys;
 #[cfg(test)]
 mod tests;
 
@@ -60,6 +62,8 @@ pub(crate) struct Facts {
     pub(crate) balance: Option<GetBalanceResponse>,
     /// Of backups that the cluster makes by itself.
     pub(crate) schedules: Vec<BackupSchedule>,
+    /// Keyspaces that are tied to those of another cluster, if there are any, or why they cannot be read.
+    pub(crate) standbys: Option<Result<Vec<Standby>, String>>,
     /// When, in milliseconds since the epoch.
     pub(crate) now_ms: u64,
     /// The numbers by which scripts/cluster knows the nodes that it started, by address.
@@ -160,6 +164,7 @@ pub(crate) fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(leaders::finding_of(&picture));
         findings.extend(actions(&picture));
         findings.extend(backups::findings(&picture));
+        findings.extend(standbys::findings(&picture));
     }
     findings.sort_by_key(|finding| finding.severity);
     findings

@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kv_backup::bookmark::is_bookmark;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::{PAGE_ENTRIES_MAX, SNAPSHOT_MS_MAX};
 use kv_proto::pb::admin::v1::ShardListing;
@@ -102,7 +103,8 @@ impl Context {
             let page = scan.clone().page(cursor.take()).with_ttl().await;
             let (page, ttls) = page.map_err(|error| error.read("export"))?;
             let now = human::now_ms();
-            let entries = page.entries.into_iter().zip(ttls);
+            let entries =
+                page.entries.into_iter().zip(ttls).filter(|(entry, _)| !is_bookmark(&entry.key, &entry.value));
             let kept: Vec<Kept> = entries.map(|(entry, ttl)| Kept::new(entry, lifetime::end(ttl, now))).collect();
             done.entries += kept.len() as u64;
             done.bytes += kept.iter().map(Kept::len).sum::<u64>();

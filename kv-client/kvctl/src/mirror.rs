@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use kv_mirror::postgres::{Counts, KEY_TEXT_MAX, Mirror, MirrorError, News, Server, TableName, Values};
+use kv_mirror::postgres::{Counts, KEY_TEXT_MAX, Mirror, News, Server, TableError, TableName, Values};
 use tokio::time::sleep;
 
 use crate::context::Context;
@@ -141,7 +141,7 @@ impl Teller<'_> {
     }
 
     /// Says it once, however often it is tried.
-    fn note_trouble(&self, error: &MirrorError) {
+    fn note_trouble(&self, error: &TableError) {
         let text = error.to_string();
         if self.trouble.replace(Some(text.clone())).is_none() {
             self.note(&format!("it is tried again and again: {text}"));
@@ -154,10 +154,10 @@ fn peculiar(counts: Counts) -> String {
     told(counts.unfit, "values in raw") + &told(counts.left_out, "keys too long")
 }
 
-fn failed(error: &MirrorError) -> Failure {
+fn failed(error: &TableError) -> Failure {
     match error {
-        MirrorError::Cluster(error) => error.read("mirror"),
-        MirrorError::Database(_) | MirrorError::Overtaken => Failure::no("DATABASE", error.to_string()),
-        MirrorError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
+        TableError::Cluster(error) => error.read("mirror"),
+        TableError::Database(_) | TableError::Overtaken => Failure::no("DATABASE", error.to_string()),
+        TableError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
     }
 }

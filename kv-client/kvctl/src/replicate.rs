@@ -9,16 +9,17 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
 use kv_mirror::follower::{Follower, News};
-use kv_mirror::pair::{Pair, Site, Terms};
+use kv_mirror::pair::{Found, Pair, Site, Terms};
 use kv_mirror::standby::{Standby, promote, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
@@ -34,6 +35,9 @@ const LOOK: Duration = Duration::from_secs(30);
 
 /// Before another try, if a cluster did not answer.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// Whoever is stopped tries for so long to tell the next one.
+const RESIGN: Duration = Duration::from_secs(2);
 
 /// `replicate`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -111,6 +115,9 @@ pub(crate) struct PromoteArgs {
 /// What each keyspace shows.
 type Shown = RefCell<BTreeMap<String, News>>;
 
+/// Who brings the changes of each keyspace.
+type Followers = RefCell<BTreeMap<String, Follower>>;
+
 /// What failed last, as long as it does.
 type Trouble = RefCell<String>;
 
@@ -118,7 +125,13 @@ impl Context {
     /// `replicate ...`.
     pub(crate) async fn replicate(&self, command: &ReplicateCommand) -> Result<Exit, Failure> {
         match command {
-            ReplicateCommand::Run(args) => self.follow_cluster(args).await,
+            ReplicateCommand::Run(args) => {
+                let followers = Followers::default();
+                let ended = self.follow_cluster(args, &followers).await;
+                // If this fails, the next process only waits longer.
+                let _ = timeout(RESIGN, join_all(followers.into_inner().values().map(Follower::resign))).await;
+                ended
+            }
             ReplicateCommand::Status(args) => {
                 let found = standbys(&self.client, &self.chosen(&args.only)?).await.map_err(failed)?;
                 let now_ms = human::now_ms();
@@ -139,7 +152,7 @@ impl Context {
         Ok(Pair { source: self.source(source)?, target })
     }
 
-    async fn follow_cluster(&self, args: &RunArgs) -> Result<Exit, Failure> {
+    async fn follow_cluster(&self, args: &RunArgs, followers: &Followers) -> Result<Exit, Failure> {
         let (pair, only) = (self.pair(&args.source)?, self.chosen(&args.keyspaces.only)?);
         let terms = Terms { merges: args.conflicts == Conflicts::Overwrite, overwrites: args.overwrite };
         let (bar, shown, trouble) = (Progress::endless(&self.output), Shown::default(), Trouble::default());
@@ -169,7 +182,7 @@ impl Context {
                     _ = &mut stopped => return Ok(Exit::Ok),
                 }
             };
-            let bring = |follower| self.bring_changes(&pair, follower, args.interval, (&bar, &shown));
+            let bring = |follower| self.bring_changes(&pair, (follower, followers), args.interval, (&bar, &shown));
             following.extend(found.into_iter().map(bring));
             pause = if following.is_empty() { PAUSE } else { LOOK };
         }
@@ -231,7 +244,7 @@ impl Context {
     async fn bring_changes(
         &self,
         pair: &Pair,
-        mut follower: Follower,
+        (mut follower, followers): (Follower, &Followers),
         interval: Duration,
         (bar, shown): (&Progress, &Shown),
     ) -> Result<(), Failure> {
@@ -242,12 +255,25 @@ impl Context {
             if news == News::Waits && before != Some(news) {
                 self.output.note(&format!("keyspace {name}: another process brings the changes; this one waits"));
             }
+            if let News::Shows(phase, _) = news
+                && !matches!(before, Some(News::Shows(known, _)) if known == phase)
+            {
+                self.output.note(&format!("keyspace {name}: {}", word(phase)));
+            }
             bar.set(0, summary(&shown.borrow()));
         };
         loop {
+            followers.borrow_mut().insert(name.clone(), follower.clone());
             let Err(error) = follower.follow(interval, show).await else { return Ok(()) };
             match pair.successor(&follower).await {
-                Ok(Some(successor)) => follower = successor,
+                Ok(Some(successor)) => {
+                    let is_tied_anew = successor.link() != follower.link();
+                    follower = successor;
+                    if is_tied_anew {
+                        // A switch has begun, which is no trouble.
+                        continue;
+                    }
+                }
                 Ok(None) => {
                     let why = "it has taken over, or the one of the source is gone";
                     self.output.note(&format!("keyspace {name} follows no more: {why}"));
@@ -275,21 +301,21 @@ impl Context {
 
     async fn switch_over(&self, args: &SwitchArgs) -> Result<Exit, Failure> {
         let pair = self.pair(&args.source)?;
-        let mut only = self.chosen(&args.keyspaces.only)?;
+        let only = self.chosen(&args.keyspaces.only)?;
         let tied = standbys(&self.client, &only).await.map_err(failed)?;
         let is_tidied = self.end_takeovers(&tied).await?;
-        if only.is_empty() {
-            // Others have nothing to do with the source, or not any more.
-            only = tied.into_iter().filter(Standby::follows).map(|standby| standby.name).collect();
-        }
-        if only.is_empty() {
+        if only.is_empty() && !tied.iter().any(Standby::follows) {
             return if is_tidied {
                 Ok(Exit::Ok)
             } else {
                 Err(Failure::no("REFUSED", "no keyspace follows another cluster"))
             };
         }
-        let sources = pair.followed(&only).await.map_err(failed)?.keyspaces;
+        // All of the source unless some are named: one that does not follow is refused, and not left behind unnoticed.
+        let Found { keyspaces: sources, sealed } = pair.followed(&only).await.map_err(failed)?;
+        for name in sealed {
+            self.output.note(&format!("the values of keyspace {name} are sealed: it stays with the other cluster"));
+        }
         let frozen = || {
             let why = "interrupted: the other cluster may take no writes now";
             let advice =
@@ -302,7 +328,7 @@ impl Context {
             let names: Vec<_> = sources.iter().map(|keyspace| values::show(keyspace.name.as_bytes())).collect();
             let names = names.join(", ");
             format!(
-                "this cluster takes the writes of {names}, and the other one none any more; all that it had is here"
+                "this cluster takes the writes of {names}, and the other one none any more; all that it had of these is here"
             )
         })?;
         Ok(Exit::Ok)

@@ -105,7 +105,7 @@ impl Context {
                 let made = self.write("schedule backups", self.admin().create_backup_schedule(request)).await?;
                 let made = made.schedule.unwrap_or_default();
                 self.output.show(to_json(&made), |_| {
-                    let first = if made.first_ms > human::now_ms() { human::moment(made.first_ms) } else { "now".to_owned() };
+                    let first = if made.first_ms > human::now_ms() { format!("at {}", human::moment(made.first_ms)) } else { "now".to_owned() };
                     format!(
                         "the cluster makes a backup {first}, and every {} after that; kvctl backup schedule list shows what becomes of it",
                         human::duration(Duration::from_secs(made.every_seconds))
@@ -149,12 +149,21 @@ fn to_json(schedule: &BackupSchedule) -> Value {
         "users": schedule.users,
         "last_backup": state.done_id,
         "last_backup_ms": state.done_ms,
+        "next_backup_ms": next_backup_ms(schedule),
         "last_try_ms": state.tried_ms,
         "node_id": state.node_id,
         "failure": state.failure,
         "archived_ms": state.archived_ms,
         "archive_failure": state.archive_failure,
     })
+}
+
+/// The first of a schedule's moments after its last good backup began. If it is past, that backup is being made, or fails.
+fn next_backup_ms(schedule: &BackupSchedule) -> u64 {
+    let done_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms);
+    let every_ms = schedule.every_seconds.saturating_mul(1000).max(1);
+    let after = |passed: u64| (done_ms - passed % every_ms).saturating_add(every_ms);
+    done_ms.checked_sub(schedule.first_ms).map_or(schedule.first_ms, after)
 }
 
 /// How it goes, in a word or a sentence.
@@ -171,6 +180,7 @@ fn account(state: &BackupState) -> Text {
 
 fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
     let ago = |ms| if ms == 0 { human::NOTHING.to_owned() } else { format!("{} ago", human::age(now_ms, ms)) };
+    let ahead = |ms| if ms > now_ms { format!("in {}", human::age(ms, now_ms)) } else { "now".to_owned() };
     let seconds = |seconds| match seconds {
         0 => human::NOTHING.to_owned(),
         seconds => human::duration(Duration::from_secs(seconds)),
@@ -181,6 +191,7 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
         "ALL OF IT EVERY=-",
         "KEPT FOR=-",
         "LAST BACKUP",
+        "NEXT",
         "ARCHIVED UP TO=-",
         "_TARGET",
         "_STATE",
@@ -193,6 +204,7 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
             seconds(schedule.full_every_seconds).into(),
             seconds(schedule.keep_seconds).into(),
             ago(state.done_ms).into(),
+            ahead(next_backup_ms(schedule)).into(),
             if schedule.archive { ago(state.archived_ms).into() } else { human::NOTHING.into() },
             schedule.target.as_str().into(),
             account(&state),
@@ -204,6 +216,15 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_next_backup_is_at_the_first_moment_after_the_last_good_one() {
+        let after = |done_ms| {
+            let state = Some(BackupState { done_ms, ..BackupState::default() });
+            next_backup_ms(&BackupSchedule { first_ms: 5000, every_seconds: 10, state, ..BackupSchedule::default() })
+        };
+        assert_eq!([0, 5000, 5200, 24_999].map(after), [5000, 15_000, 15_000, 25_000]);
+    }
 
     #[test]
     fn a_time_of_the_day_is_today_or_tomorrow() {

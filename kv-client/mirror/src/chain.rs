@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Doing as _, MirrorError, Result};
 use crate::pieces::{Piece, Put, Write};
-use crate::state::{KEY, State};
+use crate::state::{KEY, NOBODY, State};
 
 /// For a batch, with whatever elections there are.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,7 +57,7 @@ impl Chain {
                 _ => (Instant::now(), seen.is_none()),
             };
             seen = Some((version, since));
-            if state.owner == owner || since.elapsed() >= SILENCE {
+            if [owner, NOBODY].contains(&state.owner) || since.elapsed() >= SILENCE {
                 return Self::go_on(keyspace, (state, version), owner).await.map(Some);
             }
             if is_new {
@@ -76,6 +76,18 @@ impl Chain {
                 taken => return taken.map(Some),
             }
         }
+    }
+
+    /// Leaves the keyspace to whoever comes next, if it is still `owner`'s.
+    pub(crate) async fn resign(keyspace: &Keyspace, owner: u64) -> Result<()> {
+        // The last batch of the owner may still be on its way, and come first.
+        while let Some(known) = read(keyspace).await?.filter(|(state, _)| state.owner == owner) {
+            match Self::go_on(keyspace, known, NOBODY).await {
+                Err(MirrorError::Overtaken(_)) => {}
+                ended => return ended.map(drop),
+            }
+        }
+        Ok(())
     }
 
     async fn go_on(keyspace: &Keyspace, (state, version): (State, Timestamp), owner: u64) -> Result<Self> {
@@ -125,8 +137,14 @@ impl Chain {
         let batch = writes.into_iter().fold(self.keyspace.batch(), add).put(KEY, state.to_bytes());
         let is_first = self.version == Timestamp(0);
         let batch = if is_first { batch.require_absent(KEY) } else { batch.require_version(KEY, self.version) };
-        let written = batch.timeout(TIMEOUT).await.doing(|| format!("write to keyspace {}", self.keyspace.name()))?;
-        let BatchResult::Applied { version, .. } = written else {
+        let written = batch.timeout(TIMEOUT).await.doing(|| format!("write to keyspace {}", self.keyspace.name()));
+        if let Err(error) = &written
+            && error.is_refused()
+        {
+            // A switch has replaced the link, or the node has not heard yet of the one that this is written under.
+            return Err(MirrorError::NotYet(error.to_string()));
+        }
+        let BatchResult::Applied { version, .. } = written? else {
             return Err(MirrorError::Overtaken(self.keyspace.name().to_owned()));
         };
         (self.state, self.version) = (state, version);

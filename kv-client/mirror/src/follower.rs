@@ -80,7 +80,8 @@ impl Follower {
     }
 
     /// The number of the link that it writes under.
-    pub(crate) fn link(&self) -> u64 {
+    #[must_use]
+    pub fn link(&self) -> u64 {
         self.link
     }
 
@@ -96,6 +97,14 @@ impl Follower {
                 ended => return ended,
             }
         }
+    }
+
+    /// Lets another process go on at once, after [`Follower::follow`] was dropped.
+    ///
+    /// # Errors
+    /// If the cluster fails; then the other one goes on once this one has been silent for long enough.
+    pub async fn resign(&self) -> Result<()> {
+        Chain::resign(&self.target, self.owner).await
     }
 
     async fn bring(&self, chain: Option<Chain>, interval: Duration, told: &impl Fn(News)) -> Result<()> {

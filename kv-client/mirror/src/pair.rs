@@ -56,7 +56,7 @@ pub struct Found {
 
 /// Keyspaces that can be read and written, without that of the catalog.
 pub(crate) async fn keyspaces(client: &Client) -> Result<Vec<Keyspace>> {
-    let mut keyspaces = kv_backup::keyspaces::ready(client).await?;
+    let mut keyspaces = kv_backup::keyspaces::serving(client).await?;
     keyspaces.retain(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
     Ok(keyspaces)
 }

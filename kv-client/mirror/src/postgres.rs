@@ -28,7 +28,7 @@ use tokio::time::sleep;
 use self::table::{Source, Table};
 use crate::feed::{Feed, Place};
 
-pub use self::error::{MirrorError, Result};
+pub use self::error::{Result, TableError};
 pub use self::name::{NoTableName, TableName};
 pub use self::row::{KEY_TEXT_MAX, Values};
 pub use self::server::Server;
@@ -89,7 +89,7 @@ impl Mirror {
         self.see_all().await?;
         loop {
             match self.take_over(&mut table, &source, place.take(), &told).await {
-                Err(MirrorError::Cluster(error)) if error.is_position_collected() => {
+                Err(TableError::Cluster(error)) if error.is_position_collected() => {
                     table.give_up().await?;
                     self.see_all().await?;
                     told(News::Anew);

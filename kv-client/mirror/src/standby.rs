@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole};
+use kv_client::{Client, Timestamp};
 use tokio::time::{Instant, sleep};
 
 use crate::chain::{Chain, read};
@@ -43,6 +43,12 @@ impl Standby {
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.phase() == Phase::Following)
+    }
+
+    /// The moment that changes have come up to, whether or not it is whole; None before anything came.
+    #[must_use]
+    pub fn reached(&self) -> Option<Timestamp> {
+        self.state.as_ref().map(|state| state.place.reached)
     }
 
     /// The same as of a state that is there, if it is one of this link.

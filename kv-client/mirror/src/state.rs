@@ -5,14 +5,16 @@
 //! Not here: who may write it (chain).
 
 use bytes::Bytes;
+pub(crate) use kv_backup::bookmark::KEY;
+use kv_backup::bookmark::MAGIC;
 use kv_client::Timestamp;
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
 use prost::Message;
 
 use crate::feed::Place;
 
-/// The key, which no user's key may be while the keyspace follows.
-pub const KEY: &[u8] = b"replicate:state";
+/// The owner of a state whose process was stopped: the next one need not wait for it.
+pub(crate) const NOBODY: u64 = 0;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,13 +101,14 @@ impl State {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let Self { source, link, owner, compared, is_torn, .. } = self.clone();
         let (place, whole) = (self.place.to_bytes(), self.whole.0);
-        Stored { source, owner, place, compared, is_torn, whole, link }.encode_to_vec()
+        [MAGIC, &Stored { source, owner, place, compared, is_torn, whole, link }.encode_to_vec()].concat()
     }
 
     /// None for what is none.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let Stored { source, owner, place, compared, is_torn, whole, link } = Stored::decode(bytes).ok()?;
+        let Stored { source, owner, place, compared, is_torn, whole, link } =
+            Stored::decode(bytes.strip_prefix(MAGIC)?).ok()?;
         let (place, whole) = (Place::from_bytes(&place)?, Timestamp(whole));
         Some(Self { source, link, owner, place, compared, is_torn, whole })
     }

@@ -109,7 +109,10 @@ async fn heirs(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Heir>> {
             None if is_done(keyspace, tied) => {}
             None => {
                 let why = format!("keyspace {name} does not follow the one of the source");
-                return Err(MirrorError::refused(why, "kvctl replicate run has it follow; --only names others"));
+                return Err(MirrorError::refused(
+                    why,
+                    "kvctl replicate run has it follow within half a minute; --only switches others without it",
+                ));
             }
         }
     }
@@ -133,7 +136,7 @@ fn refuse_partial(name: &str, state: Option<&State>) -> Result<()> {
         return Ok(());
     }
     let why = format!("the copy of keyspace {name} is not complete yet");
-    Err(MirrorError::refused(why, "kvctl replicate status shows how far it is"))
+    Err(MirrorError::refused(why, "kvctl replicate run completes it, and replicate status shows how far it is"))
 }
 
 /// Brings a copy to now, and keeps it until all are there.

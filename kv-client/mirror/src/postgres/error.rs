@@ -9,7 +9,7 @@ use tonic::Code;
 
 /// See the module.
 #[derive(Debug, thiserror::Error)]
-pub enum MirrorError {
+pub enum TableError {
     /// The cluster.
     #[error("{0}")]
     Cluster(Box<kv_client::Error>),
@@ -30,15 +30,15 @@ pub enum MirrorError {
 }
 
 /// Of everything here.
-pub type Result<T> = std::result::Result<T, MirrorError>;
+pub type Result<T> = std::result::Result<T, TableError>;
 
-impl From<kv_client::Error> for MirrorError {
+impl From<kv_client::Error> for TableError {
     fn from(error: kv_client::Error) -> Self {
         Self::Cluster(Box::new(error))
     }
 }
 
-impl From<tokio_postgres::Error> for MirrorError {
+impl From<tokio_postgres::Error> for TableError {
     fn from(error: tokio_postgres::Error) -> Self {
         Self::Database(error)
     }
@@ -52,7 +52,7 @@ fn told(error: &tokio_postgres::Error) -> String {
     known.detail().map_or_else(|| known.message().to_owned(), |detail| format!("{}: {detail}", known.message()))
 }
 
-impl MirrorError {
+impl TableError {
     pub(crate) fn refused(why: impl Into<String>, advice: impl Into<String>) -> Self {
         Self::Refused { why: why.into(), advice: advice.into() }
     }

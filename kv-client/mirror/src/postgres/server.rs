@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::{Client, Config};
 
-use super::error::{MirrorError, Result};
+use super::error::{Result, TableError};
 use super::tls::{Proof, Tls};
 
 const CONNECT: Duration = Duration::from_secs(10);
@@ -48,11 +48,10 @@ impl Server {
     pub fn read(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let (url, own) = parted(url);
         if !["postgres://", "postgresql://"].iter().any(|begin| url.starts_with(begin)) {
-            return Err(MirrorError::refused("the target is no URL of a database", "as postgres://USER@HOST/DATABASE"));
+            return Err(TableError::refused("the target is no URL of a database", "as postgres://USER@HOST/DATABASE"));
         }
         let config = url.parse::<Config>();
-        let mut config =
-            config.map_err(|error| MirrorError::refused(format!("the URL: {}", error_text(&error)), ""))?;
+        let mut config = config.map_err(|error| TableError::refused(format!("the URL: {}", error_text(&error)), ""))?;
         let setting = |name: &str, env: &str| {
             own.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone()).or_else(|| variable(env))
         };
@@ -113,7 +112,7 @@ fn security(mode: &str) -> Result<(SslMode, Proof)> {
         "verify-full" => (SslMode::Require, Proof::Host),
         _ => {
             let known = "it is disable, prefer, require, verify-ca or verify-full";
-            return Err(MirrorError::refused(format!("there is no sslmode {mode}"), known));
+            return Err(TableError::refused(format!("there is no sslmode {mode}"), known));
         }
     })
 }
@@ -132,7 +131,7 @@ fn of_file(config: &Config, variable: impl Fn(&str) -> Option<String>) -> Result
     let found = password(&text, [host, &port, config.get_dbname().unwrap_or(&user), &user]);
     let is_open = || Path::new(&file).metadata().is_ok_and(|known| known.permissions().mode() & 0o077 != 0);
     if found.is_some() && is_open() {
-        return Err(MirrorError::refused(
+        return Err(TableError::refused(
             format!("others may read the passwords in {file}"),
             format!("chmod 600 {file}"),
         ));

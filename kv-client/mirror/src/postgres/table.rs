@@ -10,7 +10,7 @@ use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{KeyspaceId, Timestamp};
 use tokio_postgres::Statement;
 
-use super::error::{MirrorError, Result};
+use super::error::{Result, TableError};
 use super::name::TableName;
 use super::row::{Rows, Values};
 use super::server::{Server, Session};
@@ -70,7 +70,7 @@ impl Table {
         let name = name.quoted();
         let encoding: String = client.query_one("SHOW server_encoding", &[]).await?.get(0);
         if encoding != "UTF8" {
-            return Err(MirrorError::refused(
+            return Err(TableError::refused(
                 format!("the database holds {encoding}, not UTF8"),
                 "take another database",
             ));
@@ -96,7 +96,7 @@ impl Table {
         let found = known(&session, &mirrors, (&name, oid), source).await?;
         if let Some(wanted) = values.filter(|wanted| *wanted != found) {
             let why = format!("the values of table {name} are {}, not {}", found.column(), wanted.column());
-            return Err(MirrorError::refused(why, "--table names another one; or drop this one, and it is made anew"));
+            return Err(TableError::refused(why, "--table names another one; or drop this one, and it is made anew"));
         }
         client.batch_execute("COMMIT").await?;
         let (write, delete) = (client.prepare(&write(&name, found)).await?, client.prepare(&delete(&name)).await?);
@@ -114,7 +114,7 @@ impl Table {
     pub(crate) async fn place(&mut self, source: &Source) -> Result<Option<Place>> {
         let ask = format!("SELECT place, keyspace_id FROM {} WHERE mirror = $1", self.mirrors);
         let Some(row) = self.session.client.query_opt(&ask, &[&self.oid]).await? else {
-            return Err(MirrorError::refused(format!("table {} is gone", self.name), ""));
+            return Err(TableError::refused(format!("table {} is gone", self.name), ""));
         };
         self.place = row.get(0);
         // Another keyspace may have the name by now.
@@ -182,7 +182,7 @@ impl Table {
         let (reached, id) = (millis(place.reached), i64::from(source.id.0));
         let saved = self.session.client.execute(&save, &[&self.oid, &new, &reached, &id, &self.place]).await?;
         if saved != 1 {
-            return Err(MirrorError::Overtaken);
+            return Err(TableError::Overtaken);
         }
         self.session.client.batch_execute("COMMIT").await?;
         (self.is_writing, self.place) = (false, Some(new));
@@ -210,17 +210,17 @@ async fn known(
     let ask = format!("SELECT cluster, keyspace FROM {mirrors} WHERE mirror = $1");
     let Some(row) = client.query_opt(&ask, &[&oid]).await? else {
         let why = format!("there is a table {name} already, which is no mirror");
-        return Err(MirrorError::refused(why, other));
+        return Err(TableError::refused(why, other));
     };
     let (cluster, keyspace): (String, String) = (row.get(0), row.get(1));
     if (&cluster, &keyspace) != (&source.cluster, &source.keyspace) {
         let why = format!("table {name} mirrors keyspace {keyspace} of cluster {cluster}");
-        return Err(MirrorError::refused(why, format!("{other}; or drop this one, and it is made anew")));
+        return Err(TableError::refused(why, format!("{other}; or drop this one, and it is made anew")));
     }
     let ask = "SELECT atttypid::regtype::text FROM pg_attribute WHERE attrelid = $1 AND attname = 'value'";
     let column = client.query_opt(ask, &[&oid]).await?.map(|row| row.get::<_, String>(0));
     let values = column.as_deref().and_then(Values::of_column);
-    values.ok_or_else(|| MirrorError::refused(format!("somebody changed the column value of table {name}"), other))
+    values.ok_or_else(|| TableError::refused(format!("somebody changed the column value of table {name}"), other))
 }
 
 fn create_mirrors(name: &str) -> String {

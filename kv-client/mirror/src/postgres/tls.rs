@@ -21,7 +21,7 @@ use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream}
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream as Secured;
 
-use super::error::{MirrorError, Result};
+use super::error::{Result, TableError};
 
 /// What a server has to prove, as `sslmode` says it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Tls {
     /// Believes the authorities in a file, or those that the system believes.
     pub(crate) fn new(proof: Proof, authorities: Option<&str>) -> Result<Self> {
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let failed = |error: &dyn std::fmt::Display| MirrorError::refused(format!("TLS: {error}"), "");
+        let failed = |error: &dyn std::fmt::Display| TableError::refused(format!("TLS: {error}"), "");
         let mut known = Vec::new();
         let authorities = match proof {
             Proof::Nothing => None,
@@ -76,7 +76,7 @@ impl Tls {
 fn certificates(file: Option<&str>) -> Result<Vec<CertificateDer<'static>>> {
     let Some(file) = file else { return Ok(rustls_native_certs::load_native_certs().certs) };
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    read.map_err(|error| MirrorError::refused(format!("sslrootcert {file}: {error}"), ""))
+    read.map_err(|error| TableError::refused(format!("sslrootcert {file}: {error}"), ""))
 }
 
 impl ServerCertVerifier for Judge {
