@@ -5,6 +5,7 @@
 //!
 //! Not here: what is listened on and served (listen, services).
 
+pub mod catch_up;
 pub mod disk;
 pub mod distances;
 pub mod follow;

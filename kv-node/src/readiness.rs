@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 
 /// How a check stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,17 +24,26 @@ pub enum Check {
 #[derive(Debug, Default)]
 pub struct Readiness {
     checks: RwLock<BTreeMap<&'static str, Check>>,
+    changed: Notify,
 }
 
 impl Readiness {
     /// Sets how a check stands; the last word counts.
     pub fn set(&self, name: &'static str, check: Check) {
-        self.checks.write().insert(name, check);
+        if self.checks.write().insert(name, check.clone()) != Some(check) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Completes once a check stands otherwise than when this last completed. For one who waits.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     /// Sets how a check stands that nobody has said anything of yet.
     pub fn set_if_new(&self, name: &'static str, check: Check) {
         self.checks.write().entry(name).or_insert(check);
+        self.changed.notify_one();
     }
 
     /// Whether every check passes and there is one at all.

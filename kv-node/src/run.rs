@@ -28,7 +28,7 @@ use crate::listen::grpc::{Grpc, Services};
 use crate::listen::http::{Http, Status};
 use crate::metrics::Telemetry;
 use crate::node::disk;
-use crate::node::{Node, StartError, StartParts};
+use crate::node::{Node, StartError, StartParts, catch_up};
 use crate::open_files::OpenFiles;
 use crate::readiness::{Check, Readiness};
 use crate::requests;
@@ -160,11 +160,12 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
         }
     };
     let shared = Arc::clone(node.shared());
+    let (watchers, serving) = (TaskTracker::new(), cancel.child_token());
+    watchers.spawn(catch_up::check(Arc::clone(&shared), serving.clone()));
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
     let services = Services { server, others: services::node_routes(&node) };
     let grpc = Grpc::start(port(grpc_listener), services, &config).await;
     status.started(Arc::clone(&shared));
-    let watchers = TaskTracker::new();
     let tell = move |room, why: Option<String>| {
         shared.host.context().set_room(room);
         shared.host.set_disk(why.clone());
@@ -173,9 +174,8 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     let (follows, until) = (Arc::clone(&config), cancel.clone());
     watchers.spawn(async move { keyring.follow(&follows, until).await });
     watchers.spawn(disk::watch(Arc::clone(&config), Arc::clone(&readiness), cancel.clone(), tell));
-    let backing_up = cancel.child_token();
     #[cfg(not(kv_sim))]
-    watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), backing_up.clone()));
+    watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");
 
     let ended = tokio::select! {
@@ -191,7 +191,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     };
     readiness.set("node", Check::Failed("it is stopping".to_owned()));
     let stopping = async {
-        backing_up.cancel();
+        serving.cancel();
         listen::stop(node, &[&grpc, &http]).await;
         cancel.cancel();
         watchers.close();

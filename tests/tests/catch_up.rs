@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole, TransferLeaderRequest};
+use kv_tests::admin::Admin;
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
@@ -59,6 +60,37 @@ async fn a_follower_away_for_longer_than_the_log_is_kept_catches_up_by_snapshot(
         .await?;
     }
     load.verify(&cluster.client().await?).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_comes_back_is_ready_only_once_it_has_what_it_missed() -> Result<()> {
+    let settings = Settings::default().shards(1).line("flush_interval = \"200ms\"").line("log_entries_kept = 10");
+    // Its snapshot takes seconds then.
+    let mut cluster = Cluster::start(settings.line("snapshot_bytes_per_second = \"2MiB\"")).await?;
+    let client = cluster.client().await?;
+    let shard = *cluster.admin().await?.shard_ids("default").await?.first().context("one shard")?;
+    let addresses = cluster.endpoints();
+    let replica_on = async |node: usize| {
+        let status = Admin::to(addresses.get(node - 1).context("three nodes")?).await?.node_status().await?;
+        status.replicas.into_iter().find(|replica| replica.shard_id == shard).context("held")
+    };
+    cluster.node_mut(3).stop().await?;
+    for key in 0..128 {
+        let mut value = vec![0u8; 64 << 10];
+        rand::fill(value.as_mut_slice());
+        client.put(key.to_string(), value).await?;
+    }
+    let missed = wait::until("the log that node 3 needs to be purged", WITHIN, || async {
+        client.put("more", "x").await?;
+        let purged = replica_on(1).await?.purged_index.min(replica_on(2).await?.purged_index);
+        ensure!(purged > 100, "it is purged to {purged}");
+        Ok(purged)
+    })
+    .await?;
+    cluster.restart(3).await?;
+    let has = replica_on(3).await?;
+    ensure!(has.last_index.max(has.applied_index) >= missed, "it is ready before index {missed}: {has:?}");
     cluster.finish().await
 }
 

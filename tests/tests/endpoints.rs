@@ -200,7 +200,7 @@ async fn a_ready_node_lists_its_checks_only_when_asked() -> Result<()> {
         ensure!((status, said.as_str()) == (200, "ok\n"), "/readyz: {status}: {said}");
         let (status, said) = http::get(&node.http_address(), "/readyz?verbose").await?;
         ensure!(status == 200 && said.ends_with("ok\n"), "{status}: {said}");
-        for check in ["node", "catalog", "disk", "clock"] {
+        for check in ["node", "catalog", "disk", "clock", "replicas"] {
             ensure!(said.lines().any(|line| line == format!("[+] {check}")), "no check {check}: {said}");
         }
         let (status, _) = http::get(&node.http_address(), "/nothing").await?;
@@ -229,7 +229,6 @@ async fn health_is_served_as_a_whole_and_by_service() -> Result<()> {
     for node in cluster.nodes() {
         let channel = raw::channel(&node.address()).await?;
         for service in HEALTH_OF {
-            // It follows the readiness by half a second.
             wait::until(&format!("{service:?} to be served"), WITHIN, || async {
                 let status = health(&channel, service).await?;
                 ensure!(status == ServingStatus::Serving, "{status:?}");

@@ -44,7 +44,8 @@ async fn every_node_in_turn_may_be_killed_under_load() -> Result<()> {
         load.progress(200).await?;
         cluster.node_mut(number).kill().await?;
         load.progress(200).await?;
-        cluster.restart(number).await?;
+        // The next one may die before this one has caught up.
+        cluster.node_mut(number).start().await?;
     }
     load.progress(200).await?;
     load.verify().await?;

@@ -43,9 +43,6 @@ const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 /// Streams that a client opened and reset at once (a known attack) before its connection is closed.
 const PENDING_RESETS_MAX: usize = 64;
 
-/// Between looks at the readiness; whoever balances load looks less often.
-const HEALTH: Duration = Duration::from_millis(500);
-
 /// Whose health is told: of the node as a whole, under the empty name that probes ask for, and of each service that is for
 /// others than its peers.
 const HEALTH_OF: [&str; 3] = ["", "kv.v1.KvService", "kv.admin.v1.AdminService"];
@@ -126,7 +123,7 @@ impl Grpc {
         let mut said = readiness.is_ready();
         set_serving(&health, said).await;
         self.serving.tasks().spawn(async move {
-            while stop.run_until_cancelled(tokio::time::sleep(HEALTH)).await.is_some() {
+            while stop.run_until_cancelled(readiness.changed()).await.is_some() {
                 if said != readiness.is_ready() {
                     said = !said;
                     set_serving(&health, said).await;

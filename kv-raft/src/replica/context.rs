@@ -208,6 +208,12 @@ impl RaftContext {
         Ok(())
     }
 
+    /// Whether the disk has room for the entries of other leaders.
+    #[must_use]
+    pub fn takes_entries(&self) -> bool {
+        !self.shared.refuses_entries.load(Ordering::Acquire)
+    }
+
     /// Tells how much the disk still takes; replicas and peers go by it at once.
     pub fn set_room(&self, room: Room) {
         self.shared.transport.set_full(room != Room::Plenty);

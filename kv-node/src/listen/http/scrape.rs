@@ -5,6 +5,7 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
+use kv_proto::pb::admin::v1::BackupSchedule;
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::family::Family;
@@ -39,6 +40,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         let states: Vec<ReplicaState> = node.host.replicas().iter().map(|replica| replica.status()).collect();
         of_replicas(&mut now, &states);
         of_loads(&mut now, &states);
+        of_backups(&mut now, &node.view.load().catalog().backup_schedules);
         encode_registry(text, &now)?;
     }
     encode_eof(text)
@@ -125,6 +127,20 @@ fn of_loads(now: &mut Registry, states: &[ReplicaState]) {
     loads.sort_by(|(_, left), (_, right)| right.total_cmp(left));
     for (shard, used) in loads.into_iter().take(LOADS_MAX) {
         cores.get_or_create(&[("shard", shard.to_string())]).set(used);
+    }
+}
+
+/// Every node tells them, so that they are told while the one that makes backups is away.
+fn of_backups(now: &mut Registry, schedules: &[BackupSchedule]) {
+    let [age, interval] = [(); 2].map(|()| Family::<[(&'static str, String); 1], Gauge>::default());
+    let help = "Since a schedule's last good backup began, or its first was due";
+    now.register("kv_backup_age_seconds", help, age.clone());
+    now.register("kv_backup_interval_seconds", "Between two backups of a schedule", interval.clone());
+    for schedule in schedules {
+        let label = [("schedule", schedule.name.clone())];
+        let since_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms).max(schedule.first_ms);
+        age.get_or_create(&label).set(signed(now_ms().saturating_sub(since_ms) / 1000));
+        interval.get_or_create(&label).set(signed(schedule.every_seconds));
     }
 }
 

@@ -1,0 +1,158 @@
+//! Keeps a node that has just started from being ready until its voters hold what was committed while it was away. Whoever restarts one node
+//! after the other goes by that: with the next one stopped, writes would wait for this one.
+//!
+//! Invariants: once passed, the check never fails again; only a leader that answers is waited for, so that nodes that start together, or
+//! without a majority, do not wait for each other; no shard is woken.
+//!
+//! Not here: catching up itself (kv-raft).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus};
+use kv_raft::types::Role;
+use tokio_util::sync::CancellationToken;
+
+use super::shared::NodeShared;
+use crate::readiness::Check;
+
+const CHECK: &str = "replicas";
+
+/// Between two rounds, from the first to the longest: most restarts are over at once, and each round has all nodes list their replicas.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// A shard whose leader has answered is waited for through an election, but not for ever.
+const SILENT_ROUNDS_MAX: u64 = 10;
+
+/// Fails the check now; what it returns passes it.
+pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<Output = ()> {
+    shared.readiness.set(CHECK, Check::Failed("it asks the leaders what it has missed".to_owned()));
+    async move {
+        if cancel.run_until_cancelled(caught_up(&shared)).await.is_some() {
+            shared.readiness.set(CHECK, Check::Passed);
+        }
+    }
+}
+
+async fn caught_up(shared: &NodeShared) {
+    let (mut goals, mut pause) = (Goals::default(), PAUSE_MIN);
+    // With a full disk it cannot catch up, and is of use for reads all the same.
+    while shared.host.context().takes_entries() {
+        let view = shared.view.load_full();
+        let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());
+        let asked = GetNodeStatusRequest { brief: false, without_sizes: true };
+        let answers = join_all(others.map(|node| shared.peers.status(node, asked))).await;
+        goals.learn(answers.iter().flatten());
+        let Some(why) = goals.missing(view.version(), |shard| own(shared, shard)) else { return };
+        shared.readiness.set(CHECK, Check::Failed(why));
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// A replica of this node, and the last index that it holds.
+#[derive(Clone, Copy, Debug)]
+struct Own {
+    replica_id: u64,
+    index: u64,
+}
+
+fn own(shared: &NodeShared, shard: ShardId) -> Option<Own> {
+    match shared.host.replica(shard).map(|replica| replica.standing()) {
+        Some(state) if state.quarantined => None,
+        Some(state) => Some(Own { replica_id: state.replica.0, index: state.last.max(state.applied) }),
+        // The shard may have been cut off another one meanwhile.
+        None => Some(Own { replica_id: shared.view.load().shard(shard)?.replica_on(shared.node())?.0, index: 0 }),
+    }
+}
+
+/// What others had when they first answered. A goal that moved on with the writes might never be met.
+#[derive(Debug, Default)]
+struct Goals {
+    /// An older catalog may lack shards, and the nodes that lead them.
+    catalog_version: Option<u64>,
+    shards: BTreeMap<u64, Goal>,
+    round: u64,
+}
+
+#[derive(Debug)]
+struct Goal {
+    index: u64,
+    voters: Vec<u64>,
+    /// The last round in which a leader answered.
+    heard: u64,
+}
+
+impl Goals {
+    /// Takes in the answers of one round.
+    fn learn<'a>(&mut self, others: impl Iterator<Item = &'a NodeStatus> + Clone) {
+        self.round += 1;
+        let newest = others.clone().map(|node| node.catalog_version).max();
+        // No more than somebody can still tell.
+        self.catalog_version = self.catalog_version.or(newest).min(newest);
+        for leader in others.flat_map(|node| &node.replicas).filter(|replica| replica.role == Role::Leader.as_str()) {
+            let index = self.shards.get(&leader.shard_id).map_or(leader.committed_index, |goal| goal.index);
+            let goal = Goal { index, voters: leader.voter_replica_ids.clone(), heard: self.round };
+            self.shards.insert(leader.shard_id, goal);
+        }
+        self.shards.retain(|_, goal| self.round - goal.heard <= SILENT_ROUNDS_MAX);
+    }
+
+    /// What this node still lacks, for people; None if nothing.
+    fn missing(&self, catalog_version: u64, own: impl Fn(ShardId) -> Option<Own>) -> Option<String> {
+        if Some(catalog_version) < self.catalog_version {
+            return Some("other nodes know a newer catalog".to_owned());
+        }
+        let lack = |(shard, goal): (&u64, &Goal)| {
+            let own = own(ShardId(*shard)).filter(|own| goal.voters.contains(&own.replica_id))?;
+            (own.index < goal.index).then(|| (goal.index - own.index, *shard))
+        };
+        let behind: Vec<_> = self.shards.iter().filter_map(lack).collect();
+        let (entries, shard) = behind.iter().max()?;
+        Some(format!("{} still catching up; that of shard {shard} lacks {entries} entries", behind.len()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::ReplicaStatus;
+
+    use super::*;
+
+    /// After rounds in each of which one replica of shard 7 told its role and committed index.
+    fn after(rounds: &[(Role, u64)]) -> Goals {
+        let mut goals = Goals::default();
+        for (role, committed_index) in rounds.iter().copied() {
+            let (role, voter_replica_ids) = (role.as_str().to_owned(), vec![1, 2, 3]);
+            let replica = ReplicaStatus { shard_id: 7, role, committed_index, voter_replica_ids, ..Default::default() };
+            goals.learn([NodeStatus { catalog_version: 5, replicas: vec![replica], ..Default::default() }].iter());
+        }
+        goals
+    }
+
+    fn at(replica_id: u64, index: u64) -> impl Fn(ShardId) -> Option<Own> {
+        move |_| Some(Own { replica_id, index })
+    }
+
+    #[test]
+    fn a_voter_has_to_reach_what_was_committed_when_it_first_asked() {
+        let goals = after(&[(Role::Leader, 100), (Role::Leader, 150)]);
+        assert_eq!(goals.missing(5, at(3, 40)).unwrap(), "1 still catching up; that of shard 7 lacks 60 entries");
+        assert_eq!(goals.missing(5, at(3, 100)), None);
+        assert_eq!(goals.missing(5, at(4, 0)), None, "a learner");
+        assert_eq!(goals.missing(4, at(3, 100)).unwrap(), "other nodes know a newer catalog");
+    }
+
+    #[test]
+    fn an_election_is_waited_out_and_a_shard_that_stays_without_a_leader_is_not() {
+        let waits = |rounds: &[(Role, u64)]| after(rounds).missing(5, at(3, 0)).is_some();
+        let (led, unled) = ((Role::Leader, 100), (Role::Follower, 100));
+        assert!(!waits(&[unled]));
+        assert!(waits(&[led, unled, unled]));
+        assert!(!waits(&[&[led], &[unled; 20][..]].concat()));
+    }
+}
