@@ -49,6 +49,10 @@ cluster *arguments:
 dist:
     scripts/dist
 
+# The same as an archive and a Debian package.
+release:
+    scripts/release
+
 # A fresh local cluster beside etcd and the limits of the machine: `just bench --quick`.
 bench *arguments:
     scripts/bench {{ arguments }}

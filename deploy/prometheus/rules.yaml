@@ -1,0 +1,100 @@
+# Alerts for nodes that are scraped as job `kv`; docs/monitoring.md says what to do about each.
+groups:
+  - name: kv
+    rules:
+      - alert: KvNodeDown
+        expr: up{job="kv"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+          runbook: docs/monitoring.md#kvnodedown
+      - alert: KvNodeNotReady
+        expr: up{job="kv"} == 1 unless on (cluster, instance) kv_ready == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} runs and is not ready"
+          runbook: docs/monitoring.md#kvnodenotready
+      - alert: KvShardUnavailable
+        expr: count by (cluster) (max by (cluster, shard) (kv_shard_leader - kv_shard_no_quorum) < 1)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} shards have no leader that a majority answers"
+          runbook: docs/monitoring.md#kvshardunavailable
+      - alert: KvReplicaLagging
+        expr: max by (cluster, node) (kv_shard_lag_entries) > 10000
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "replicas on node {{ $labels.node }} stay behind their leaders"
+          runbook: docs/monitoring.md#kvreplicalagging
+      - alert: KvReplicaDiffers
+        expr: increase(kv_replica_checks_differing_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} found replicas of a shard that differ"
+          runbook: docs/monitoring.md#kvreplicadiffers
+      - alert: KvDiskLow
+        expr: kv_disk_free_bytes < kv_disk_total_bytes / 10 or kv_disk_free_bytes < 2 * kv_disk_free_min_bytes
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is nearly full"
+          runbook: docs/monitoring.md#kvdisklow
+      - alert: KvDiskFull
+        expr: kv_read_only == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} takes no writes"
+          runbook: docs/monitoring.md#kvdiskfull
+      - alert: KvClockOff
+        expr: kv_may_lead == 0 unless kv_read_only == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses to lead"
+          runbook: docs/monitoring.md#kvclockoff
+      - alert: KvDiskSlow
+        expr: histogram_quantile(0.99, rate(kv_stage_seconds_bucket{stage="fsync"}[5m])) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "one sync in a hundred takes more than 100 ms on {{ $labels.instance }}"
+          runbook: docs/monitoring.md#kvdiskslow
+      - alert: KvElectionsFrequent
+        expr: max by (cluster) (changes(kv_shard_term[10m])) > 5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "a shard elects leaders again and again"
+          runbook: docs/monitoring.md#kvelectionsfrequent
+      - alert: KvRequestsFailing
+        expr: sum by (cluster) (rate(kv_requests_failed_total{reason=~"DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|OUTCOME_UNKNOWN|OVERLOADED|READ_ONLY"}[5m])) > 0.01 * sum by (cluster) (rate(kv_request_seconds_count[5m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "more than one request in a hundred fails"
+          runbook: docs/monitoring.md#kvrequestsfailing
+      - alert: KvTransactionStuck
+        expr: max by (cluster, shard) (kv_shard_oldest_lock_seconds * kv_shard_leader) > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "a transaction keeps keys of shard {{ $labels.shard }} locked"
+          runbook: docs/monitoring.md#kvtransactionstuck
+      - alert: KvBackupLate
+        expr: min by (cluster, schedule) (kv_backup_age_seconds / kv_backup_interval_seconds) > 2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "schedule {{ $labels.schedule }} has missed a backup"
+          runbook: docs/monitoring.md#kvbackuplate
+      - alert: KvCertificateExpires
+        expr: kv_certificate_expiry_seconds < 7 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the certificate that {{ $labels.instance }} shows clients ends within a week"
+          runbook: docs/monitoring.md#kvcertificateexpires

@@ -1,0 +1,139 @@
+# For `promtool test rules`: all is well for ten minutes, and then each alert has its cause.
+rule_files: [../../deploy/prometheus/rules.yaml]
+tests:
+  - name: KvNodeDown
+    interval: 1m
+    input_series:
+      - { series: 'up{job="kv",instance="a"}', values: 1x9 0x30 }
+      - { series: 'kv_ready{job="kv",instance="a"}', values: 1x9 stale }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvNodeDown"}', value: 1 }]
+  - name: KvNodeNotReady
+    interval: 1m
+    input_series:
+      - { series: 'up{job="kv",instance="a"}', values: 1x40 }
+      - { series: 'kv_ready{job="kv",instance="a"}', values: 1x9 0x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvNodeNotReady"}', value: 1 }]
+  - name: KvShardUnavailable
+    interval: 1m
+    input_series:
+      - { series: 'kv_shard_leader{job="kv",instance="a",shard="2"}', values: 1x40 }
+      - { series: 'kv_shard_no_quorum{job="kv",instance="a",shard="2"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvShardUnavailable"}', value: 1 }]
+  - name: KvReplicaLagging
+    interval: 1m
+    input_series:
+      - { series: 'kv_shard_lag_entries{job="kv",instance="a",shard="2",node="3"}', values: 5x9 20000x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvReplicaLagging"}', value: 1 }]
+  - name: KvReplicaDiffers
+    interval: 1m
+    input_series:
+      - { series: 'kv_replica_checks_differing_total{job="kv",instance="a"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvReplicaDiffers"}', value: 1 }]
+  - name: KvDiskLow
+    interval: 1m
+    input_series:
+      - { series: 'kv_disk_free_bytes{job="kv",instance="a"}', values: 50x9 9x30 }
+      - { series: 'kv_disk_total_bytes{job="kv",instance="a"}', values: 100x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvDiskLow"}', value: 1 }]
+  - name: KvDiskFull
+    interval: 1m
+    input_series:
+      - { series: 'kv_read_only{job="kv",instance="a"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvDiskFull"}', value: 1 }]
+  - name: KvClockOff
+    interval: 1m
+    input_series:
+      - { series: 'kv_may_lead{job="kv",instance="a"}', values: 1x9 0x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvClockOff"}', value: 1 }]
+  - name: KvDiskSlow
+    interval: 1m
+    input_series:
+      - { series: 'kv_stage_seconds_bucket{job="kv",instance="a",stage="fsync",le="0.05"}', values: 0+100x9 900x30 }
+      - { series: 'kv_stage_seconds_bucket{job="kv",instance="a",stage="fsync",le="0.4"}', values: 0+100x40 }
+      - { series: 'kv_stage_seconds_bucket{job="kv",instance="a",stage="fsync",le="+Inf"}', values: 0+100x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvDiskSlow"}', value: 1 }]
+  - name: KvElectionsFrequent
+    interval: 1m
+    input_series:
+      - { series: 'kv_shard_term{job="kv",instance="a",shard="2"}', values: 1x9 2+1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvElectionsFrequent"}', value: 1 }]
+  - name: KvRequestsFailing
+    interval: 1m
+    input_series:
+      - { series: 'kv_request_seconds_count{job="kv",instance="a"}', values: 0+1000x40 }
+      - { series: 'kv_requests_failed_total{job="kv",instance="a",reason="NOT_LEADER"}', values: 0+500x40 }
+      - { series: 'kv_requests_failed_total{job="kv",instance="a",reason="OVERLOADED"}', values: 0x9 0+50x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvRequestsFailing"}', value: 1 }]
+  - name: KvTransactionStuck
+    interval: 1m
+    input_series:
+      - { series: 'kv_shard_oldest_lock_seconds{job="kv",instance="a",shard="2"}', values: 0x9 0+60x30 }
+      - { series: 'kv_shard_leader{job="kv",instance="a",shard="2"}', values: 1x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvTransactionStuck"}', value: 1 }]
+  - name: KvBackupLate
+    interval: 1m
+    input_series:
+      - { series: 'kv_backup_age_seconds{job="kv",instance="a",schedule="daily"}', values: 0+60x40 }
+      - { series: 'kv_backup_interval_seconds{job="kv",instance="a",schedule="daily"}', values: 600x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvBackupLate"}', value: 1 }]
+  - name: KvCertificateExpires
+    interval: 1m
+    input_series:
+      - { series: 'kv_certificate_expiry_seconds{job="kv",instance="a"}', values: 900000x9 500000x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvCertificateExpires"}', value: 1 }]

@@ -1,0 +1,167 @@
+"""Runs what the files of deploy/ would run in containers, as processes: each has a loopback address and a folder."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+ROOT = Path(__file__).resolve().parents[2]
+DEPLOY = ROOT / "deploy"
+BINARIES = Path(os.environ["KV_BINARIES"])
+# The ports are those of the files, so the addresses are not that of scripts/cluster.
+NET = "127.0.71"
+WITHIN_SECONDS = 90
+
+
+def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
+    """What a command prints, which has to succeed."""
+    ran = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300, check=False)
+    assert ran.returncode == 0, f"{command} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}"
+    return ran.stdout
+
+
+def get(url: str) -> str:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=5) as answer:
+        return str(answer.read().decode())
+
+
+def until(attempt: Callable[[], object]) -> None:
+    """Tries until it does not fail."""
+    last = time.monotonic() + WITHIN_SECONDS
+    while True:
+        try:
+            attempt()
+            return
+        except (AssertionError, OSError):
+            if time.monotonic() > last:
+                raise
+            time.sleep(0.1)
+
+
+@dataclass
+class Node:
+    """One kv-node."""
+
+    host: str
+    folder: Path
+    arguments: list[str]
+    env: dict[str, str]
+    probes: list[str]
+    grace_seconds: int
+    process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        with (self.folder / f"{self.host}.log").open("ab") as log:
+            self.process = subprocess.Popen(
+                [BINARIES / "kv-node", *self.arguments], env=self.env, stdout=log, stderr=log
+            )
+
+    def await_probes(self) -> None:
+        try:
+            until(lambda: [get(probe) for probe in self.probes])
+        except OSError as error:
+            error.add_note((self.folder / f"{self.host}.log").read_text()[-4000:])
+            raise
+
+    def stop(self) -> None:
+        assert self.process
+        self.process.terminate()
+        assert self.process.wait(self.grace_seconds) == 0
+
+    def kill(self) -> None:
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+
+def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
+    """With the variables that it would have in the first one's container."""
+    endpoints = ",".join(f"{node.host}:7001" for node in nodes)
+    return run(BINARIES / "kvctl", "--endpoints", endpoints, *arguments, env=nodes[0].env)
+
+
+def load(nodes: Sequence[Node]) -> None:
+    """Reads and writes for three seconds, and none of it may fail."""
+    options = "-k default -o json bench mixed --reads 50 --rate 300 --clients 8 --keys 100 --warm-up 0s --duration 3s"
+    total = json.loads(kvctl(nodes, *shlex.split(options), "--overwrite", "--keep"))["total"]
+    assert total["count"] > 0 and total["failed"] == 0, total
+
+
+def contained(node: Node) -> Node:
+    """Gives a node the variables of the image, and this machine's addresses and folders for those of its container."""
+
+    def here(text: str) -> str:
+        text = re.sub(r"\bkv-(\d)(\.kv-nodes\.test\.svc)?:", rf"{NET}.1\1:", text)
+        text = re.sub(r"0\.0\.0\.0|127\.0\.0\.1", node.host, text)
+        return text.replace("/var/lib/kv", str(node.folder / node.host)).replace("/etc/kv", str(node.folder))
+
+    image = dict(re.findall(r"^ENV (\w+)=(.*)$", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE))
+    node.env = {name: here(value) for name, value in (image | node.env).items()}
+    node.arguments, node.probes = list(map(here, node.arguments)), list(map(here, node.probes))
+    (node.folder / node.host).mkdir()
+    return node
+
+
+def stateful_set() -> dict[str, Any]:
+    objects = yaml.safe_load_all((DEPLOY / "kubernetes/kv.yaml").read_text())
+    return dict(next(one["spec"] for one in objects if one["kind"] == "StatefulSet"))
+
+
+def pod(folder: Path, ordinal: int) -> Node:
+    spec = stateful_set()["template"]["spec"]
+    (container,) = spec["containers"]
+    fields = {"metadata.name": f"kv-{ordinal}", "metadata.namespace": "test"}
+    env: dict[str, str] = {}
+
+    def expanded(text: str) -> str:
+        return re.sub(r"\$\((\w+)\)", lambda name: env[name[1]], text)
+
+    for one in container["env"]:
+        env[one["name"]] = expanded(one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]])
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    gets = [container[probe]["httpGet"] for probe in ("livenessProbe", "readinessProbe")]
+    probes = [f"http://127.0.0.1:{ports[one['port']]}{one['path']}" for one in gets]
+    arguments = list(map(expanded, container["args"]))
+    return contained(Node(f"{NET}.1{ordinal}", folder, arguments, env, probes, spec["terminationGracePeriodSeconds"]))
+
+
+def pods(folder: Path) -> list[Node]:
+    run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+    return [pod(folder, ordinal) for ordinal in range(stateful_set()["replicas"])]
+
+
+def services(folder: Path) -> list[Node]:
+    """Those of the compose file."""
+    probes = re.findall(r'^HEALTHCHECK .*"(http:.*)"', (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
+    nodes = []
+    for name, one in yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"].items():
+        grace = int(one["stop_grace_period"].removesuffix("s"))
+        nodes.append(contained(Node(f"{NET}.1{name[-1]}", folder, one["command"], one["environment"], probes, grace)))
+    return nodes
+
+
+@contextmanager
+def cluster_of(make: Callable[[Path], list[Node]]) -> Iterator[list[Node]]:
+    """Starts all nodes at once, and waits until doctor finds nothing wrong."""
+    with ExitStack() as ending:
+        nodes = make(Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))))
+        for node in nodes:
+            node.env["KV_BACKUP_FOLDER"] = str(node.folder)
+            ending.callback(node.kill)
+            node.start()
+        for node in nodes:
+            node.await_probes()
+        until(lambda: kvctl(nodes, "put", "greeting", "hello"))
+        until(lambda: kvctl(nodes, "doctor"))
+        yield nodes

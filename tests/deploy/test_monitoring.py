@@ -1,0 +1,84 @@
+"""Alerts and the dashboard, with a real Prometheus that scrapes real nodes."""
+
+import json
+import re
+import shutil
+import subprocess
+import unittest
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import yaml
+
+from containers import DEPLOY, NET, ROOT, Node, cluster_of, get, kvctl, load, pods, run, until
+
+PROMETHEUS = f"{NET}.90:9090"
+ALERTS = Path(__file__).with_name("alerts.yaml")
+RULES = yaml.safe_load((DEPLOY / "prometheus/rules.yaml").read_text())["groups"][0]["rules"]
+
+
+def query(expression: str) -> list[dict[str, Any]]:
+    answer = get(f"http://{PROMETHEUS}/api/v1/query?{urlencode({'query': expression})}")
+    return list(json.loads(answer)["data"]["result"])
+
+
+def configure(nodes: list[Node]) -> Path:
+    """For a closed cluster, as the manual has it, and looking every second."""
+    folder = nodes[0].folder
+    kvctl(nodes, "role", "create", "monitor", "--grant", "observe")
+    kvctl(nodes, "user", "create", "prometheus", "--role", "monitor", "--no-password")
+    kvctl(nodes, "key", "create", "prometheus", "--out", folder / "kv.key")
+    (folder / "kv-ca.pem").write_text(kvctl(nodes, "cluster-secret", "--show", folder / "secret", "--certificate"))
+    text = re.sub(r"#(?=\w)", "", (DEPLOY / "prometheus/prometheus.yaml").read_text()).replace("15s", "1s")
+    for number, node in enumerate(nodes, 1):
+        text = text.replace(f"127.0.0.1:710{number}", f"{node.host}:7101")
+    shutil.copy(DEPLOY / "prometheus/rules.yaml", folder)
+    (folder / "prometheus.yaml").write_text(text)
+    return folder / "prometheus.yaml"
+
+
+def expressions() -> set[str]:
+    """The queries of the dashboard, and the metrics that rules go by."""
+    panels = json.loads((DEPLOY / "grafana/kv.json").read_text())["panels"]
+    shown = [target["expr"] for panel in panels for target in panel.get("targets", [])]
+    metrics = {name for rule in RULES for name in re.findall(r"\bkv_\w+", rule["expr"])}
+    # Only a node that was given a certificate tells this one.
+    metrics.remove("kv_certificate_expiry_seconds")
+    return metrics | {one.replace("$cluster", "local").replace("$__rate_interval", "1m") for one in shown}
+
+
+@unittest.skipUnless(shutil.which("prometheus") and shutil.which("promtool"), "needs Prometheus")
+class Monitoring(unittest.TestCase):
+    """See the module."""
+
+    def test_each_alert_fires_for_its_cause_and_has_a_section_in_the_manual(self) -> None:
+        run("promtool", "check", "config", DEPLOY / "prometheus/prometheus.yaml")
+        run("promtool", "test", "rules", ALERTS)
+        names = [rule["alert"] for rule in RULES]
+        self.assertEqual([test["name"] for test in yaml.safe_load(ALERTS.read_text())["tests"]], names)
+        self.assertEqual(re.findall(r"### (\w+)", (ROOT / "docs/monitoring.md").read_text()), names)
+
+    def test_every_query_has_data_and_nodes_that_die_raise_alerts(self) -> None:
+        nodes = self.enterContext(cluster_of(pods))
+        folder = nodes[0].folder
+        flags = [f"--config.file={configure(nodes)}", f"--storage.tsdb.path={folder / 'tsdb'}", "--log.level=error"]
+        server = self.enterContext(subprocess.Popen(["prometheus", f"--web.listen-address={PROMETHEUS}", *flags]))
+        self.addCleanup(server.kill)
+        kvctl(nodes, "backup", "schedule", "create", "daily", folder / "backups")
+        # Errors have a series from the first one on.
+        with self.assertRaisesRegex(AssertionError, "snapshot"):
+            kvctl(nodes, "--consistency", "snapshot:1", "get", "greeting")
+
+        def all_have_data() -> None:
+            load(nodes)
+            self.assertEqual([one for one in expressions() if not query(one)], [])
+
+        def raised() -> set[str]:
+            return {one["metric"]["alertname"] for one in query('ALERTS{alertname=~"KvNode.*|KvShard.*"}')}
+
+        until(all_have_data)
+        until(lambda: self.assertEqual(raised(), set()))
+        for node in nodes[1:]:
+            node.kill()
+        until(lambda: self.assertEqual(raised(), {"KvNodeDown", "KvShardUnavailable"}))

@@ -1,0 +1,82 @@
+"""Each way to start nodes passes its checker, and real nodes run as it says."""
+
+import re
+import shutil
+import sys
+import tempfile
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from containers import BINARIES, DEPLOY, NET, ROOT, Node, cluster_of, kvctl, load, pod, pods, run, services
+
+TOOLS = Path(sys.executable).parent
+
+
+def replace_under_load(nodes: list[Node]) -> None:
+    """The last first, and the next as soon as its probes pass, as a StatefulSet does."""
+
+    def replace_all() -> None:
+        for node in 2 * nodes[::-1]:
+            node.stop()
+            node.start()
+            node.await_probes()
+
+    with ThreadPoolExecutor() as threads:
+        replacing = threads.submit(replace_all)
+        while not replacing.done():
+            load(nodes)
+        replacing.result()
+    assert kvctl(nodes, "get", "greeting").strip() == "hello"
+
+
+def machines(folder: Path) -> list[Node]:
+    """With the package's configuration, filled in as its comments say."""
+    run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+    nodes = []
+    for host in (f"{NET}.{number}" for number in (1, 2, 3)):
+        text = re.sub(r"^#(?=\w)", "", (DEPLOY / "systemd/kv.toml").read_text(), flags=re.MULTILINE)
+        text = text.replace('listen = "10.0.0.1', f'listen = "{host}').replace("10.0.0", NET)
+        file = folder / f"{host}.toml"
+        file.write_text(text.replace("/var/lib/kv", str(folder / host)).replace("/etc/kv", str(folder)))
+        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")}
+        nodes.append(Node(host, folder, ["--config", str(file)], env, [f"http://{host}:7101/readyz"], 30))
+    return nodes
+
+
+class Starts(unittest.TestCase):
+    """See the module."""
+
+    def test_the_dockerfile_and_the_manifests_are_valid(self) -> None:
+        run(TOOLS / "hadolint", DEPLOY / "docker/Dockerfile")
+        run(TOOLS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes/kv.yaml")
+
+    def test_pods_are_replaced_under_load_and_one_more_joins(self) -> None:
+        with cluster_of(pods) as nodes:
+            replace_under_load(nodes)
+            fourth = pod(nodes[0].folder, 3)
+            try:
+                fourth.start()
+                fourth.await_probes()
+                self.assertEqual(kvctl([fourth], "get", "greeting").strip(), "hello")
+            finally:
+                fourth.kill()
+
+    def test_compose_file_and_configuration_of_the_package_make_one_cluster_each(self) -> None:
+        for make in (services, machines):
+            with cluster_of(make) as nodes:
+                self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])
+
+    @unittest.skipUnless(shutil.which("dpkg-shlibdeps") and shutil.which("systemd-analyze"), "needs Debian's tools")
+    def test_archive_and_package_hold_what_the_unit_runs(self) -> None:
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        archive, package, _ = run(ROOT / "scripts/release", folder).splitlines()
+        run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", folder)
+        self.assertEqual(run(folder / "bin/kvctl", "--version"), run(BINARIES / "kvctl", "--version"))
+        self.assertIn("libc6", run("dpkg-deb", "--field", package, "Depends"))
+        run("dpkg-deb", "--extract", package, folder)
+        unit = folder / "lib/systemd/system/kv-node.service"
+        unit.write_text(re.sub(r"(?=/usr/|/etc/)", str(folder), unit.read_text()))
+        run("systemd-analyze", "verify", "--recursive-errors=no", unit)
+        (command,) = re.findall(r"ExecStart=(.*)", unit.read_text())
+        self.assertIn('data_dir = "/var/lib/kv/node"', run(*command.split(), "config"))
