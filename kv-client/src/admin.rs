@@ -219,6 +219,26 @@ calls! { Latest: access, AccessServiceClient<Channel> => {
     Changes login(LoginRequest) -> LoginResponse;
 } }
 
+calls! {
+    Latest: latest, latest::settings_service_client::SettingsServiceClient<Channel> => {
+        /// All settings as they hold on one node; see [`Admin::only`] to choose it.
+        Reads list_settings(ListSettingsRequest) -> ListSettingsResponse;
+        /// Changes settings for all nodes, while they run.
+        Changes update_settings(UpdateSettingsRequest) -> UpdateSettingsResponse;
+    }
+}
+
+calls! {
+    Latest: latest, latest::activity_service_client::ActivityServiceClient<Channel> => {
+        /// The slowest requests of the last hour, or the latest.
+        Reads list_requests(ListRequestsRequest) -> ListRequestsResponse;
+        /// Why a request took as long as it did; see [`crate::Trace`].
+        Reads explain(ExplainRequest) -> ExplainResponse;
+        /// Requests over time, and over the parts of a keyspace.
+        Reads get_activity(GetActivityRequest) -> GetActivityResponse;
+    }
+}
+
 impl Admin {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let timeout = core.timeouts.request;

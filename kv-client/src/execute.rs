@@ -231,6 +231,7 @@ impl Scope {
                 began,
                 seen_timestamp,
                 link: self.link,
+                trace: crate::trace::current(),
                 ..header(cluster, deadline)
             };
             (operation.message)(place)
@@ -243,7 +244,7 @@ impl Scope {
         };
         match answer {
             Ok(response) => {
-                if let Some(header) = header_of(&response) {
+                if let Some(header) = response.header() {
                     self.core.note_seen(header.timestamp);
                     if choice.node.is_none() && operation.kind != Kind::ReadAnywhere {
                         route.learn_leader(NodeId(header.node_id));
@@ -327,24 +328,6 @@ fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>
             Ok(Some(first.clone()))
         }
     }
-}
-
-fn header_of(response: &pipeline_reply::Response) -> Option<&pb::ResponseHeader> {
-    match response {
-        pipeline_reply::Response::Get(response) => &response.header,
-        pipeline_reply::Response::Put(response) => &response.header,
-        pipeline_reply::Response::Delete(response) => &response.header,
-        pipeline_reply::Response::CompareAndSet(response) => &response.header,
-        pipeline_reply::Response::BatchGet(response) => &response.header,
-        pipeline_reply::Response::BatchWrite(response) => &response.header,
-        pipeline_reply::Response::Scan(response) => &response.header,
-        pipeline_reply::Response::Participate(response) => &response.header,
-        pipeline_reply::Response::TakeSnapshot(response) => &response.header,
-        pipeline_reply::Response::TakeTurn(response) => &response.header,
-        pipeline_reply::Response::Transact(response) => &response.header,
-        pipeline_reply::Response::Failure(_) => &None,
-    }
-    .as_ref()
 }
 
 impl Miss {

@@ -51,6 +51,7 @@ mod core;
 mod budget;
 mod routes;
 mod session;
+mod trace;
 mod error;
 mod data;
 pub mod connection;
@@ -79,3 +80,4 @@ pub use crate::requests::{
 };
 pub use crate::routes::{ReplicaRoute, Routes, ShardRoute};
 pub use crate::service_error::ServiceError;
+pub use crate::trace::Trace;

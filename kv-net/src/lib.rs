@@ -2,6 +2,7 @@
 //!
 //! Not here: what is said over a connection; how many there may be (kv-node, connections); when to try again (kv-client, kv-raft).
 
+pub mod names;
 pub mod dial;
 pub mod listen;
 pub mod tls;

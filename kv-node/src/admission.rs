@@ -25,7 +25,7 @@ const REQUEST_OVERHEAD: u64 = 512;
 /// The budget of a node.
 #[derive(Debug)]
 pub struct Admission {
-    requests_max: u64,
+    requests_max: AtomicU64,
     bytes_max: u64,
     requests: AtomicU64,
     bytes: AtomicU64,
@@ -51,7 +51,7 @@ impl Admission {
     #[must_use]
     pub fn new(requests_max: u32, bytes_max: u64) -> Self {
         Self {
-            requests_max: requests_max.into(),
+            requests_max: AtomicU64::new(requests_max.into()),
             bytes_max,
             requests: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
@@ -62,7 +62,7 @@ impl Admission {
 
     /// Takes a request on, or refuses it at once.
     pub fn admit(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
-        if self.requests.fetch_add(1, Ordering::Relaxed) >= self.requests_max {
+        if self.requests.fetch_add(1, Ordering::Relaxed) >= self.requests_max.load(Ordering::Relaxed) {
             self.requests.fetch_sub(1, Ordering::Relaxed);
             return Err(overloaded("the node's budget of requests"));
         }
@@ -74,6 +74,11 @@ impl Admission {
             return Err(overloaded("the node's budget of request bytes"));
         }
         Ok(permit)
+    }
+
+    /// Changes how many requests are taken on at once.
+    pub fn set_requests_max(&self, most: u32) {
+        self.requests_max.store(most.into(), Ordering::Relaxed);
     }
 
     /// Whether writes are taken now.

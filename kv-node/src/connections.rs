@@ -88,15 +88,16 @@ impl Drop for Opened {
     }
 }
 
-/// Accepts until it is told to stop.
+/// Accepts until it is told to stop. Clients of other protocols share the places.
 pub fn incoming(
     Port { listener, metrics, tls, .. }: Port,
     config: &Config,
     serving: &Serving,
-) -> ReceiverStream<io::Result<Connection>> {
+) -> (ReceiverStream<io::Result<Connection>>, Arc<Places>) {
     let (begun, connections) = mpsc::channel(BEGUN);
     let files = OpenFiles::of_process();
-    let places = Places::new(config.connections_max.min(files.clients), files.nodes);
+    let places = Arc::new(Places::new(config.connections_max.min(files.clients), files.nodes));
+    let all = Arc::clone(&places);
     let handshake_timeout = config.handshake_timeout;
     let (owner, stop) = (serving.tasks().clone(), serving.stop_accepting().clone());
     serving.tasks().spawn(async move {
@@ -128,7 +129,7 @@ pub fn incoming(
             }));
         }
     });
-    ReceiverStream::new(connections)
+    (ReceiverStream::new(connections), all)
 }
 
 impl Opened {
@@ -250,7 +251,7 @@ mod tests {
         let metrics = Arc::new(EdgeMetrics::new(&mut Registry::default(), &[]));
         let serving = Serving::default();
         let port = Port { listener, metrics: Arc::clone(&metrics), readiness: Arc::default(), tls: Arc::default() };
-        let mut connections = incoming(port, &config, &serving);
+        let (mut connections, _) = incoming(port, &config, &serving);
 
         let mut speaks = TcpStream::connect(address).await.unwrap();
         speaks.write_all(b"P").await.unwrap();

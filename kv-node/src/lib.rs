@@ -34,6 +34,7 @@ pub mod host;
 
 pub mod peers;
 
+pub mod activity;
 pub mod admission;
 
 pub mod tenants;

@@ -11,6 +11,7 @@ pub mod waiting;
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::{JoinRequest, JoinResponse};
 use tokio_util::sync::CancellationToken;
@@ -51,7 +52,7 @@ pub async fn join(
     cancel: &CancellationToken,
 ) -> Result<JoinResponse, JoinError> {
     for round in 0_u32.. {
-        for address in addresses {
+        for address in &expand(addresses).await {
             failpoint!("join.ask");
             let asked = peers.join(address, request(identity, config, keyring), ASK);
             let Some(answer) = cancel.run_until_cancelled(asked).await else { return Err(JoinError::Stopped) };
@@ -69,6 +70,11 @@ pub async fn join(
         }
     }
     Err(JoinError::Stopped)
+}
+
+/// A list with the addresses of each name that has several.
+async fn expand(list: &[String]) -> Vec<String> {
+    join_all(list.iter().map(|name| kv_net::names::expand(name))).await.into_iter().flatten().collect()
 }
 
 /// What a node says of itself.

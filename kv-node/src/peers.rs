@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use axum::http::uri::PathAndQuery;
 use kv_client::connection::NodePool;
 use kv_net::dial::{DialError, Settings, dial};
 use kv_net::tls::connector::Connector;
@@ -23,9 +24,12 @@ use kv_proto::pb::raft::v1::{
     IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, ReplicaStepRequest,
     ReplicaStepResponse, TenantKey,
 };
+use kv_proto::rpc::Rpc;
 use tokio::time::Instant;
+use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
+use tonic_prost::ProstCodec;
 
 use crate::catalog::CatalogView;
 use crate::config::Config;
@@ -168,6 +172,16 @@ impl Peers {
             return Err(ServiceError::Internal { why, outcome: Outcome::NotApplied });
         }
         Ok(status)
+    }
+
+    /// Any call whose answer can be done without; None if there is none in time.
+    pub async fn call<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Option<M::Response> {
+        let asked = async {
+            let mut grpc = Grpc::new(self.channel(&self.address(node).ok()?, within).await.ok()?);
+            grpc.ready().await.ok()?;
+            grpc.unary(timed(message, within), PathAndQuery::from_static(M::PATH), ProstCodec::default()).await.ok()
+        };
+        Some(tokio::time::timeout(within, asked).await.ok()??.into_inner())
     }
 
     /// To send an administrative request on.

@@ -28,7 +28,7 @@ use crate::listen::grpc::{Grpc, Services};
 use crate::listen::http::{Http, Status};
 use crate::metrics::Telemetry;
 use crate::node::disk;
-use crate::node::{Node, StartError, StartParts, catch_up};
+use crate::node::{Node, StartError, StartParts, catch_up, forecast, spans};
 use crate::open_files::OpenFiles;
 use crate::readiness::{Check, Readiness};
 use crate::requests;
@@ -165,7 +165,11 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
     let services = Services { server, others: services::node_routes(&node) };
     let grpc = Grpc::start(port(grpc_listener), services, &config).await;
-    status.started(Arc::clone(&shared));
+    status.started(Arc::clone(&shared), &grpc);
+    watchers.spawn(forecast::follow(Arc::clone(&shared), serving.clone()));
+    watchers.spawn(spans::export(Arc::clone(&shared), serving.clone()));
+    let (ticks, until) = (Arc::clone(&shared), serving.clone());
+    watchers.spawn(async move { ticks.activity.tick(until).await });
     let tell = move |room, why: Option<String>| {
         shared.host.context().set_room(room);
         shared.host.set_disk(why.clone());

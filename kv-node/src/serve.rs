@@ -13,6 +13,7 @@ mod ending;
 mod forward;
 mod leases;
 mod policy;
+mod record;
 mod transact;
 
 use std::ops::ControlFlow;
@@ -86,8 +87,6 @@ struct Admitted {
     permit: Permit,
     /// Opens the values of its answer, if they are sealed.
     sealer: Option<Arc<Sealer>>,
-    /// Its position among the kinds.
-    kind: usize,
     arrived: Instant,
     deadline: Instant,
 }
@@ -151,14 +150,14 @@ impl Server {
     pub fn begin(
         &self,
         caller: &Caller,
-        request: Box<Request>,
+        mut request: Box<Request>,
         grpc: GrpcTimeout,
         (answers, number): (&ProposeResults, usize),
     ) -> ControlFlow<Served, Begun<Write, Running<'_>>> {
-        let (arrived, kind) = (Instant::now(), requests::position(&request));
-        let call = match self.admit(caller, request, grpc, (arrived, kind)) {
-            Ok(call) => call,
-            Err(error) => return ControlFlow::Break(self.ended(kind, arrived, Err(error.into()))),
+        let arrived = Instant::now();
+        let call = match self.admit(caller, &mut request, grpc) {
+            Ok((permit, sealer, timeout)) => Admitted { request, permit, sealer, arrived, deadline: arrived + timeout },
+            Err(error) => return ControlFlow::Break(self.ended(&request, arrived, Err(error.into()))),
         };
         if !requests::is_write(&call.request) {
             return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
@@ -182,7 +181,7 @@ impl Server {
     /// Ends a write that was answered, or looks for another node.
     pub fn answered(&self, Write { call, here }: Write, answer: ProposeResult) -> ControlFlow<Served, Running<'_>> {
         match response(&self.local(&here, call.deadline), &call.request, answer) {
-            Ok(response) => ControlFlow::Break(self.ended(call.kind, call.arrived, held(call, response))),
+            Ok(response) => ControlFlow::Break(self.served(call, response)),
             Err(error) => self.refused(call, error),
         }
     }
@@ -206,45 +205,48 @@ impl Server {
             requests::route(&self.shared.situation(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
-        self.ended(call.kind, call.arrived, Err(explained))
+        self.ended(&call.request, call.arrived, Err(explained))
     }
 
-    fn ended(&self, kind: usize, arrived: Instant, served: Served) -> Served {
-        let reason = served.as_ref().err().map(|explained| explained.error.reason());
-        self.metrics.answered(kind, arrived.elapsed(), reason);
+    fn served(&self, Admitted { request, permit, sealer, arrived, .. }: Admitted, response: Response) -> Served {
+        self.ended(&request, arrived, held(&request, permit, sealer, response))
+    }
+
+    fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
+        self.record_end(request, arrived, &served);
         served
     }
 
+    /// What a call holds, what opens its answer, and how long its caller waits.
     fn admit(
         &self,
         caller: &Caller,
-        mut request: Box<Request>,
+        request: &mut Request,
         grpc: GrpcTimeout,
-        (arrived, kind): (Instant, usize),
-    ) -> Result<Admitted, ServiceError> {
-        let timeout = requests::check(&request, self.shared.cluster_id(), grpc)?;
+    ) -> Result<(Permit, Option<Arc<Sealer>>, Duration), ServiceError> {
+        let timeout = requests::check(request, self.shared.cluster_id(), grpc)?;
         let view = self.shared.view.load();
         if *caller != Caller::Node && view.access().is_required() {
             // Only nodes send on what was judged before.
-            requests::header_mut(&mut request).hops = 0;
+            requests::header_mut(request).hops = 0;
         }
-        if let Standing::Bound(principal) = self.permit(caller, &view, &request)? {
-            requests::mix_session(&mut request, &principal.mask);
+        if let Standing::Bound(principal) = self.permit(caller, &view, request)? {
+            requests::mix_session(request, &principal.mask);
         }
-        let sealer = self.apply_policy(caller, &view, &mut request)?;
+        let sealer = self.apply_policy(caller, &view, request)?;
         if sealer.is_some() {
             // Sealed values are longer, and other nodes check them.
-            requests::check(&request, self.shared.cluster_id(), grpc)?;
+            requests::check(request, self.shared.cluster_id(), grpc)?;
         }
-        let permit = self.shared.admission.admit(requests::cost(&request))?;
-        if requests::asks_for_values(&request) {
+        let permit = self.shared.admission.admit(requests::cost(request))?;
+        if requests::asks_for_values(request) {
             self.shared.admission.admit_answer()?;
         }
         // What is left after the way back may be nothing.
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied));
         }
-        Ok(Admitted { request, permit, sealer, kind, arrived, deadline: arrived + timeout })
+        Ok((permit, sealer, timeout))
     }
 
     /// Refuses a call that its caller may not make: before anything is told of where its keys lie.
@@ -268,7 +270,7 @@ impl Server {
     fn place(&self, call: Admitted, tried: Vec<NodeId>) -> Running<'_> {
         Box::pin(async move {
             match self.placed(&call.request, call.deadline, tried).await {
-                Ok(response) => self.ended(call.kind, call.arrived, held(call, response)),
+                Ok(response) => self.served(call, response),
                 Err(error) => self.failed(&call, error),
             }
         })
@@ -527,13 +529,12 @@ fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) ->
 }
 
 /// The response with the permit, which holds it now in place of the request.
-fn held(call: Admitted, mut response: Response) -> Served {
-    let Admitted { request, mut permit, sealer, .. } = call;
+fn held(request: &Request, mut permit: Permit, sealer: Option<Arc<Sealer>>, mut response: Response) -> Served {
     if let Some(sealer) = sealer {
         requests::sealed::open(&mut response, &sealer)?;
     }
     match permit.answered(requests::response_bytes(&response)) {
-        Err(no_room) if !requests::is_write(&request) => Err(no_room.into()),
+        Err(no_room) if !requests::is_write(request) => Err(no_room.into()),
         Ok(()) | Err(_) => Ok((response, permit)),
     }
 }

@@ -8,6 +8,7 @@ pub mod pipeline;
 
 pub mod access;
 
+pub mod activity;
 pub mod admin;
 
 pub mod peer;
@@ -18,7 +19,9 @@ use std::sync::Arc;
 
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::access::v1::access_service_server::AccessServiceServer;
+use kv_proto::pb::admin::v1::activity_service_server::ActivityServiceServer;
 use kv_proto::pb::admin::v1::admin_service_server::AdminServiceServer;
+use kv_proto::pb::admin::v1::settings_service_server::SettingsServiceServer;
 use kv_proto::pb::raft::v1::peer_service_server::PeerServiceServer;
 use tonic::service::Routes;
 
@@ -32,6 +35,8 @@ pub fn node_routes(node: &Node) -> Routes {
     let peer = peer::PeerApi::new(Arc::clone(node.shared()));
     Routes::new(AdminServiceServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(AccessServiceServer::new(access))
+        .add_service(SettingsServiceServer::new(admin::AdminApi::new(Arc::clone(node.shared()))))
+        .add_service(ActivityServiceServer::new(activity::ActivityApi(Arc::clone(node.shared()))))
         .add_service(PeerServiceServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(node.transport().service())
 }

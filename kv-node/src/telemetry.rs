@@ -6,13 +6,14 @@
 
 use std::fmt::Debug;
 use std::io::Write as _;
+use std::sync::OnceLock;
 
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::Layer;
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::config::{Config, LogFormat};
 use crate::version::VERSION;
@@ -91,10 +92,23 @@ pub(crate) fn filter(directives: &str) -> Result<Targets, String> {
     targets.join(",").parse().map_err(|error: ParseError| error.to_string())
 }
 
+/// Of the process, once log lines are written.
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+
+/// Changes which log lines are written.
+pub fn set_filter(directives: &str) {
+    if let (Some(handle), Ok(targets)) = (FILTER.get(), filter(&with_quiet_consensus(directives))) {
+        // It fails only where another subscriber writes the lines.
+        let _ = handle.reload(targets);
+    }
+}
+
 /// Sends log lines to standard error from here on.
 pub fn start(config: &Config) -> Result<(), TelemetryError> {
     let targets = filter(&with_quiet_consensus(&config.log))
         .map_err(|why| TelemetryError::Filter { filter: config.log.clone(), why })?;
+    let (targets, handle) = reload::Layer::new(targets);
+    FILTER.get_or_init(|| handle);
     let subscriber = tracing_subscriber::registry().with(targets).with(WithoutEchoes);
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let set = match config.log_format {

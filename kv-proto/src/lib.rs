@@ -17,6 +17,9 @@ pub mod limits;
 pub mod words;
 pub mod levels;
 mod operation;
+mod reply;
+mod trace;
+pub mod rpc;
 pub mod timestamp;
 pub mod ids;
 

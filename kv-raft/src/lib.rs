@@ -14,6 +14,7 @@ pub mod clock;
 #[cfg(kv_sim)]
 pub mod simulated;
 pub mod metrics;
+pub mod timeline;
 pub mod timing;
 pub mod types;
 pub mod command;

@@ -13,6 +13,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::timeline::Timeline;
+
 /// 50 us to 13 s: from a cached read to a write that waits out an election.
 const STAGE_BUCKETS: u16 = 19;
 
@@ -47,6 +49,8 @@ pub struct RaftMetrics {
     commit: Histogram,
     apply: Histogram,
     read: Histogram,
+    /// The latest of what is timed here, one by one.
+    pub timeline: Timeline,
     /// Entries handed to consensus.
     pub proposals: Counter,
     /// Commands in them.
@@ -114,6 +118,7 @@ impl RaftMetrics {
             commit: stage("commit"),
             apply: stage("apply"),
             read: stage("read"),
+            timeline: Timeline::default(),
             proposals: counter("kv_proposals", "Entries handed to consensus"),
             commands: counter("kv_commands", "Commands in proposed entries"),
             overloaded: counter("kv_proposals_overloaded", "Commands refused because a queue was full"),
@@ -153,8 +158,7 @@ impl RaftMetrics {
         self.stage(stage).observe(taken.as_secs_f64());
     }
 
-    /// The handle of a stage, for who counts on a thread of its own.
-    pub(crate) fn stage(&self, stage: Stage) -> &Histogram {
+    fn stage(&self, stage: Stage) -> &Histogram {
         match stage {
             Stage::Queue => &self.queue,
             Stage::Propose => &self.propose,

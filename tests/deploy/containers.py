@@ -21,7 +21,7 @@ DEPLOY = ROOT / "deploy"
 BINARIES = Path(os.environ["KV_BINARIES"])
 # The ports are those of the files, so the addresses are not that of scripts/cluster.
 NET = "127.0.71"
-WITHIN_SECONDS = 90
+WITHIN_SECONDS = 20
 
 
 def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
@@ -83,6 +83,12 @@ class Node:
         if self.process:
             self.process.kill()
             self.process.wait()
+
+
+def plain(host: str, folder: Path, arguments: Sequence[str], env: Mapping[str, str]) -> Node:
+    """One that no file describes."""
+    own = [f"--data-dir={folder / host}", f"--listen={host}:7001", f"--http-listen={host}:7101"]
+    return Node(host, folder, [*own, *arguments], dict(env), [f"http://{host}:7101/readyz"], 30)
 
 
 def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:

@@ -1,5 +1,7 @@
 """Each way to start nodes passes its checker, and real nodes run as it says."""
 
+import json
+import os
 import re
 import shutil
 import sys
@@ -8,7 +10,22 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from containers import BINARIES, DEPLOY, NET, ROOT, Node, cluster_of, kvctl, load, pod, pods, run, services
+from containers import (
+    BINARIES,
+    DEPLOY,
+    NET,
+    ROOT,
+    Node,
+    cluster_of,
+    kvctl,
+    load,
+    plain,
+    pod,
+    pods,
+    run,
+    services,
+    until,
+)
 
 TOOLS = Path(sys.executable).parent
 
@@ -44,6 +61,22 @@ def machines(folder: Path) -> list[Node]:
     return nodes
 
 
+def named(folder: Path) -> list[Node]:
+    """Three that know each other by one name alone."""
+    hosts = [f"{NET}.{number}" for number in (1, 2, 3)]
+    (folder / "hosts").write_text("".join(f"{host} nodes.test\n" for host in hosts))
+    run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+    env = {
+        "LD_PRELOAD": os.environ["NSS_WRAPPER"],
+        "NSS_WRAPPER_HOSTS": str(folder / "hosts"),
+        "NSS_WRAPPER_DISABLE_DEEPBIND": "1",
+        "KV_CLUSTER_SECRET_FILE": str(folder / "secret"),
+    }
+    return [
+        plain(host, folder, ["--bootstrap", "--bootstrap-nodes=3", "--join=nodes.test:7001"], env) for host in hosts
+    ]
+
+
 class Starts(unittest.TestCase):
     """See the module."""
 
@@ -66,6 +99,20 @@ class Starts(unittest.TestCase):
         for make in (services, machines):
             with cluster_of(make) as nodes:
                 self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])
+
+    @unittest.skipUnless(os.environ.get("NSS_WRAPPER"), "needs nss_wrapper")
+    def test_one_name_makes_one_cluster_and_finds_it_again_at_other_addresses(self) -> None:
+        with cluster_of(named) as nodes:
+            self.assertEqual(len(json.loads(kvctl(nodes, "-o", "json", "node", "list"))["nodes"]), 3)
+            for node in nodes:
+                node.kill()
+                before, node.host = node.host, f"{node.host}0"
+                node.arguments = [argument.replace(f"={before}:", f"={node.host}:") for argument in node.arguments]
+            (nodes[0].folder / "hosts").write_text("".join(f"{node.host} nodes.test\n" for node in nodes))
+            for node in nodes:
+                node.start()
+            until(lambda: kvctl(nodes, "doctor"))
+            self.assertEqual(kvctl(nodes, "get", "greeting").strip(), "hello")
 
     @unittest.skipUnless(shutil.which("dpkg-shlibdeps") and shutil.which("systemd-analyze"), "needs Debian's tools")
     def test_archive_and_package_hold_what_the_unit_runs(self) -> None:

@@ -20,6 +20,7 @@ mod distance;
 mod doctor;
 mod endpoints;
 mod expiry;
+mod explain;
 mod failpoints;
 mod faults;
 mod first_start;

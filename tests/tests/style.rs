@@ -9,16 +9,18 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
 /// The folders with code of ours.
-const CRATES: [&str; 14] = [
+const CRATES: [&str; 16] = [
     "kv-proto",
     "kv-net",
     "kv-raft",
     "kv-node",
+    "kv-node/web",
     "kv-client",
     "kv-client/dumps",
     "kv-client/load",
     "kv-client/mirror",
     "kv-client/backup",
+    "kv-client/view",
     "kv-client/kvctl",
     "tests",
     "tests/bench",

@@ -7,15 +7,16 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, CancelActionRequest};
-use serde_json::{Value, json};
+use kv_proto::pb::admin::v1::{Action, ActionState, CancelActionRequest};
+use kv_view::actions::{ActionView, kind_name, state_name};
+use kv_view::human;
+use kv_view::shards::{Cut, Kinds};
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
 use crate::progress::Progress;
-use crate::shard_view::{Cut, Kinds};
 use crate::values::{self, Encoding};
 
 /// How often the cluster is asked how far an action is.
@@ -62,8 +63,7 @@ impl Context {
                 let mut actions = self.actions(*running).await?;
                 actions.sort_by_key(|action| std::cmp::Reverse(action.action_id));
                 let kinds = self.kinds_of(&actions).await;
-                let json =
-                    json!({ "actions": actions.iter().map(|action| to_json(action, &kinds)).collect::<Vec<_>>() });
+                let json = json!({ "actions": actions.iter().map(|action| ActionView::of(action, &kinds)).collect::<Vec<_>>() });
                 self.output.show(json, |look| {
                     if actions.is_empty() {
                         return "no actions".to_owned();
@@ -110,7 +110,7 @@ impl Context {
         let kinds = self.kinds_of(std::slice::from_ref(action)).await;
         let new_shard = new_shard(action, &kinds, self.global.key_encoding);
         let text = new_shard.map_or_else(|| text.clone(), |new_shard| format!("{text}\n{new_shard}"));
-        self.output.show(json!({ "action": to_json(action, &kinds) }), |_| text)?;
+        self.output.show(json!({ "action": ActionView::of(action, &kinds) }), |_| text)?;
         Ok(Exit::Ok)
     }
 
@@ -119,7 +119,7 @@ impl Context {
         let kinds = self.kinds_of(std::slice::from_ref(action)).await;
         let new_shard = new_shard(action, &kinds, self.global.key_encoding);
         let doing = new_shard.map_or_else(|| doing.to_owned(), |new_shard| format!("{doing}: {new_shard}"));
-        self.show_dry_run(&doing, "action", to_json(action, &kinds))
+        self.show_dry_run(&doing, "action", ActionView::of(action, &kinds))
     }
 
     /// What it takes to say where splits cut. An action is shown without that rather than not at all.
@@ -206,30 +206,6 @@ fn title(action: &Action) -> String {
     format!("action {} ({} of shard {})", action.action_id, kind_name(action.kind()), action.shard_id)
 }
 
-/// In words.
-pub(crate) fn kind_name(kind: ActionKind) -> &'static str {
-    match kind {
-        ActionKind::AddLearner => "add learner",
-        ActionKind::Promote => "promote",
-        ActionKind::RemoveReplica => "remove replica",
-        ActionKind::MoveReplica => "move replica",
-        ActionKind::ChangeVoters => "change voters",
-        ActionKind::Split => "split",
-        ActionKind::Merge => "merge",
-        ActionKind::Unspecified => "action",
-    }
-}
-
-fn state_name(state: ActionState) -> &'static str {
-    match state {
-        ActionState::Running => "running",
-        ActionState::Done => "done",
-        ActionState::Failed => "failed",
-        ActionState::Cancelled => "cancelled",
-        ActionState::Unspecified => "unknown",
-    }
-}
-
 fn tone(state: ActionState) -> Tone {
     match state {
         ActionState::Running => Tone::Warn,
@@ -254,42 +230,6 @@ fn new_shard(action: &Action, kinds: &Kinds, encoding: Encoding) -> Option<Strin
         None if action.new_shard_id == 0 => return None,
         None => format!("{name} is new"),
     })
-}
-
-/// As documented in docs/kvctl.md.
-fn to_json(action: &Action, kinds: &Kinds) -> Value {
-    let mut json = json!({
-        "action": action.action_id,
-        "kind": kind_name(action.kind()),
-        "shard": action.shard_id,
-        "from_node": action.from_node_id,
-        "to_node": action.to_node_id,
-        "voter_nodes": action.voter_node_ids,
-        "state": state_name(action.state()),
-        "progress": action.progress,
-        "percent": action.percent,
-        "started_ms": action.started_ms,
-        "ended_ms": action.ended_ms,
-        "forced": action.forced,
-        "planned_epoch": action.planned_epoch,
-        "reason": action.reason,
-    });
-    if let Value::Object(fields) = &mut json
-        && action.kind() == ActionKind::Merge
-    {
-        fields.insert("merged_shard".to_owned(), action.merged_shard_id.into());
-    }
-    if let Value::Object(fields) = &mut json
-        && action.kind() == ActionKind::Split
-    {
-        fields.insert("new_shard".to_owned(), action.new_shard_id.into());
-        match Cut::of(&action.split_key, kinds) {
-            Some(Cut::Slot(slot)) => drop(fields.insert("split_slot".to_owned(), slot.into())),
-            Some(Cut::Key(key)) => values::put_json(fields, "split_key", &key),
-            None => {}
-        }
-    }
-    json
 }
 
 fn table(actions: &[Action], new_shard: impl Fn(&Action) -> Option<String>, now_ms: u64) -> Grid {
@@ -332,6 +272,8 @@ mod tests {
     use kv_proto::keys::{self, Layout};
     use kv_proto::pb::admin::v1::KeyspaceKind;
     use kv_proto::slot::Slot;
+
+    use kv_proto::pb::admin::v1::ActionKind;
 
     use super::*;
     use crate::output::Look;
@@ -390,9 +332,9 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
         let look = Look { width: Some(60), colour: false };
         let actions = [action(9, ActionState::Running), by_slot.clone(), by_key.clone()];
         assert_eq!(table(&actions, new_shard, 13_000).render(look), expected);
-        let json = to_json(&by_slot, &kinds);
+        let json = serde_json::json!(ActionView::of(&by_slot, &kinds));
         assert_eq!((&json["new_shard"], &json["split_slot"]), (&json!(9), &json!(8192)));
-        assert_eq!(to_json(&by_key, &kinds)["split_key"], "user:5000");
+        assert_eq!(serde_json::json!(ActionView::of(&by_key, &kinds))["split_key"], "user:5000");
     }
 
     #[test]

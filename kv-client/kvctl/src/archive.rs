@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use kv_backup::archiving::{Told, archive};
+use kv_view::human;
 
 use crate::backup::{TargetArg, failed, open_to_write};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::human;
 use crate::progress::Progress;
 use crate::stop;
 use crate::values;

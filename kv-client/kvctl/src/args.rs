@@ -19,8 +19,8 @@ use crate::values::Encoding;
 use crate::version::VERSION;
 use crate::{
     action, audit, backup, balance, batch, bench, cas, checkup, consumer, cost, data, expiry, export, import, key,
-    keyspace, lease, lock, login, mirror, node, replicate, role, scan, secret, security, shard, tenant, txn, upgrade,
-    user, watch,
+    keyspace, lease, lock, login, mirror, node, replicate, role, scan, secret, security, settings, shard, slow, tenant,
+    txn, upgrade, user, watch,
 };
 
 /// The endpoints of the cluster that scripts/cluster starts.
@@ -178,6 +178,10 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "ENCODING", hide_possible_values = true, default_value = "utf8")]
     pub(crate) value_encoding: Encoding,
 
+    /// Name the command's reads and writes, and print that id for `kvctl explain`; below the span in TRACEPARENT, if that is set
+    #[arg(long, global = true)]
+    pub(crate) trace: bool,
+
     /// When to use colour: auto (on a terminal, unless NO_COLOR is set), always or never
     #[arg(long, global = true, value_name = "WHEN", hide_possible_values = true, default_value = "auto")]
     pub(crate) color: When,
@@ -232,6 +236,7 @@ impl Global {
         if named("value_encoding") {
             self.value_encoding = given.value_encoding;
         }
+        self.trace |= given.trace;
         if named("color") {
             self.color = given.color;
         }
@@ -357,6 +362,12 @@ pub(crate) enum Command {
     Health,
     /// What is wrong and what to do about it (exit code 0 or 5)
     Doctor(checkup::DoctorArgs),
+    /// The slowest requests of the last hour
+    Slow(slow::SlowArgs),
+    /// Why a request took as long as it did
+    Explain(slow::ExplainArgs),
+    /// Settings, and changing them while nodes run
+    Settings(settings::SettingsArgs),
     /// Measure throughput and latency under a load
     Bench(Box<bench::BenchArgs>),
     /// Print a completion script for a shell

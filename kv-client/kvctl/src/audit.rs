@@ -4,11 +4,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Subcommand;
 use kv_client::latest::access::{NodeAudit, QueryAuditRequest, VerifyAuditRequest};
+use kv_view::access::AuditView;
+use kv_view::human;
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
 
 /// `audit`.
@@ -58,7 +59,8 @@ impl Context {
                 let found = found.map_err(|error| error.read("verify the audit log"))?;
                 self.note_unreached(&found.unreached_node_ids);
                 let is_whole = found.nodes.iter().all(|node| node.wrong.is_empty());
-                let json = json!({ "intact": is_whole, "nodes": found.nodes.iter().map(to_json).collect::<Vec<_>>() });
+                let json =
+                    json!({ "intact": is_whole, "nodes": found.nodes.iter().map(AuditView::of).collect::<Vec<_>>() });
                 self.output.show(json, |look| verdict(&found.nodes).render(look))?;
                 Ok(if is_whole && found.unreached_node_ids.is_empty() { Exit::Ok } else { Exit::Problems })
             }
@@ -69,10 +71,6 @@ impl Context {
 fn since_ms(now: SystemTime, since: Duration) -> u64 {
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
-}
-
-fn to_json(node: &NodeAudit) -> Value {
-    json!({ "node": node.node_id, "lines": node.lines, "wrong": node.wrong })
 }
 
 fn verdict(nodes: &[NodeAudit]) -> Grid {

@@ -19,12 +19,12 @@ use kv_backup::target::Target;
 use kv_backup::users::{Returned, Users};
 use kv_backup::verify::verify;
 use kv_proto::timestamp::Timestamp;
+use kv_view::human;
 use serde_json::{Value, json};
 
 use crate::archive::ArchiveArgs;
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
 use crate::progress;
 use crate::restored::{restored_json, restored_table, statement};

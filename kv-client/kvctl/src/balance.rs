@@ -4,12 +4,13 @@
 
 use clap::Subcommand;
 use kv_proto::pb::admin::v1::{BalanceStep, GetBalanceRequest, GetBalanceResponse, NodeLoad, SetBalanceRequest};
-use serde_json::{Value, json};
+use kv_view::human;
+use kv_view::loads::BalanceView;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::fit;
-use crate::human;
 use crate::output::{Grid, Look, Text};
 
 /// `balance`.
@@ -30,7 +31,7 @@ impl Context {
             BalanceCommand::Plan => {
                 let found = self.admin().get_balance(GetBalanceRequest {}).await;
                 let found = found.map_err(|error| error.read("look at the balance"))?;
-                self.output.show(to_json(&found), |look| plan(&found, look))?;
+                self.output.show(json!(BalanceView::of(&found)), |look| plan(&found, look))?;
                 return Ok(Exit::Ok);
             }
             BalanceCommand::Pause => (true, "pause balancing", "balancing is paused; kvctl balance resume ends that"),
@@ -92,28 +93,6 @@ fn steps(steps: &[BalanceStep]) -> Grid {
         grid.row(vec![number.into(), Text::from(&step.what), why.into()]);
     }
     grid
-}
-
-/// As documented in docs/kvctl.md.
-fn to_json(found: &GetBalanceResponse) -> Value {
-    let node = |load: &NodeLoad| {
-        json!({
-            "node": load.node_id,
-            "use": load.r#use,
-            "cores_used": load.cores_used,
-            "cores": load.cores,
-            "disk_used_bytes": load.disk_used_bytes,
-            "disk_total_bytes": load.disk_total_bytes,
-            "replicas": load.replicas,
-            "leaders": load.leaders,
-        })
-    };
-    json!({
-        "paused": found.paused,
-        "waiting": found.waiting,
-        "nodes": found.nodes.iter().map(node).collect::<Vec<_>>(),
-        "steps": found.steps.iter().map(|step| json!({ "what": step.what, "why": step.why })).collect::<Vec<_>>(),
-    })
 }
 
 #[cfg(test)]

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 
 use kv_client::{Batch, BatchResult};
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
+use kv_view::human;
 use serde_json::json;
 
 use crate::batch_format::{Encodings, Operation, parse};
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::lines::Lines;
 use crate::progress::Progress;
 

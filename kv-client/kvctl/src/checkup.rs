@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use kv_mirror::standby::standbys;
 use kv_proto::pb::admin::v1::{GetBalanceRequest, ListBackupSchedulesRequest, NodeListing, NodeState};
-use serde_json::{Value, json};
+use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
+use kv_view::human;
+use serde_json::json;
 
 use crate::context::Context;
-use crate::doctor::{Endpoint, Facts, Finding, Severity, diagnose, has_problems};
 use crate::exit::{Exit, Failure};
 use crate::fit::wrap;
 use crate::health::check_rights;
+use crate::local;
 use crate::output::{Look, Tone};
 use crate::progress::Progress;
-use crate::{human, local};
 
 /// Between the two looks at the shards; a replica that catches up moves within it.
 const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ impl Context {
         let facts = self.facts(args.quick).await?;
         let findings = diagnose(&facts);
         let problems = has_problems(&findings);
-        let json = json!({ "healthy": !problems, "findings": findings.iter().flat_map(to_json).collect::<Vec<_>>() });
+        let json = json!(DiagnosisView::of(&findings));
         self.output.show(json, |look| render(&facts, &findings, look))?;
         Ok(if problems { Exit::Problems } else { Exit::Ok })
     }
@@ -85,32 +86,26 @@ impl Context {
         // Clusters of earlier builds know of none.
         facts.schedules = schedules.unwrap_or_default().schedules;
         if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
-            facts.standbys = Some(standbys(&self.client, &[]).await.map_err(|error| error.to_string()));
+            facts.standbys = Some(standbys(&self.client, &[]).await.map(following).map_err(|error| error.to_string()));
         }
         Ok(facts)
     }
 }
 
+fn following(tied: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {
+    let copies = tied.into_iter().filter(|standby| standby.follows());
+    copies
+        .map(|copy| Standby {
+            reached_ms: copy.reached().map(|at| at.millis()),
+            name: copy.name,
+            address: copy.link.address,
+        })
+        .collect()
+}
+
 /// Which of these nodes scripts/cluster started, and by which numbers it knows them.
 fn started_here<'a>(addresses: impl Iterator<Item = &'a str>) -> BTreeMap<String, u32> {
     addresses.filter_map(|address| Some((address.to_owned(), local::script_node(address)?))).collect()
-}
-
-/// As documented in docs/kvctl.md: programs look for a node by its name, so each has a finding of its own.
-fn to_json(finding: &Finding) -> Vec<Value> {
-    let each = finding.nodes.iter().map(|node| format!("node {node}"));
-    let subjects: Vec<_> = if finding.nodes.is_empty() { vec![finding.subject.clone()] } else { each.collect() };
-    subjects.iter().map(|subject| json_of(finding, subject)).collect()
-}
-
-fn json_of(finding: &Finding, subject: &str) -> Value {
-    json!({
-        "severity": finding.severity.name(),
-        "problem": finding.problem,
-        "subject": subject,
-        "what": finding.what,
-        "help": finding.help.iter().map(|help| json!({ "when": help.when, "command": help.command })).collect::<Vec<_>>(),
-    })
 }
 
 fn render(facts: &Facts, findings: &[Finding], look: Look) -> String {
@@ -146,7 +141,7 @@ fn render(facts: &Facts, findings: &[Finding], look: Look) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::Help;
+    use kv_view::doctor::Help;
 
     #[test]
     fn a_finding_is_shown_with_what_helps_and_fits_the_terminal() {
@@ -178,8 +173,16 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
             what: String::new(),
             help: vec![],
         };
-        let subjects =
-            |finding: Finding| to_json(&finding).iter().map(|json| json["subject"].clone()).collect::<Vec<_>>();
+        let subjects = |finding: Finding| {
+            finding
+                .views()
+                .iter()
+                .map(|view| json!(view))
+                .collect::<Vec<_>>()
+                .iter()
+                .map(|json| json["subject"].clone())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(subjects(finding(&[1, 2], "nodes 1 and 2")), ["node 1", "node 2"]);
         assert_eq!(subjects(finding(&[], "shards 2 and 3")), ["shards 2 and 3"]);
     }

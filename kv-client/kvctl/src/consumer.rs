@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Event, LockClaim};
+use kv_view::human;
 use serde_json::{Map, Value, json};
 use tokio::io::AsyncWriteExt as _;
 
@@ -19,7 +20,7 @@ use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::output::{Grid, Look, Text, Tone, facts, toned};
 use crate::values::{self, Encoding};
-use crate::{child, human, stop, watch};
+use crate::{child, stop, watch};
 
 /// `consumer`.
 #[derive(Clone, Debug, Subcommand)]

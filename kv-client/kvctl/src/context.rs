@@ -13,16 +13,16 @@ use kv_client::tls::connector::Connector;
 use kv_client::{Client, Consistency, Keyspace};
 use kv_proto::address;
 use kv_proto::pb::admin::v1::{
-    Action, KeyspaceKind, ListActionsRequest, ListNodesRequest, ListShardsRequest, NodeListing, ShardListing,
+    Action, ListActionsRequest, ListNodesRequest, ListShardsRequest, NodeListing, ShardListing,
 };
 use kv_proto::timestamp::Timestamp;
+use kv_view::human;
+use kv_view::shards::{Kinds, kinds};
 
 use crate::args::{Global, Promise};
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::logins::Login;
 use crate::output::Output;
-use crate::shard_view::Kinds;
 use crate::stop::{self, Session};
 use crate::trust;
 
@@ -197,9 +197,6 @@ impl Context {
 
     /// Kind of each keyspace by id.
     pub(crate) async fn kinds(&self) -> Result<Kinds, Failure> {
-        let keyspaces = self.keyspaces().await?.into_iter().filter_map(|listing| listing.keyspace);
-        let mut kinds: Kinds = keyspaces.map(|keyspace| (keyspace.keyspace_id, keyspace.kind())).collect();
-        kinds.entry(kv_proto::ids::SYSTEM_KEYSPACE.0).or_insert(KeyspaceKind::Range);
-        Ok(kinds)
+        Ok(kinds(self.keyspaces().await?.iter().filter_map(|listing| listing.keyspace.as_ref())))
     }
 }

@@ -8,13 +8,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{GetCatalogRequest, NodeListing, NodeState, ShardListing};
+use kv_view::human;
+use kv_view::nodes::leaders;
+use kv_view::shards::{lacks_quorum, leader_of};
 use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::doctor::{lacks_quorum, leader_of};
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
-use crate::node::{id, leaders};
+use crate::node::id;
 use crate::output::{Grid, Look, Text, Tone, toned};
 use crate::progress::Progress;
 

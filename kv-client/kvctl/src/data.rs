@@ -8,11 +8,11 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use kv_client::{Entry, TimeToLive};
+use kv_view::human;
 use serde_json::{Map, Value, json};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::lifetime::{self, Lifetime};
 use crate::output::{Format, Grid, Text};
 use crate::stop::Session;

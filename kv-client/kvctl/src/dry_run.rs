@@ -4,7 +4,8 @@
 
 use kv_client::latest::Latest;
 use kv_client::{Admin, ServiceError};
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::{Map, json};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
@@ -45,8 +46,8 @@ impl Context {
     }
 
     /// Says what a change would begin. `subject` is the field that the change itself would print.
-    pub(crate) fn show_dry_run(&self, doing: &str, subject: &str, record: Value) -> Result<Exit, Failure> {
-        let json = Map::from_iter([("dry_run".to_owned(), true.into()), (subject.to_owned(), record)]);
+    pub(crate) fn show_dry_run(&self, doing: &str, subject: &str, record: impl Serialize) -> Result<Exit, Failure> {
+        let json = Map::from_iter([("dry_run".to_owned(), true.into()), (subject.to_owned(), json!(record))]);
         self.output.show(json.into(), |_| format!("this would {doing}; nothing was changed"))?;
         Ok(Exit::Ok)
     }

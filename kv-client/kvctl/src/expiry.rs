@@ -6,12 +6,13 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use kv_client::Expire;
+use kv_view::human;
 use serde_json::{Map, Value};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::lifetime::{self, parse_moment, parse_ttl};
-use crate::{human, values};
+use crate::values;
 
 /// `ttl`, `persist`.
 #[derive(Clone, Debug, clap::Args)]

@@ -17,6 +17,7 @@ use kv_client::{Consistency, Scan};
 use kv_proto::limits::{PAGE_ENTRIES_MAX, SNAPSHOT_MS_MAX};
 use kv_proto::pb::admin::v1::ShardListing;
 use kv_proto::timestamp::Timestamp;
+use kv_view::human;
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -26,7 +27,6 @@ use crate::args::Promise;
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::file_format::{self, FileFormat};
-use crate::human;
 use crate::lifetime;
 use crate::progress::Progress;
 

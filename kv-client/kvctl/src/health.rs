@@ -10,14 +10,14 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, ShardListing};
+use kv_view::doctor::NO_ANSWER_IN_TIME;
+use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::context::Context;
 use crate::cost::{leaderless, without_quorum};
-use crate::doctor::NO_ANSWER_IN_TIME;
 use crate::exit::{Exit, Failure};
-use crate::human;
 use crate::output::{Grid, Look, Text, Tone, toned};
 
 /// An endpoint that takes longer counts as silent.

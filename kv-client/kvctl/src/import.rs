@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use kv_proto::limits::EXPIRES_MS_MAX;
+use kv_view::human;
 use serde_json::json;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -22,7 +23,6 @@ use self::table::{Layout, Wanted};
 use crate::batch_format::{Encodings, usable_key, usable_value};
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::progress::Progress;
 
 // Modules: sending, then what a file is, the formats, and what they share.

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use kv_client::latest::access::{CreateKeyRequest, DeleteKeyRequest, Key, User};
-use serde_json::{Value, json};
+use kv_view::access::ApiKeyView;
+use kv_view::human;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::human;
 use crate::login::left;
 use crate::output::{Grid, Text};
 use crate::secret::keep;
@@ -51,7 +52,8 @@ impl Context {
                 let users = self.users().await?;
                 let keys: Vec<(&User, &Key)> =
                     users.iter().flat_map(|user| user.keys.iter().map(move |key| (user, key))).collect();
-                let json = json!({ "keys": keys.iter().map(to_json).collect::<Vec<_>>() });
+                let json =
+                    json!({ "keys": keys.iter().map(|(user, key)| ApiKeyView::of(user, key)).collect::<Vec<_>>() });
                 self.output.show(json, |look| table(&keys).render(look))?;
             }
             KeyCommand::Create { owner: user, note, expires, out } => {
@@ -94,16 +96,6 @@ impl Context {
         }
         Ok(Exit::Ok)
     }
-}
-
-fn to_json((user, key): &(&User, &Key)) -> Value {
-    json!({
-        "id": key.key_id,
-        "user": user.name,
-        "note": key.note,
-        "created_ms": key.created_ms,
-        "expires_ms": key.expires_ms,
-    })
 }
 
 fn table(keys: &[(&User, &Key)]) -> Grid {

@@ -12,11 +12,12 @@ use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
     ListKeyspacesRequest, SplitMode, UpdateKeyspaceRequest,
 };
-use serde_json::{Value, json};
+use kv_view::human;
+use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::input::Input;
 use crate::output::{Grid, Text, Tone, toned};
 use crate::progress::Progress;
@@ -178,7 +179,7 @@ impl Context {
         match command {
             KeyspaceCommand::List => {
                 let keyspaces = self.keyspaces().await?;
-                let json = json!({ "keyspaces": keyspaces.iter().map(to_json).collect::<Vec<_>>() });
+                let json = json!({ "keyspaces": keyspaces.iter().map(KeyspaceView::of).collect::<Vec<_>>() });
                 self.output.show(json, |look| table(&keyspaces).render(look))?;
                 Ok(Exit::Ok)
             }
@@ -187,8 +188,9 @@ impl Context {
                 let doing = format!("change keyspace {}", values::show(name.as_bytes()));
                 let changed = self.write(&doing, self.admin().update_keyspace(changes.request(name))).await?;
                 let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
-                self.output
-                    .show(json!({ "keyspace": to_json(&listing) }), |_| format!("keyspace {name} is changed"))?;
+                self.output.show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| {
+                    format!("keyspace {name} is changed")
+                })?;
                 Ok(Exit::Ok)
             }
             KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
@@ -230,7 +232,8 @@ impl Context {
             listing = self.await_ready(listing).await?;
         }
         let state = state_name(listing.keyspace.as_ref().map_or(KeyspaceState::Unspecified, Keyspace::state));
-        self.output.show(json!({ "keyspace": to_json(&listing) }), |_| format!("keyspace {name} is {state}"))?;
+        self.output
+            .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {name} is {state}"))?;
         Ok(Exit::Ok)
     }
 
@@ -283,7 +286,8 @@ impl Context {
         let doing = format!("delete keyspace {shown}");
         let response = self.write(&doing, self.admin().delete_keyspace(request)).await?;
         let listing = KeyspaceListing { keyspace: response.keyspace, shards: 0 };
-        self.output.show(json!({ "keyspace": to_json(&listing) }), |_| format!("keyspace {shown} is deleted"))?;
+        self.output
+            .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {shown} is deleted"))?;
         Ok(Exit::Ok)
     }
 }
@@ -300,15 +304,6 @@ async fn ask(question: &str) -> std::io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// `hash` or `range`.
-pub(crate) fn kind_name(kind: KeyspaceKind) -> &'static str {
-    match kind {
-        KeyspaceKind::Hash => "hash",
-        KeyspaceKind::Range => "range",
-        KeyspaceKind::Unspecified => "unknown",
-    }
-}
-
 fn state_name(state: KeyspaceState) -> &'static str {
     match state {
         KeyspaceState::Creating => "being created",
@@ -316,40 +311,6 @@ fn state_name(state: KeyspaceState) -> &'static str {
         KeyspaceState::Deleting => "being deleted",
         KeyspaceState::Unspecified => "unknown",
     }
-}
-
-fn state_word(state: KeyspaceState) -> &'static str {
-    match state {
-        KeyspaceState::Creating => "creating",
-        KeyspaceState::Ready => "ready",
-        KeyspaceState::Deleting => "deleting",
-        KeyspaceState::Unspecified => "unknown",
-    }
-}
-
-/// As documented in docs/kvctl.md.
-fn to_json(listing: &KeyspaceListing) -> Value {
-    let keyspace = listing.keyspace.clone().unwrap_or_default();
-    json!({
-        "keyspace_id": keyspace.keyspace_id,
-        "name": keyspace.name,
-        "kind": kind_name(keyspace.kind()),
-        "replicas": keyspace.replicas,
-        "shards": listing.shards,
-        "retention_seconds": keyspace.retention_seconds,
-        "state": state_word(keyspace.state()),
-        "epoch": keyspace.epoch,
-        "audit": match keyspace.audit() {
-            AuditLevel::Unspecified | AuditLevel::Off => "off",
-            AuditLevel::Writes => "writes",
-            AuditLevel::All => "all",
-        },
-        "max_age_seconds": keyspace.max_age_seconds,
-        "tenant_id": keyspace.tenant_id,
-        "split": if keyspace.split() == SplitMode::Off { "off" } else { "auto" },
-        "split_bytes": keyspace.split_bytes,
-        "leader_zones": keyspace.leader_zones,
-    })
 }
 
 /// When its shards are cut by themselves: `auto`, `at 2.0 GiB`, `off`.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use kv_client::{LeaseId, LeaseInfo};
+use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::lifetime::{millis, parse_lease};
 use crate::output::Grid;
 use crate::stop;

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use kv_client::{LeaseId, TimeToLive};
 use kv_proto::limits::TTL_MS_MAX;
+use kv_view::human;
 use serde_json::{Map, Value};
 
 use crate::file_format::EXPIRES_MS;
-use crate::human;
 use crate::values;
 
 /// Times that can be read.

@@ -10,9 +10,9 @@
 use std::path::Path;
 
 use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_view::human;
 
 use crate::exit::{Exit, Failure};
-use crate::human;
 use crate::input::Input;
 
 /// A line: a largest key and value with every byte escaped as `\xNN`, and the words around them.

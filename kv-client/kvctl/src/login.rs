@@ -7,15 +7,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use kv_client::connection::Credentials;
-use kv_client::latest::access::{GetCallerRequest, Grant, LoginRequest, SecurityMode};
-use serde_json::{Value, json};
+use kv_client::latest::access::{GetCallerRequest, Grant, LoginRequest};
+use kv_view::access::{CallerView, describe};
+use kv_view::human;
+use serde_json::json;
 
 use crate::context::{Context, client};
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::logins::{Login, Logins};
 use crate::output::{Tone, facts};
-use crate::role::{describe, grant_json};
 use crate::{secrecy, trust};
 
 /// `login`.
@@ -80,15 +80,7 @@ impl Context {
         let found =
             self.admin().get_caller(GetCallerRequest {}).await.map_err(|error| error.read("ask who you are"))?;
         let keyspaces = self.keyspace_names().await;
-        let grants: Vec<Value> = found.grants.iter().map(|grant| grant_json(grant, &keyspaces)).collect();
-        let told = json!({
-            "kind": found.kind,
-            "name": found.name,
-            "roles": found.roles,
-            "grants": grants,
-            "security": mode_name(found.mode()),
-            "expires_ms": found.expires_ms,
-        });
+        let told = json!(CallerView::of(&found, &keyspaces));
         self.output.show(told, |look| {
             let who = match found.kind.as_str() {
                 "user" => format!("user {}", found.name),
@@ -115,13 +107,4 @@ impl Context {
 pub(crate) fn left(ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     human::duration(Duration::from_secs(Duration::from_millis(ms).saturating_sub(now).as_secs()))
-}
-
-/// As the mode is written.
-pub(crate) fn mode_name(mode: SecurityMode) -> &'static str {
-    match mode {
-        SecurityMode::Unspecified | SecurityMode::Open => "open",
-        SecurityMode::Started => "started",
-        SecurityMode::Required => "required",
-    }
 }

@@ -67,7 +67,8 @@ mod checkup;
 mod cost;
 mod health;
 
-mod doctor;
+mod slow;
+mod settings;
 
 mod bench;
 
@@ -82,7 +83,6 @@ mod exit;
 mod lines;
 mod input;
 mod local;
-mod human;
 mod output;
 mod fit;
 mod progress;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use kv_mirror::postgres::{Counts, KEY_TEXT_MAX, Mirror, News, Server, TableError, TableName, Values};
+use kv_view::human;
 use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::progress::Progress;
 use crate::stop;
 use crate::values;

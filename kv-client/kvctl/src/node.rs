@@ -7,9 +7,10 @@ use std::time::Duration;
 use clap::Subcommand;
 use kv_client::latest::access::CreateNodeTokenRequest;
 use kv_proto::pb::admin::v1::{
-    DrainNodeRequest, Node, NodeListing, NodeState, RemoveNodeRequest, ReplicaStatus, UndrainNodeRequest,
-    UpdateNodeRequest,
+    DrainNodeRequest, Node, NodeListing, NodeState, RemoveNodeRequest, UndrainNodeRequest, UpdateNodeRequest,
 };
+use kv_view::human;
+use kv_view::nodes::{NodeRecordView, NodeView};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -17,8 +18,7 @@ use crate::action::Waiting;
 use crate::context::Context;
 use crate::dry_run::DryRun;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
-use crate::node_view::{self, record_json};
+use crate::node_view;
 use crate::progress::Progress;
 
 /// How often the cluster is asked how far a drain is.
@@ -116,7 +116,7 @@ impl Context {
         match command {
             NodeCommand::List => {
                 let nodes = self.nodes().await?;
-                let json = json!({ "nodes": nodes.iter().map(node_view::to_json).collect::<Vec<_>>() });
+                let json = json!({ "nodes": nodes.iter().map(|node| NodeView::of(node, false)).collect::<Vec<_>>() });
                 self.output.show(json, |look| node_view::table(&nodes).render(look))?;
                 Ok(Exit::Ok)
             }
@@ -128,7 +128,7 @@ impl Context {
                 let admin = self.placement(*trial).await?;
                 let record = self.place(*trial, &doing, admin.undrain_node(request)).await?.node.unwrap_or_default();
                 if trial.dry_run {
-                    return self.show_dry_run(&doing, "node", record_json(&record));
+                    return self.show_dry_run(&doing, "node", NodeRecordView::of(&record));
                 }
                 self.show_node(record, &format!("node {node} takes replicas again"))
             }
@@ -158,7 +158,7 @@ impl Context {
             return Err(Failure::no("NOT_FOUND", format!("node {node} does not exist"))
                 .advise("kvctl node list shows the nodes"));
         }
-        let json = json!({ "nodes": nodes.iter().map(node_view::to_json_with_replicas).collect::<Vec<_>>() });
+        let json = json!({ "nodes": nodes.iter().map(|node| NodeView::of(node, true)).collect::<Vec<_>>() });
         self.output.show(json, |look| {
             nodes.iter().map(|listing| node_view::describe(listing, look)).collect::<Vec<_>>().join("\n\n")
         })?;
@@ -174,7 +174,7 @@ impl Context {
             if record.zone.is_empty() { "no zone".to_owned() } else { format!("zone {}", node_view::zone(&record)) };
         let place = format!("{zone} and weight {}", node_view::weight(&record));
         if trial.dry_run {
-            return self.show_dry_run(&format!("give node {node} {place}"), "node", record_json(&record));
+            return self.show_dry_run(&format!("give node {node} {place}"), "node", NodeRecordView::of(&record));
         }
         self.show_node(record, &format!("node {node} has {place}"))
     }
@@ -187,7 +187,7 @@ impl Context {
         if trial.dry_run {
             let (_, held) = self.holdings(node).await?;
             let doing = format!("{doing}, which holds {}", human::count(held, "replica"));
-            return self.show_dry_run(&doing, "node", record_json(&record));
+            return self.show_dry_run(&doing, "node", NodeRecordView::of(&record));
         }
         if waiting.no_wait {
             let text = format!("node {node} is being drained; kvctl node status {node} shows what it still holds");
@@ -218,7 +218,7 @@ impl Context {
         let admin = self.placement(trial).await?;
         let record = self.place(trial, &doing, admin.remove_node(request)).await?.node.unwrap_or_default();
         if trial.dry_run {
-            return self.show_dry_run(&doing, "node", record_json(&record));
+            return self.show_dry_run(&doing, "node", NodeRecordView::of(&record));
         }
         if waiting.no_wait && record.state() != NodeState::Removed {
             return self.show_node(record, &format!("node {node} is being removed; its replicas are being replaced"));
@@ -228,7 +228,7 @@ impl Context {
     }
 
     fn show_node(&self, node: Node, text: &str) -> Result<Exit, Failure> {
-        self.output.show(json!({ "node": record_json(&node) }), |_| text.to_owned())?;
+        self.output.show(json!({ "node": NodeRecordView::of(&node) }), |_| text.to_owned())?;
         Ok(Exit::Ok)
     }
 
@@ -277,9 +277,4 @@ impl Context {
 /// Its number.
 pub(crate) fn id(listing: &NodeListing) -> u64 {
     listing.node.as_ref().map_or(0, |node| node.node_id)
-}
-
-/// How many of them lead and are answered by a majority.
-pub(crate) fn leaders(replicas: &[ReplicaStatus]) -> usize {
-    replicas.iter().filter(|replica| replica.role == "leader" && !replica.no_quorum).count()
 }

@@ -5,23 +5,11 @@
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{Node, NodeListing, NodeState, NodeStatus, ReplicaStatus};
-use serde_json::{Value, json};
+use kv_view::human;
+use kv_view::nodes::{forecast, leaders, state_word};
 
-use crate::human;
-use crate::node::leaders;
 use crate::output::{self, Grid, Look, Text, Tone, toned};
 use crate::values;
-
-fn state_word(state: NodeState) -> &'static str {
-    match state {
-        NodeState::Active => "active",
-        NodeState::Draining => "draining",
-        NodeState::Drained => "drained",
-        NodeState::Removed => "removed",
-        NodeState::Lost => "lost",
-        NodeState::Unspecified => "unknown",
-    }
-}
 
 /// What the catalog says, and whether the node answers.
 fn state(listing: &NodeListing) -> Text {
@@ -146,6 +134,7 @@ fn told(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
         ("Memory", human::size(status.resident_bytes), Tone::Plain),
         ("Processor", format!("{} since start", human::seconds(status.processor_seconds)), Tone::Plain),
         ("Disk", format!("{free} of {total} free in {}{needed}", status.data_dir), Tone::Plain),
+        ("Forecast", forecast(status), Tone::Plain),
         (
             "Writes",
             if status.read_only { "refused: the disk is full" } else { "accepted" }.to_owned(),
@@ -206,86 +195,16 @@ fn role(replica: &ReplicaStatus) -> Text {
     }
 }
 
-/// The catalog's part; as documented in docs/kvctl.md.
-pub(crate) fn record_json(node: &Node) -> Value {
-    json!({
-        "node": node.node_id,
-        "address": node.address,
-        "http_address": node.http_address,
-        "state": state_word(node.state()),
-        "joined_ms": node.joined_ms,
-        "zone": node.zone,
-        "weight": f64::from(if node.weight == 0 { 100 } else { node.weight }) / 100.0,
-    })
-}
-
-/// With what the node says of itself, without its replicas.
-pub(crate) fn to_json(listing: &NodeListing) -> Value {
-    let mut json = record_json(&listing.node.clone().unwrap_or_default());
-    if let Value::Object(fields) = &mut json {
-        fields.insert("answers".into(), listing.status.is_some().into());
-        match &listing.status {
-            Some(status) => fields.insert("status".into(), status_json(status)),
-            None => fields.insert("unreachable_reason".into(), listing.unreachable_reason.clone().into()),
-        };
-    }
-    json
-}
-
-/// With its replicas.
-pub(crate) fn to_json_with_replicas(listing: &NodeListing) -> Value {
-    let mut json = to_json(listing);
-    if let (Value::Object(fields), Some(status)) = (&mut json, &listing.status) {
-        fields.insert("replicas".into(), status.replicas.iter().map(replica_json).collect());
-    }
-    json
-}
-
-fn status_json(status: &NodeStatus) -> Value {
-    json!({
-        "version": status.version,
-        "pid": status.pid,
-        "data_dir": status.data_dir,
-        "uptime_seconds": status.uptime_seconds,
-        "resident_bytes": status.resident_bytes,
-        "processor_seconds": status.processor_seconds,
-        "disk_total_bytes": status.disk_total_bytes,
-        "disk_free_bytes": status.disk_free_bytes,
-        "disk_free_min_bytes": status.disk_free_min_bytes,
-        "read_only": status.read_only,
-        "clock_offset_ms": status.clock_offset_ms,
-        "may_lead": status.may_lead,
-        "may_not_lead_reason": status.may_not_lead_reason,
-        "catalog_version": status.catalog_version.to_string(),
-        "leaders": leaders(&status.replicas),
-        "replica_count": status.replicas.len(),
-        "peers": status.peers.iter().map(|peer| json!({
-            "node": peer.node_id, "connected": peer.connected, "last_heard_ms": peer.last_heard_ms,
-            "round_trip_us": peer.round_trip_us,
-        })).collect::<Vec<_>>(),
-    })
-}
-
-fn replica_json(replica: &ReplicaStatus) -> Value {
-    json!({
-        "shard": replica.shard_id,
-        "replica": replica.replica_id,
-        "role": replica.role,
-        "no_quorum": replica.no_quorum,
-        "term": replica.term,
-        "last_index": replica.last_index,
-        "committed_index": replica.committed_index,
-        "applied_index": replica.applied_index,
-        "durable_index": replica.durable_index,
-        "purged_index": replica.purged_index,
-        "data_bytes": replica.data_bytes,
-        "hibernated": replica.hibernated,
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use kv_view::nodes::NodeView;
+    use serde_json::{Value, json};
+
     use super::*;
+
+    fn to_json(listing: &NodeListing) -> Value {
+        json!(NodeView::of(listing, true))
+    }
 
     fn listing(id: u64) -> NodeListing {
         let node = Node {
@@ -371,14 +290,14 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
         cut_off.status.as_mut().unwrap().replicas[0].no_quorum = true;
         let text = describe(&cut_off, Look::default());
         assert!(text.contains("leader, no quorum") && text.contains("2 replicas, 0 of them leading"), "{text}");
-        let json = to_json_with_replicas(&cut_off);
+        let json = to_json(&cut_off);
         assert_eq!((&json["replicas"][0]["role"], &json["replicas"][0]["no_quorum"]), (&json!("leader"), &json!(true)));
         assert_eq!(json["status"]["leaders"], 0);
     }
 
     #[test]
     fn json_holds_what_the_node_says() {
-        let json = to_json_with_replicas(&listing(1));
+        let json = to_json(&listing(1));
         assert_eq!(json["status"]["resident_bytes"], 48 << 20);
         assert_eq!(json["replicas"][0]["role"], "leader");
     }

@@ -10,13 +10,11 @@
 use std::io::{IsTerminal as _, Write as _};
 
 use comfy_table::{Attribute, Cell, CellAlignment, Color, ColumnConstraint, Table, Width, presets};
+pub(crate) use kv_view::document::FORMAT as JSON_FORMAT;
 use serde_json::{Map, Value};
 
 use crate::exit::Failure;
 use crate::fit::{self, Contents};
-
-/// Version of the JSON documents.
-pub(crate) const JSON_FORMAT: u32 = 1;
 
 /// Below this width a terminal gets only the columns that matter most.
 const WIDE_COLUMNS: u16 = 110;

@@ -18,12 +18,12 @@ use kv_mirror::pair::{Found, Pair, Site, Terms};
 use kv_mirror::standby::{Standby, promote, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
+use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Tone, toned};
 use crate::progress::Progress;
 use crate::source::SourceArgs;

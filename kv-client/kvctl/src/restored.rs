@@ -4,9 +4,9 @@
 
 use kv_backup::restore::Restored;
 use kv_backup::users::Returned;
+use kv_view::human;
 use serde_json::{Value, json};
 
-use crate::human;
 use crate::output::Grid;
 use crate::values;
 

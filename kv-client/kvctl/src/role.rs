@@ -2,15 +2,14 @@
 //!
 //! A grant is written VERBS[:KEYSPACE[:PREFIX]], as in `read,write:orders:app/`.
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
-use kv_client::latest::access::{DeleteRoleRequest, Grant, ListRolesRequest, NamedGrant, Role, SaveRoleRequest, Verb};
-use serde_json::{Value, json};
+use kv_client::latest::access::{DeleteRoleRequest, ListRolesRequest, NamedGrant, Role, SaveRoleRequest};
+use kv_view::access::{Names, RoleView, describe, keyspace, parse_grant, verbs};
+use kv_view::human;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Text};
 use crate::values;
 
@@ -25,7 +24,7 @@ pub(crate) enum RoleCommand {
         /// Its name
         name: String,
         /// What it allows, as VERBS[:KEYSPACE[:PREFIX]]: read,write:orders:app/; repeatable
-        #[arg(long = "grant", value_name = "GRANT", value_parser = parse)]
+        #[arg(long = "grant", value_name = "GRANT", value_parser = parse_grant)]
         grants: Vec<NamedGrant>,
     },
     /// Allow more: read, write (of keys), observe, operate, manage (of the cluster)
@@ -33,7 +32,7 @@ pub(crate) enum RoleCommand {
         /// The role
         name: String,
         /// As VERBS[:KEYSPACE[:PREFIX]]
-        #[arg(required = true, value_name = "GRANT", value_parser = parse)]
+        #[arg(required = true, value_name = "GRANT", value_parser = parse_grant)]
         grants: Vec<NamedGrant>,
     },
     /// Allow less
@@ -41,7 +40,7 @@ pub(crate) enum RoleCommand {
         /// The role
         name: String,
         /// As it was granted
-        #[arg(required = true, value_name = "GRANT", value_parser = parse)]
+        #[arg(required = true, value_name = "GRANT", value_parser = parse_grant)]
         grants: Vec<NamedGrant>,
     },
     /// Delete a role, and take it from all who have it
@@ -52,32 +51,6 @@ pub(crate) enum RoleCommand {
     },
 }
 
-/// Names of keyspaces by their ids.
-pub(crate) type Names = BTreeMap<u32, String>;
-
-const VERBS: [(&str, Verb); 5] = [
-    ("read", Verb::Read),
-    ("write", Verb::Write),
-    ("observe", Verb::Observe),
-    ("operate", Verb::Operate),
-    ("manage", Verb::Manage),
-];
-
-fn parse(text: &str) -> Result<NamedGrant, String> {
-    let mut parts = text.splitn(3, ':');
-    let verbs = parts.next().unwrap_or_default().split(',').map(|word| {
-        let known = VERBS.iter().find(|(name, _)| *name == word.trim());
-        known.map(|(_, verb)| i32::from(*verb)).ok_or_else(|| {
-            format!("{word:?} is none of read, write, observe, operate, manage; a grant is VERBS[:KEYSPACE[:PREFIX]]")
-        })
-    });
-    Ok(NamedGrant {
-        verbs: verbs.collect::<Result<_, _>>()?,
-        keyspace: parts.next().unwrap_or_default().to_owned(),
-        prefix: parts.next().unwrap_or_default().as_bytes().to_vec().into(),
-    })
-}
-
 impl Context {
     /// `role ...`.
     pub(crate) async fn role(&self, command: &RoleCommand) -> Result<Exit, Failure> {
@@ -86,7 +59,7 @@ impl Context {
                 let listed = self.admin().list_roles(ListRolesRequest {}).await;
                 let roles = listed.map_err(|error| error.read("list roles"))?.roles;
                 let names = self.keyspace_names().await;
-                let json = json!({ "roles": roles.iter().map(|role| to_json(role, &names)).collect::<Vec<_>>() });
+                let json = json!({ "roles": roles.iter().map(|role| RoleView::of(role, &names)).collect::<Vec<_>>() });
                 self.output.show(json, |look| table(&roles, &names).render(look))?;
                 return Ok(Exit::Ok);
             }
@@ -107,7 +80,7 @@ impl Context {
         self.note_unreached(&saved.unreached_node_ids);
         let role = saved.role.unwrap_or_default();
         let names = self.keyspace_names().await;
-        self.output.show(json!({ "role": to_json(&role, &names) }), |_| {
+        self.output.show(json!({ "role": RoleView::of(&role, &names) }), |_| {
             let allows: Vec<String> = role.grants.iter().map(|grant| describe(grant, &names)).collect();
             let allows = if allows.is_empty() { "nothing yet".to_owned() } else { allows.join("; ") };
             format!("role {name} allows {allows}")
@@ -120,39 +93,6 @@ impl Context {
         let listed = self.keyspaces().await.unwrap_or_default().into_iter().filter_map(|listing| listing.keyspace);
         listed.map(|keyspace| (keyspace.keyspace_id, keyspace.name)).collect()
     }
-}
-
-fn verbs(grant: &Grant) -> Vec<&'static str> {
-    VERBS.iter().filter(|(_, verb)| grant.verbs.contains(&i32::from(*verb))).map(|(name, _)| *name).collect()
-}
-
-fn keyspace(grant: &Grant, names: &Names) -> String {
-    names.get(&grant.keyspace_id).cloned().unwrap_or_else(|| format!("#{}", grant.keyspace_id))
-}
-
-/// A grant in words.
-pub(crate) fn describe(grant: &Grant, names: &Names) -> String {
-    let verbs = verbs(grant).join(", ");
-    let keys =
-        if grant.prefix.is_empty() { String::new() } else { format!(" keys with {}", values::show(&grant.prefix)) };
-    match grant.keyspace_id {
-        0 if keys.is_empty() => format!("{verbs} everywhere"),
-        0 => format!("{verbs}{keys} in all keyspaces"),
-        _ => format!("{verbs}{keys} in {}", keyspace(grant, names)),
-    }
-}
-
-/// A grant for programs.
-pub(crate) fn grant_json(grant: &Grant, names: &Names) -> Value {
-    json!({
-        "verbs": verbs(grant),
-        "keyspace": if grant.keyspace_id == 0 { Value::Null } else { keyspace(grant, names).into() },
-        "prefix": values::show(&grant.prefix),
-    })
-}
-
-fn to_json(role: &Role, names: &Names) -> Value {
-    json!({ "name": role.name, "grants": role.grants.iter().map(|grant| grant_json(grant, names)).collect::<Vec<_>>() })
 }
 
 fn table(roles: &[Role], names: &Names) -> Grid {
@@ -172,15 +112,17 @@ fn table(roles: &[Role], names: &Names) -> Grid {
 
 #[cfg(test)]
 mod tests {
+    use kv_client::latest::access::Grant;
+
     use super::*;
     use crate::output::Look;
 
     #[test]
     fn a_grant_names_verbs_keyspace_and_prefix() {
-        let grant = parse("read,write:orders:app:1/").unwrap();
+        let grant = parse_grant("read,write:orders:app:1/").unwrap();
         assert_eq!((grant.verbs, grant.keyspace.as_str(), &*grant.prefix), (vec![1, 2], "orders", &b"app:1/"[..]));
-        assert_eq!(parse("observe").unwrap().keyspace, "");
-        assert!(parse("delete:orders").unwrap_err().contains("read, write, observe"));
+        assert_eq!(parse_grant("observe").unwrap().keyspace, "");
+        assert!(parse_grant("delete:orders").unwrap_err().contains("read, write, observe"));
     }
 
     #[test]

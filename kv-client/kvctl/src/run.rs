@@ -69,7 +69,7 @@ impl Context {
         if self.output.format == Format::Value && !matches!(command, Command::Get(_)) {
             return Err(Failure::usage("-o value is for get; the others know table and json"));
         }
-        let work = self.command(command);
+        let work = self.traced(Box::pin(self.command(command)));
         // These end by themselves: a bench tidies up, a watch says where it was, locks and parts of consumers are given back.
         let is_tidy = matches!(
             command,
@@ -128,6 +128,9 @@ impl Context {
             Command::Status(args) => self.status(args).await,
             Command::Health => self.health().await,
             Command::Doctor(args) => self.doctor(args).await,
+            Command::Slow(args) => self.slow(args).await,
+            Command::Explain(args) => self.explain(args).await,
+            Command::Settings(args) => self.settings(args).await,
             Command::Bench(args) => self.bench(args).await,
             Command::Completions { shell } => {
                 let mut script = Vec::new();

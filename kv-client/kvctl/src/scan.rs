@@ -13,10 +13,10 @@ use crate::args::Promise;
 use crate::context::Context;
 use crate::data::{timed_json, written};
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human::{self, NOTHING};
 use crate::lifetime;
 use crate::output::{Grid, JSON_FORMAT, Text};
 use crate::values;
+use kv_view::human::{self, NOTHING};
 
 /// Rows that get a common column width, and entries asked for at once.
 const PAGE: usize = 1000;

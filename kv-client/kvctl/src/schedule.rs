@@ -8,12 +8,13 @@ use clap::Subcommand;
 use kv_proto::pb::admin::v1::{
     BackupSchedule, BackupState, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
 };
-use serde_json::{Value, json};
+use kv_view::human;
+use kv_view::schedules::{ScheduleView, next_backup_ms};
+use serde_json::json;
 
 use crate::backup::{TARGETS, TargetArg, rate};
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -104,7 +105,7 @@ impl Context {
                 let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
                 let made = self.write("schedule backups", self.admin().create_backup_schedule(request)).await?;
                 let made = made.schedule.unwrap_or_default();
-                self.output.show(to_json(&made), |_| {
+                self.output.show(json!(ScheduleView::of(&made)), |_| {
                     let first = if made.first_ms > human::now_ms() { format!("at {}", human::moment(made.first_ms)) } else { "now".to_owned() };
                     format!(
                         "the cluster makes a backup {first}, and every {} after that; kvctl backup schedule list shows what becomes of it",
@@ -115,7 +116,7 @@ impl Context {
             ScheduleCommand::List => {
                 let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;
                 let schedules = listed.map_err(|error| error.read("list schedules"))?.schedules;
-                let json = json!({ "schedules": schedules.iter().map(to_json).collect::<Vec<_>>() });
+                let json = json!({ "schedules": schedules.iter().map(ScheduleView::of).collect::<Vec<_>>() });
                 self.output.show(json, |look| {
                     if schedules.is_empty() {
                         return "the cluster makes no backups by itself".to_owned();
@@ -132,38 +133,6 @@ impl Context {
         }
         Ok(Exit::Ok)
     }
-}
-
-fn to_json(schedule: &BackupSchedule) -> Value {
-    let state = schedule.state.clone().unwrap_or_default();
-    json!({
-        "name": schedule.name,
-        "target": schedule.target,
-        "keyspaces": schedule.keyspaces,
-        "first_ms": schedule.first_ms,
-        "every_seconds": schedule.every_seconds,
-        "full_every_seconds": schedule.full_every_seconds,
-        "keep_seconds": schedule.keep_seconds,
-        "bytes_per_second": schedule.bytes_per_second,
-        "archive": schedule.archive,
-        "users": schedule.users,
-        "last_backup": state.done_id,
-        "last_backup_ms": state.done_ms,
-        "next_backup_ms": next_backup_ms(schedule),
-        "last_try_ms": state.tried_ms,
-        "node_id": state.node_id,
-        "failure": state.failure,
-        "archived_ms": state.archived_ms,
-        "archive_failure": state.archive_failure,
-    })
-}
-
-/// The first of a schedule's moments after its last good backup began. If it is past, that backup is being made, or fails.
-fn next_backup_ms(schedule: &BackupSchedule) -> u64 {
-    let done_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms);
-    let every_ms = schedule.every_seconds.saturating_mul(1000).max(1);
-    let after = |passed: u64| (done_ms - passed % every_ms).saturating_add(every_ms);
-    done_ms.checked_sub(schedule.first_ms).map_or(schedule.first_ms, after)
 }
 
 /// How it goes, in a word or a sentence.

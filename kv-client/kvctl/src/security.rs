@@ -3,12 +3,12 @@
 use clap::Subcommand;
 use kv_client::latest::access::{GetCallerRequest, SecurityMode, SetSecurityRequest};
 use kv_proto::pb::admin::v1::{NodeListing, NodeState};
+use kv_view::access::mode_name;
+use kv_view::human;
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
-use crate::login::mode_name;
 use crate::node::id;
 use crate::output::{Grid, Text, Tone, toned};
 

@@ -9,14 +9,15 @@ use kv_proto::pb::admin::v1::{
     Action, AddLearnerRequest, ChangeVotersRequest, CheckShardRequest, MergeShardsRequest, MoveReplicaRequest,
     PromoteLearnerRequest, RemoveReplicaRequest, SplitShardRequest, TransferLeaderRequest,
 };
+use kv_view::human;
+use kv_view::shards::leader_of;
+use kv_view::shards::{CheckView, ShardView};
 use serde_json::json;
 
 use crate::action::Waiting;
 use crate::context::Context;
-use crate::doctor::leader_of;
 use crate::dry_run::DryRun;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::Tone;
 use crate::shard_view;
 use crate::top::TopArgs;
@@ -200,7 +201,7 @@ impl Context {
         shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| (shard.keyspace_id, shard.start.clone())));
         let kinds = self.kinds().await?;
         let json = json!({
-            "shards": shards.iter().map(|listing| shard_view::to_json(listing, &kinds)).collect::<Vec<_>>()
+            "shards": shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect::<Vec<_>>()
         });
         self.output.show(json, |look| {
             if shards.is_empty() {
@@ -216,7 +217,7 @@ impl Context {
     async fn describe_shard(&self, shard: u64) -> Result<Exit, Failure> {
         let listing = self.one_shard(shard).await?;
         let kinds = self.kinds().await?;
-        let json = json!({ "shard": shard_view::to_json(&listing, &kinds) });
+        let json = json!({ "shard": ShardView::of(&listing, &kinds) });
         self.output.show(json, |look| shard_view::describe(&listing, &kinds, look))?;
         Ok(Exit::Ok)
     }
@@ -235,16 +236,15 @@ impl Context {
         let doing = format!("compare the replicas of shard {shard}");
         let found = self.admin().check_shard(CheckShardRequest { shard_id: shard }).await;
         let found = found.map_err(|error| error.write(&doing))?;
-        let replicas = listing.shard.map(|shard| shard.replicas).unwrap_or_default();
-        let nodes = |ids: &[u64]| -> Vec<u64> {
-            replicas.iter().filter(|replica| ids.contains(&replica.replica_id)).map(|replica| replica.node_id).collect()
-        };
-        let (equal, wrong) = (nodes(&found.equal_replica_ids), nodes(&found.wrong_replica_ids));
-        let (missing, undecided) = (nodes(&found.missing_replica_ids), nodes(&found.undecided_replica_ids));
-        let json = json!({
-            "shard": shard, "index": found.index,
-            "equal_nodes": equal, "wrong_nodes": wrong, "missing_nodes": missing, "undecided_nodes": undecided,
-        });
+        let found = CheckView::of(&listing.shard.unwrap_or_default(), &found);
+        let json = json!(found);
+        let CheckView {
+            equal_nodes: equal,
+            wrong_nodes: wrong,
+            missing_nodes: missing,
+            undecided_nodes: undecided,
+            ..
+        } = found;
         let named = |nodes: &[u64]| human::list(&nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>());
         let mut lines = Vec::new();
         let mut say = |nodes: &[u64], what: &str| {

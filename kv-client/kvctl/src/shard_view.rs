@@ -2,98 +2,12 @@
 //!
 //! Not here: which shards and what is done to them (shard).
 
-use std::collections::BTreeMap;
+use kv_proto::pb::admin::v1::{Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
+use kv_view::human;
+use kv_view::shards::{Kinds, lacks_quorum, leader_of, range, role, status_of, worst_lag};
 
-use bytes::Bytes;
-use kv_proto::keys::{self, Layout};
-use kv_proto::pb::admin::v1::{KeyspaceKind, Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
-use kv_proto::slot::SLOTS;
-use serde_json::{Map, Value, json};
-
-use crate::doctor::{lacks_quorum, leader_of};
-use crate::human;
 use crate::output::{self, Grid, Look, Text, Tone, toned};
 use crate::values;
-
-/// Kind of each keyspace by id.
-pub(crate) type Kinds = BTreeMap<u32, KeyspaceKind>;
-
-/// Characters of a key in a range.
-const KEY_SHOWN: usize = 24;
-
-fn layout(shard: &Shard, kinds: &Kinds) -> Layout {
-    match kinds.get(&shard.keyspace_id) {
-        Some(KeyspaceKind::Hash) => Layout::Hash,
-        Some(KeyspaceKind::Range | KeyspaceKind::Unspecified) | None => Layout::Range,
-    }
-}
-
-/// Where a shard is cut in two: the new one begins there.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Cut {
-    /// In a hash keyspace.
-    Slot(u16),
-    /// In a range keyspace.
-    Key(Bytes),
-}
-
-impl Cut {
-    /// From its encoded key; None if that or its keyspace is not known.
-    pub(crate) fn of(encoded: &Bytes, kinds: &Kinds) -> Option<Self> {
-        let keyspace = u32::from_be_bytes(*encoded.first_chunk()?);
-        match kinds.get(&keyspace)? {
-            KeyspaceKind::Hash => keys::slot_of(encoded).map(|slot| Self::Slot(slot.get())),
-            KeyspaceKind::Range | KeyspaceKind::Unspecified => keys::decode(Layout::Range, encoded).map(Self::Key),
-        }
-    }
-}
-
-/// First and last slot of a shard of a hash keyspace.
-fn slots(shard: &Shard) -> (u16, u16) {
-    let first = keys::slot_of(&shard.start).map_or(0, |slot| slot.get());
-    let last = keys::slot_of(&shard.end).map_or(SLOTS - 1, |slot| slot.get().saturating_sub(1));
-    (first, last)
-}
-
-/// The user key of a bound; None where the keyspace begins or ends.
-fn bound(encoded: &Bytes, keyspace: u32) -> Option<Bytes> {
-    let inside = encoded.starts_with(&keyspace.to_be_bytes());
-    keys::decode(Layout::Range, encoded).filter(|key| inside && !key.is_empty())
-}
-
-fn range(shard: &Shard, kinds: &Kinds) -> String {
-    match layout(shard, kinds) {
-        Layout::Hash => {
-            let (first, last) = slots(shard);
-            format!("slots {first}-{last}")
-        }
-        Layout::Range => {
-            let (start, end) = (bound(&shard.start, shard.keyspace_id), bound(&shard.end, shard.keyspace_id));
-            let shown = |key: &Bytes| values::shorten(&values::show(key), KEY_SHOWN);
-            match (start.as_ref().map(shown), end.as_ref().map(shown)) {
-                (None, None) => "all keys".to_owned(),
-                (Some(start), None) => format!("from {start}"),
-                (None, Some(end)) => format!("below {end}"),
-                (Some(start), Some(end)) => format!("{start} to below {end}"),
-            }
-        }
-    }
-}
-
-fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a ReplicaStatus> {
-    listing.replicas.iter().find(|status| status.replica_id == replica.replica_id && status.role != "down")
-}
-
-/// The role a replica has, or is to have: `leader`, `follower`, `candidate`, `learner`, `down`.
-fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
-    let leads = leader_of(listing).is_some_and(|leader| leader.replica_id == replica.replica_id);
-    match status_of(listing, replica) {
-        _ if leads => "leader",
-        Some(status) if status.role == "leader" => "follower",
-        Some(status) => &status.role,
-        None => "down",
-    }
-}
 
 /// The role as people read it: a leader that no majority answers leads nobody.
 fn role_text(listing: &ShardListing, role: &str) -> Text {
@@ -139,21 +53,15 @@ fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
     toned(words.join(" "), if any_down { Tone::Bad } else { Tone::Plain })
 }
 
-/// Entries the replica that is furthest behind lacks, also one that is down; None without a leader.
-fn worst_lag(listing: &ShardListing) -> Option<u64> {
-    let leader = leader_of(listing)?;
-    Some(leader.followers.iter().map(|lag| lag.lag).max().unwrap_or(0))
-}
-
-/// Whether it serves, in words that `-o json` prints too.
-fn state(listing: &ShardListing, shard: &Shard) -> Text {
-    match leader_of(listing) {
-        Some(leader) if leader.no_quorum => toned("no quorum", Tone::Bad),
-        Some(leader) if leader.hibernated => toned("asleep", Tone::Dim),
-        Some(_) => toned("serving", Tone::Good),
-        None if shard.creating => toned("creating", Tone::Warn),
-        None => toned("no leader", Tone::Bad),
-    }
+fn state(listing: &ShardListing) -> Text {
+    let state = kv_view::shards::state(listing);
+    let tone = match state {
+        "serving" => Tone::Good,
+        "asleep" => Tone::Dim,
+        "creating" => Tone::Warn,
+        _ => Tone::Bad,
+    };
+    toned(state, tone)
 }
 
 /// What the marks among the nodes mean that a healthy shard does not have.
@@ -193,7 +101,7 @@ pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
             range(&shard, kinds).into(),
             told(leader.map(|leader| format!("{}{}", leader.node_id, if leader.no_quorum { "?" } else { "" }))).into(),
             replicas(listing, &shard),
-            state(listing, &shard),
+            state(listing),
             told(worst_lag(listing).map(human::grouped)).into(),
             told(leader.map(|leader| human::size_on_disk(leader.data_bytes))).into(),
             told(leader.map(|leader| leader.term.to_string())).into(),
@@ -223,7 +131,7 @@ pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, look: Look) -> Str
                 },
             ),
         ),
-        ("State", state(listing, &shard).text().to_owned()),
+        ("State", state(listing).text().to_owned()),
         ("Prefers", preferred.map_or_else(|| human::NOTHING.to_owned(), |replica| format!("node {}", replica.node_id))),
     ];
     let mut text = output::facts(&facts.map(|(name, value)| (name, value, Tone::Plain)), look);
@@ -275,76 +183,26 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
     grid
 }
 
-/// As documented in docs/kvctl.md.
-pub(crate) fn to_json(listing: &ShardListing, kinds: &Kinds) -> Value {
-    let shard = listing.shard.clone().unwrap_or_default();
-    let leader = leader_of(listing);
-    let replicas: Vec<Value> = shard.replicas.iter().map(|replica| replica_json(listing, replica)).collect();
-    json!({
-        "shard": shard.shard_id,
-        "keyspace": listing.keyspace,
-        "keyspace_id": shard.keyspace_id,
-        "epoch": shard.epoch,
-        "range": range_json(&shard, kinds),
-        "leader_node": leader.map(|leader| leader.node_id),
-        "no_quorum": lacks_quorum(listing),
-        "state": state(listing, &shard).text(),
-        "term": leader.map(|leader| leader.term),
-        "hibernated": leader.is_some_and(|leader| leader.hibernated),
-        "creating": shard.creating,
-        "lag": worst_lag(listing),
-        "data_bytes": leader.map(|leader| leader.data_bytes),
-        "replicas": replicas,
-    })
-}
-
-fn range_json(shard: &Shard, kinds: &Kinds) -> Value {
-    let mut range = Map::new();
-    match layout(shard, kinds) {
-        Layout::Hash => {
-            let (first, last) = slots(shard);
-            range.insert("first_slot".into(), first.into());
-            range.insert("last_slot".into(), last.into());
-        }
-        Layout::Range => {
-            values::put_json(&mut range, "start", &bound(&shard.start, shard.keyspace_id).unwrap_or_default());
-            values::put_json(&mut range, "end", &bound(&shard.end, shard.keyspace_id).unwrap_or_default());
-        }
-    }
-    Value::Object(range)
-}
-
-fn replica_json(listing: &ShardListing, replica: &Replica) -> Value {
-    let status = status_of(listing, replica);
-    let lag = leader_of(listing)
-        .and_then(|leader| leader.followers.iter().find(|lag| lag.replica_id == replica.replica_id))
-        .map(|lag| lag.lag);
-    json!({
-        "node": replica.node_id,
-        "replica": replica.replica_id,
-        "voter": replica.role() == ReplicaRole::Voter,
-        "role": role(listing, replica),
-        "no_quorum": status.map(|status| status.no_quorum),
-        "term": status.map(|status| status.term),
-        "last_index": status.map(|status| status.last_index),
-        "committed_index": status.map(|status| status.committed_index),
-        "applied_index": status.map(|status| status.applied_index),
-        "durable_index": status.map(|status| status.durable_index),
-        "purged_index": status.map(|status| status.purged_index),
-        "lag": lag,
-        "data_bytes": status.map(|status| status.data_bytes),
-        "hibernated": status.map(|status| status.hibernated),
-        "quarantined": status.map(|status| status.quarantined),
-        "checked": status.map(|status| status.checked_index),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use kv_proto::ids::KeyspaceId;
     use kv_proto::pb::admin::v1::ReplicaLag;
 
+    use bytes::Bytes;
+    use kv_proto::keys;
+    use kv_proto::pb::admin::v1::KeyspaceKind;
+    use kv_view::shards::ShardView;
+    use serde_json::{Value, json};
+
     use super::*;
+
+    fn to_json(listing: &ShardListing, kinds: &Kinds) -> Value {
+        json!(ShardView::of(listing, kinds))
+    }
+
+    fn range_json(shard: &Shard, kinds: &Kinds) -> Value {
+        to_json(&ShardListing { shard: Some(shard.clone()), ..Default::default() }, kinds)["range"].clone()
+    }
 
     fn listing() -> ShardListing {
         let ranges = keys::split_by_slots(KeyspaceId(2), 2);

@@ -201,7 +201,7 @@ fn known(keyspace: &str, keyspaces: &[String]) -> Result<(), Failure> {
     let shown = crate::values::show(keyspace.as_bytes());
     let names: Vec<_> = keyspaces.iter().map(|name| crate::values::show(name.as_bytes())).collect();
     let failure = Failure::no("KEYSPACE_NOT_FOUND", format!("there is no keyspace {shown}"));
-    Err(failure.advise(format!("there are {}", crate::human::list(&names))))
+    Err(failure.advise(format!("there are {}", kv_view::human::list(&names))))
 }
 
 #[cfg(test)]

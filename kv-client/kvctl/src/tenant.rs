@@ -6,11 +6,12 @@ use kv_client::latest::access::{
     DeleteTenantRequest, EraseTenantRequest, EraseTenantResponse, ListTenantsRequest, RotateTenantKeyRequest,
     SaveTenantRequest, TenantListing,
 };
-use serde_json::{Value, json};
+use kv_view::access::{ErasureView, TenantView};
+use kv_view::human;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
 use crate::tenant_keys::KeysCommand;
 
@@ -95,7 +96,7 @@ impl Context {
             TenantCommand::List => {
                 let listed = self.admin().list_tenants(ListTenantsRequest {}).await;
                 let tenants = listed.map_err(|error| error.read("list tenants"))?.tenants;
-                let json = json!({ "tenants": tenants.iter().map(to_json).collect::<Vec<_>>() });
+                let json = json!({ "tenants": tenants.iter().map(TenantView::of).collect::<Vec<_>>() });
                 self.output.show(json, |look| table(&tenants).render(look))?;
                 return Ok(Exit::Ok);
             }
@@ -133,12 +134,7 @@ impl Context {
         let request = EraseTenantRequest { name: name.to_owned() };
         let erased = self.write(&format!("erase tenant {name}"), self.admin().erase_tenant(request)).await?;
         let is_final = erased.unreached_node_ids.is_empty();
-        let json = json!({
-            "tenant": name,
-            "final": is_final,
-            "confirmed_nodes": erased.confirmed_node_ids,
-            "missing_nodes": erased.unreached_node_ids,
-        });
+        let json = json!(ErasureView::of(name, &erased));
         self.output.show(json, |_| statement(name, &erased))?;
         Ok(if is_final { Exit::Ok } else { Exit::Problems })
     }
@@ -157,20 +153,6 @@ fn statement(name: &str, erased: &EraseTenantResponse) -> String {
         ));
     }
     text
-}
-
-fn to_json(listing: &TenantListing) -> Value {
-    let tenant = listing.tenant.clone().unwrap_or_default();
-    json!({
-        "name": tenant.name,
-        "keyspaces": listing.keyspaces,
-        "sealed": tenant.is_sealed,
-        "erased": tenant.is_erased,
-        "keys": tenant.key_ids,
-        "operations_per_second": { "limit": tenant.operations_per_second, "used": listing.used_operations_per_second },
-        "bytes": { "limit": tenant.bytes, "used": listing.used_bytes },
-        "connections": { "limit": tenant.connections, "used": listing.used_connections },
-    })
 }
 
 fn table(tenants: &[TenantListing]) -> Grid {

@@ -3,11 +3,12 @@
 //! Not here: how much of a node that is, and what the cluster does about it (balance).
 
 use kv_proto::pb::admin::v1::{KeyLoad, ListLoadsRequest, ShardLoad};
-use serde_json::{Map, Value, json};
+use kv_view::human;
+use kv_view::loads::ShardLoadView;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::output::{Grid, Text, Tone, toned};
 use crate::values::{self, Encoding};
 
@@ -27,7 +28,7 @@ impl Context {
     pub(crate) async fn busiest_shards(&self, args: &TopArgs) -> Result<Exit, Failure> {
         let request = ListLoadsRequest { keyspace: args.of.clone().unwrap_or_default(), limit: args.limit };
         let listed = self.admin().list_loads(request).await.map_err(|error| error.read("list what shards cost"))?;
-        let json = json!({ "shards": listed.shards.iter().map(to_json).collect::<Vec<_>>() });
+        let json = json!({ "shards": listed.shards.iter().map(ShardLoadView::of).collect::<Vec<_>>() });
         self.output.show(json, |look| {
             if listed.shards.is_empty() {
                 return "nothing was read or written lately".to_owned();
@@ -80,30 +81,6 @@ fn advice(shard: &ShardLoad) -> Text {
     if shard.advice.is_empty() { human::NOTHING.into() } else { toned(&shard.advice, Tone::Warn) }
 }
 
-/// As documented in docs/kvctl.md.
-fn to_json(shard: &ShardLoad) -> Value {
-    let load = shard.load.unwrap_or_default();
-    let key = |key: &KeyLoad| {
-        let mut json = Map::new();
-        values::put_json(&mut json, "key", &key.key);
-        json.insert("share".to_owned(), key.share.into());
-        Value::Object(json)
-    };
-    json!({
-        "shard": shard.shard_id,
-        "keyspace": shard.keyspace,
-        "leader_node": shard.leader_node_id,
-        "reads_per_second": load.reads,
-        "writes_per_second": load.writes,
-        "bytes_per_second": load.bytes,
-        "cores": load.cores,
-        "cores_over_ten_minutes": load.cores_long,
-        "data_bytes": shard.data_bytes,
-        "keys": shard.keys.iter().map(key).collect::<Vec<_>>(),
-        "advice": shard.advice,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use kv_proto::pb::admin::v1::ReplicaLoad;
@@ -153,7 +130,7 @@ SHARD  KEYSPACE  READS/S  WRITES/S  BYTES/S  CORES     SIZE  LEADER
     fn json_names_each_key_without_loss() {
         let mut shard = shards()[0].clone();
         shard.keys[1].key = vec![255].into();
-        let json = to_json(&shard);
+        let json = serde_json::json!(ShardLoadView::of(&shard));
         assert_eq!((&json["keys"][0]["key"], &json["keys"][1]["key_base64"]), (&json!("user:1"), &json!("/w==")));
     }
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::{Entry, Error, Transaction};
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
+use kv_view::human;
 use serde_json::{Map, Value, json};
 
 use crate::batch_format::{Encodings, Operation, parse, read_ttl};
 use crate::context::Context;
 use crate::data::entry_json;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::lines::Lines;
 use crate::output::Grid;
 use crate::values::{self, Encoding};

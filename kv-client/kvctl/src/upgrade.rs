@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::Subcommand;
 use kv_proto::levels::{FIRST, of_catalog};
 use kv_proto::pb::admin::v1::{FinishUpgradeRequest, GetCatalogRequest, NodeListing, NodeState};
+use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::node::id;
 use crate::output::{Grid, Text};
 

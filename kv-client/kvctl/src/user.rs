@@ -4,12 +4,14 @@ use std::io::IsTerminal as _;
 
 use clap::Subcommand;
 use kv_client::latest::access::{DeleteUserRequest, ListUsersRequest, SaveUserRequest, User};
-use serde_json::{Value, json};
+use kv_view::access::UserView;
+use kv_view::human;
+use serde_json::json;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::output::{Grid, Text};
-use crate::{human, secrecy, trust};
+use crate::{secrecy, trust};
 
 /// `user`.
 #[derive(Clone, Debug, Subcommand)]
@@ -62,7 +64,7 @@ impl Context {
         match command {
             UserCommand::List => {
                 let users = self.users().await?;
-                let json = json!({ "users": users.iter().map(to_json).collect::<Vec<_>>() });
+                let json = json!({ "users": users.iter().map(UserView::of).collect::<Vec<_>>() });
                 self.output.show(json, |look| table(&users).render(look))?;
             }
             UserCommand::Create { name, roles, admin, tenant, no_password } => {
@@ -110,7 +112,7 @@ impl Context {
         self.note_unreached(&saved.unreached_node_ids);
         let user = saved.user.unwrap_or_default();
         let name = user.name.clone();
-        self.output.show(json!({ "user": to_json(&user) }), |_| format!("user {name} {done}"))
+        self.output.show(json!({ "user": UserView::of(&user) }), |_| format!("user {name} {done}"))
     }
 }
 
@@ -130,15 +132,6 @@ fn new_password(name: &str) -> Result<String, Failure> {
     } else {
         Err(Failure::usage("the two passwords differ: nothing was changed"))
     }
-}
-
-fn to_json(user: &User) -> Value {
-    json!({
-        "name": user.name,
-        "roles": user.roles,
-        "has_password": !user.password_hash.is_empty(),
-        "keys": user.keys.len(),
-    })
 }
 
 fn table(users: &[User]) -> Grid {

@@ -1,16 +1,13 @@
 //! Keys and values between bytes and people: reading arguments, showing bytes without harm, JSON without loss.
 //!
-//! Invariants:
-//! - [`show`] never yields a character that a terminal acts upon, and two different byte strings never look alike;
-//! - [`put_json`] loses nothing: text goes into the named field, anything else into that field with `_base64`.
-//!
-//! Not here: tables (output), the batch line format (batch_format).
+//! Not here: what is harmless (kv-view, text), tables (output), the batch line format (batch_format).
 
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+pub(crate) use kv_view::text::{is_harmless_text, put_json, shorten, show};
 use serde_json::{Map, Value};
 
 use crate::exit::Failure;
@@ -51,59 +48,6 @@ impl Encoding {
             Self::Base64 => STANDARD.encode(bytes),
         }
     }
-}
-
-/// Text as it is where that is harmless and clear; otherwise quoted with escapes; `hex:...` where it is not UTF-8.
-pub(crate) fn show(bytes: &[u8]) -> String {
-    let Ok(text) = std::str::from_utf8(bytes) else {
-        return format!("hex:{}", hex::encode(bytes));
-    };
-    let plain = !text.is_empty()
-        && !text.starts_with('"')
-        && !text.starts_with("hex:")
-        && !text.starts_with(char::is_whitespace)
-        && !text.ends_with(char::is_whitespace)
-        && text.chars().all(is_harmless);
-    if plain { text.to_owned() } else { quoted(text) }
-}
-
-/// Cut to a number of characters for a table cell, with a mark where something is missing.
-pub(crate) fn shorten(text: &str, longest: usize) -> String {
-    if text.chars().count() <= longest {
-        return text.to_owned();
-    }
-    text.chars().take(longest.saturating_sub(1)).chain(['…']).collect()
-}
-
-/// Whether the text can go to a terminal as it is, line breaks and tabs included.
-pub(crate) fn is_harmless_text(text: &str) -> bool {
-    text.chars().all(|character| matches!(character, '\n' | '\t') || is_harmless(character))
-}
-
-fn is_harmless(character: char) -> bool {
-    matches!(character, '"' | '\'' | '\\') || character.escape_debug().eq([character])
-}
-
-fn quoted(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
-    out.push('"');
-    for character in text.chars() {
-        if character == '\'' {
-            out.push(character);
-        } else {
-            out.extend(character.escape_debug());
-        }
-    }
-    out.push('"');
-    out
-}
-
-/// Adds `name` if the bytes are text, `name_base64` if they are not.
-pub(crate) fn put_json(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.to_owned(), Value::from(text)),
-        Err(_) => object.insert(format!("{name}_base64"), Value::from(STANDARD.encode(bytes))),
-    };
 }
 
 /// The inverse of [`put_json`]; None if neither field is there.

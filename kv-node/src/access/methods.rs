@@ -108,6 +108,16 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("DeleteBackupSchedule", Cluster(Manage)),
         ],
     ),
+    ("kv.admin.v1.SettingsService", &[("ListSettings", Cluster(Observe)), ("UpdateSettings", Cluster(Manage))]),
+    (
+        "kv.admin.v1.ActivityService",
+        &[
+            ("ListRequests", Cluster(Observe)),
+            ("Explain", Cluster(Observe)),
+            ("ListEvents", Cluster(Observe)),
+            ("GetActivity", Cluster(Observe)),
+        ],
+    ),
     (
         "kv.raft.v1.PeerService",
         &[

@@ -75,6 +75,7 @@ impl Changes {
             feature_level: newest.feature_level,
             next_feature_level: newest.next_feature_level,
             security: newest.security,
+            settings: newest.settings.clone(),
             users: take(&mut keys, &newest.users),
             roles: take(&mut keys, &newest.roles),
             tenants: take(&mut keys, &newest.tenants),
@@ -179,6 +180,7 @@ mod tests {
             unreachable!("one of each kind")
         };
         Catalog {
+            settings: vec![Default::default()],
             format: counters,
             cluster_id: counters.to_string(),
             version: 0,

@@ -19,6 +19,7 @@ pub mod splits;
 pub mod tenants;
 pub mod balance;
 pub mod backups;
+pub mod settings;
 pub mod voters;
 
 use kv_proto::errors::{Outcome, ServiceError};

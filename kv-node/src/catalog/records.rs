@@ -260,6 +260,7 @@ impl Records {
             feature_level: cluster.feature_level,
             next_feature_level: cluster.next_feature_level,
             security: cluster.security,
+            settings: cluster.settings,
             users: self.users.into_values().collect(),
             roles: self.roles.into_values().collect(),
             tenants: self.tenants.into_values().collect(),

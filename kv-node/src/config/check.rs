@@ -11,6 +11,9 @@ use super::{Config, Memory};
 /// More than any machine has cores: a slip of the pen.
 const WORKER_THREADS_MAX: u32 = 1024;
 
+/// Where collectors take OTLP over gRPC.
+const OTLP_PORT: u16 = 4317;
+
 /// All faults between values; empty if there are none.
 pub(super) fn check(config: &Config) -> Vec<Fault> {
     let mut faults = Vec::new();
@@ -37,6 +40,16 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
         "http_listen",
         format!("is {}, as listen: choose another port", config.listen),
     );
+    if !config.otlp_endpoint.is_empty() {
+        address(&mut need, "otlp_endpoint", config.otlp_endpoint.trim_start_matches("http://"), OTLP_PORT);
+    }
+    for host in &config.http_hosts {
+        need(
+            !host.contains([':', '/', '*']),
+            "http_hosts",
+            format!("{host:?} is more than a name, as in kv.example.org"),
+        );
+    }
     for seed in &config.join {
         address(&mut need, "join", seed, PORT);
     }

@@ -16,9 +16,9 @@ use crate::version::VERSION;
 /// One thing wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
-    key: String,
+    pub(super) key: String,
     origin: String,
-    what: String,
+    pub(super) what: String,
 }
 
 impl Fault {
@@ -155,7 +155,7 @@ fn apply_file(config: &mut Config, values: toml::Table, file: &str) -> Vec<Fault
 /// Keys less alike than this were hardly meant.
 const ALIKE: f64 = 0.9;
 
-fn unknown_key(key: &str) -> String {
+pub(super) fn unknown_key(key: &str) -> String {
     let with_underscores = key.replace('-', "_");
     let likeness = |setting: &&Setting| strsim::jaro_winkler(setting.key, &with_underscores);
     let nearest = SETTINGS.iter().max_by(|one, other| likeness(one).total_cmp(&likeness(other)));

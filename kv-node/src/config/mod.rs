@@ -12,6 +12,7 @@
 mod check;
 mod file;
 mod layers;
+pub mod live;
 mod memory;
 mod settings;
 mod units;
@@ -47,11 +48,13 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address others reach it by; empty only before the defaults are filled in.
     pub advertise: String,
-    /// Where metrics and health are served over HTTP.
+    /// Where REST, the console, metrics and health are served over HTTP.
     pub http_listen: SocketAddr,
     /// The address others reach that by.
     pub http_advertise: String,
 
+    /// More names by which REST and the console of an open cluster are reached.
+    pub http_hosts: Vec<String>,
     /// Begin a new cluster if the folder is empty; with `join`, only as the first of that list and if all others of it
     /// are empty too.
     pub bootstrap: bool,
@@ -89,6 +92,12 @@ pub struct Config {
     /// Form of log lines.
     pub log_format: LogFormat,
 
+    /// Requests that take so long are kept to be explained.
+    pub slow_request: Duration,
+    /// The collector that spans are sent to; empty for none.
+    pub otlp_endpoint: String,
+    /// Spans are sent of one request in so many, beside those whose callers ask for it; 0 of none.
+    pub trace_one_in: u32,
     /// Time between heartbeats.
     pub heartbeat_interval: Duration,
     /// Least silence of a leader before an election.
@@ -169,6 +178,7 @@ impl Default for Config {
             advertise: String::new(),
             http_listen: SocketAddr::from(([127, 0, 0, 1], 7101)),
             http_advertise: String::new(),
+            http_hosts: Vec::new(),
             bootstrap: false,
             bootstrap_nodes: 0,
             default_shards: 0,
@@ -185,6 +195,9 @@ impl Default for Config {
             open_to_the_network: false,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
+            slow_request: Duration::from_millis(50),
+            otlp_endpoint: String::new(),
+            trace_one_in: 0,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout_min: Duration::from_millis(350),
             election_timeout_max: Duration::from_millis(450),

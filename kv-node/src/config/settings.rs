@@ -52,8 +52,14 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting!(data_dir, path, "FOLDER", "Folder of this node alone; needed"),
     setting!(listen, socket, "ADDRESS", "Where gRPC listens"),
     setting!(advertise, plain, "ADDRESS", "The address others reach it by [default: listen]"),
-    setting!(http_listen, socket, "ADDRESS", "Where /metrics, /livez and /readyz are served"),
+    setting!(http_listen, socket, "ADDRESS", "Where REST, the console, /metrics, /livez and /readyz are served"),
     setting!(http_advertise, plain, "ADDRESS", "The address others reach that by [default: http-listen]"),
+    setting!(
+        http_hosts,
+        list,
+        "NAMES",
+        "More host names that REST and the console of an open cluster answer to, by commas"
+    ),
     setting!(
         bootstrap,
         plain,
@@ -115,6 +121,9 @@ pub(super) const SETTINGS: &[Setting] = &[
     ),
     setting!(log, plain, "FILTER", "Which log lines, as in info,kv_raft=debug"),
     setting!(log_format, log_format, "FORMAT", "text or json"),
+    setting!(slow_request, duration, "DURATION", "Requests that take this long are kept for `kvctl slow`"),
+    setting!(otlp_endpoint, plain, "ADDRESS", "An OpenTelemetry collector that takes traces by OTLP over gRPC"),
+    setting!(trace_one_in, plain, "NUMBER", "Trace one request in so many; 0: only those whose callers ask for it"),
     setting!(heartbeat_interval, duration, "DURATION", "Time between heartbeats"),
     setting!(election_timeout_min, duration, "DURATION", "Least silence of a leader before an election"),
     setting!(election_timeout_max, duration, "DURATION", "Most silence of a leader before an election"),

@@ -177,7 +177,8 @@ fn the_manual_has_every_setting_as_it_is() {
     let row = |setting: &settings::Setting| {
         let default = Some((setting.show)(&Config::default())).filter(|shown| !shown.is_empty());
         let default = default.map(|shown| format!("`{shown}`")).unwrap_or_default();
-        format!("| `{}` | {default} | {} |\n", setting.key, setting.help)
+        let live = if live::LIVE.contains(&setting.key) { " (live)" } else { "" };
+        format!("| `{}`{live} | {default} | {} |\n", setting.key, setting.help)
     };
     let rows: String = settings::SETTINGS.iter().map(row).collect();
     let table = format!("| key | default | |\n|---|---|---|\n{rows}");

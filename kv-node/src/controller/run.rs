@@ -37,6 +37,7 @@ use crate::catalog::current::CurrentCatalog;
 use crate::catalog::edits::splits;
 use crate::catalog::store;
 use crate::catalog::{Records, view};
+use crate::config::{Config, live};
 use crate::host::Host;
 use crate::peers::Peers;
 
@@ -91,8 +92,8 @@ pub struct Controller {
     alive: BTreeSet<u64>,
     /// What this controller counted since it took over.
     silences: Silences,
-    /// Neighbours that stayed small for so long are merged.
-    merge_after: Duration,
+    /// As the node was started.
+    config: Arc<Config>,
     /// The last look at the nodes.
     looked: Instant,
     /// Shards whose leader could not be moved, and when.
@@ -122,7 +123,7 @@ impl Controller {
         let (disturbed, alive, stuck) = (Instant::now(), BTreeSet::new(), BTreeMap::new());
         let (silences, looked) = (Silences::default(), disturbed);
         let (transfers, sizes, sight, read) = (Transfers::default(), None, Sight::default(), None);
-        let (uncut, merge_after) = (BTreeMap::new(), Duration::ZERO);
+        let (uncut, config) = (BTreeMap::new(), Arc::default());
         Self {
             cluster_id,
             host,
@@ -132,7 +133,7 @@ impl Controller {
             disturbed,
             alive,
             silences,
-            merge_after,
+            config,
             looked,
             stuck,
             transfers,
@@ -149,16 +150,10 @@ impl Controller {
         Self { sight: Arc::clone(sight), ..self }
     }
 
-    /// Has the replicas of nodes replaced that are silent for longer; zero for none.
+    /// Has it go by these settings, unless the cluster has others.
     #[must_use]
-    pub fn replacing_after(self, silence_max: Duration) -> Self {
-        Self { silences: Silences::new(silence_max), ..self }
-    }
-
-    /// Has neighbours merged that stayed small for so long; zero for none.
-    #[must_use]
-    pub fn merging_after(self, merge_after: Duration) -> Self {
-        Self { merge_after, ..self }
+    pub fn configured(self, config: Arc<Config>) -> Self {
+        Self { config, ..self }
     }
 
     /// Until cancelled. What waits for other nodes then is given up: they may be stopping as well, and what became of it the next
@@ -207,7 +202,9 @@ impl Controller {
         let Some(records) = self.local_records().await else { return true };
         let mut observed = self.observe(&records).await;
         observed.calm = self.is_calm(&observed);
-        observed.merge_after_ms = u64::try_from(self.merge_after.as_millis()).unwrap_or(u64::MAX);
+        let config = live::apply(&self.config, records.cluster.as_ref().map_or(&[], |cluster| &cluster.settings));
+        self.silences.set_max(config.node_silence_max);
+        observed.merge_after_ms = u64::try_from(config.merge_after.as_millis()).unwrap_or(u64::MAX);
         let passed = std::mem::replace(&mut self.looked, Instant::now()).elapsed();
         observed.silent = self.silences.note(&records, &observed.heard, passed);
         observed.measured = self.transfers.note(&observed.groups, passed);

@@ -54,6 +54,11 @@ impl Silences {
         Self { max, counts: None }
     }
 
+    /// Changes from when on a node is gone; what was counted stays.
+    pub fn set_max(&mut self, max: Duration) {
+        self.max = max;
+    }
+
     /// Begins anew, from what the catalog says.
     pub fn forget(&mut self) {
         self.counts = None;

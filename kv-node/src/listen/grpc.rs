@@ -56,6 +56,10 @@ pub struct Grpc {
     streams: TaskTracker,
     stop_streams: CancellationToken,
     health: HealthReporter,
+    /// All services behind their gate, for other protocols of this process.
+    pub routes: axum::Router,
+    /// Of all clients.
+    pub places: Arc<places::Places>,
 }
 
 /// What is served.
@@ -71,8 +75,12 @@ impl Grpc {
     pub async fn start(port: Port, services: Services, config: &Config) -> Self {
         let readiness = Arc::clone(&port.readiness);
         let (health, health_service) = tonic_health::server::health_reporter();
-        let grpc = Self {
-            serving: Serving::default(),
+        let serving = Serving::default();
+        let (connections, places) = incoming(port, config, &serving);
+        let mut grpc = Self {
+            serving,
+            places,
+            routes: axum::Router::new(),
             streams: TaskTracker::new(),
             stop_streams: CancellationToken::new(),
             health,
@@ -93,13 +101,13 @@ impl Grpc {
             let watched = unsent.watch(response);
             async { watched }
         };
-        let routes = routes
+        grpc.routes = routes
             .into_axum_router()
             .layer(axum::middleware::map_response(malformed::respond))
             .layer(axum::middleware::from_fn(overdue::answer))
             .layer(axum::middleware::map_response(watch))
-            .layer(axum::middleware::from_fn_with_state(shared, gate::admit))
-            .layer(axum::middleware::from_fn(places::admit));
+            .layer(axum::middleware::from_fn_with_state(shared, gate::admit));
+        let routes = grpc.routes.clone().layer(axum::middleware::from_fn(places::admit));
         let stop = grpc.serving.stop().clone();
         let server = Transport::builder()
             .max_concurrent_streams(config.connection_requests_max)
@@ -111,7 +119,7 @@ impl Grpc {
             .http2_max_header_list_size(HEADER_LIST_BYTES_MAX)
             .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
             .add_routes(Routes::from(routes))
-            .serve_with_incoming_shutdown(incoming(port, config, &grpc.serving), stop.cancelled_owned());
+            .serve_with_incoming_shutdown(connections, stop.cancelled_owned());
         grpc.serving.run("the gRPC listener", END, server);
         grpc.follow(readiness).await;
         grpc

@@ -1,41 +1,43 @@
-//! `/metrics`, `/livez` and `/readyz` over HTTP.
+//! The HTTP port: `/metrics`, `/livez` and `/readyz`, and the way to REST and the console.
 //!
 //! Invariants: `/livez` answers while the process runs its event loop, also before the node has started; `/readyz`
 //! answers 200 only when every check passes.
 //!
-//! Not here: the checks (readiness); grpc.health.v1 (grpc).
+//! Not here: the checks (readiness); routes and pages (kv-web); grpc.health.v1 (grpc).
 
+mod connections;
+mod bridge;
 mod scrape;
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
-use std::io;
-use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use axum::Router;
-use axum::extract::connect_info::{ConnectInfo, Connected};
-use axum::extract::{Query, State};
-use axum::http::header::CONTENT_TYPE;
+use axum::extract::{ConnectInfo, Query, Request, State};
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::serve::IncomingStream;
 use kv_net::tls::acceptor::Acceptor;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Sleep;
-use tokio_util::either::Either;
+use kv_web::{Problem, Web};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 
+use self::bridge::Bridge;
+use self::connections::{Limited, Remote};
+use super::grpc::Grpc;
 use super::{Listener, gate};
+use crate::config::Config;
+use crate::connections::places::Places;
 use crate::connections::port::Serving;
-use crate::connections::{self, Stream};
 use crate::controller::run::now_ms;
+use crate::errors::overloaded;
 use crate::metrics::Telemetry;
 use crate::node::NodeShared;
 use crate::readiness::{Check, Readiness};
@@ -43,7 +45,7 @@ use crate::readiness::{Check, Readiness};
 /// A scrape takes milliseconds.
 const END: Duration = Duration::from_secs(1);
 
-/// Longest life of a connection: scrapers connect again, and connections that say nothing give their places back.
+/// Longest life of a connection that is no client's: scrapers connect again, and connections that say nothing give their places back.
 const CONNECTION_LIFE: Duration = Duration::from_secs(30);
 
 /// What the endpoints tell of.
@@ -51,23 +53,28 @@ pub struct Status {
     telemetry: Arc<Telemetry>,
     readiness: Arc<Readiness>,
     node: OnceLock<Arc<NodeShared>>,
+    /// While the node serves.
+    web: ArcSwapOption<(Web, Arc<Places>)>,
 }
 
 impl Status {
     /// Of a node that has not started yet.
     #[must_use]
     pub fn new(telemetry: Arc<Telemetry>, readiness: Arc<Readiness>) -> Self {
-        Self { telemetry, readiness, node: OnceLock::new() }
+        Self { telemetry, readiness, node: OnceLock::new(), web: ArcSwapOption::empty() }
     }
 
     /// The node has started.
-    pub fn started(&self, node: Arc<NodeShared>) {
+    pub fn started(&self, node: Arc<NodeShared>, grpc: &Grpc) {
+        let bridge = Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node) };
+        let web = Web::new(Arc::new(bridge), node.config.memory().requests);
+        self.web.store(Some(Arc::new((web, Arc::clone(&grpc.places)))));
         assert!(self.node.set(node).is_ok(), "a node starts once");
     }
 }
 
 /// The listener while it runs.
-pub struct Http(Serving);
+pub struct Http(Serving, Arc<Status>);
 
 impl Http {
     /// Begins to serve so many connections at once; scrapers and probes are few.
@@ -86,33 +93,79 @@ impl Http {
             .route("/metrics", get(metrics))
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(readyz))
-            .with_state(status);
+            .fallback(web)
+            .with_state(Arc::clone(&status));
         let listener = Limited { listener, tls, places: Arc::new(Semaphore::new(connections_max as usize)), life };
-        let routes = routes.into_make_service_with_connect_info::<From>();
+        let routes = routes.into_make_service_with_connect_info::<Remote>();
         let server = axum::serve(listener, routes).with_graceful_shutdown(serving.stop().clone().cancelled_owned());
         serving.run("the HTTP listener", END, server.into_future());
-        Self(serving)
+        Self(serving, status)
     }
 }
 
 /// It tells how the node is until that has stopped.
 #[tonic::async_trait]
 impl Listener for Http {
+    async fn drain(&self) {
+        let Some(serving) = self.1.web.swap(None) else { return };
+        // Each request that is being answered holds it.
+        let answered = async {
+            while Arc::strong_count(&serving) > 1 {
+                tokio::time::sleep(END / 100).await;
+            }
+        };
+        let _ = tokio::time::timeout(END, answered).await;
+    }
+
     async fn close(&self) {
         self.0.close().await;
     }
+}
+
+async fn web(
+    State(status): State<Arc<Status>>,
+    ConnectInfo(from): ConnectInfo<Remote>,
+    mut request: Request,
+) -> Response {
+    let refuse = |error| ([(CONNECTION, "close")], Problem::from(error)).into_response();
+    let Some(serving) = status.web.load_full() else {
+        return refuse(ServiceError::NotReady {
+            why: "it is starting or stopping; /readyz says more".to_owned(),
+            retry_after: END,
+        });
+    };
+    if status
+        .node
+        .get()
+        .is_none_or(|node| is_kept_out(from.address.ip(), node.view.load().access().is_required(), &node.config))
+    {
+        let what =
+            "use REST or the console of an open cluster: close it, or start its nodes with --open-to-the-network"
+                .to_owned();
+        return refuse(ServiceError::PermissionDenied { who: "another machine".to_owned(), what });
+    }
+    let (web, places) = &*serving;
+    let Some(peer) = from.client(places) else { return refuse(overloaded("connections_max")) };
+    request.extensions_mut().clear();
+    request.extensions_mut().insert(peer);
+    web.answer(request).await
+}
+
+/// This port may have been opened for metrics alone, more widely than that of gRPC.
+fn is_kept_out(caller: IpAddr, is_closed: bool, config: &Config) -> bool {
+    !(is_closed || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 
 /// Metrics tell names of keyspaces and how busy they are: in a closed cluster they are for those who may observe it, and for the
 /// node's own machine.
 async fn metrics(
     State(status): State<Arc<Status>>,
-    ConnectInfo(from): ConnectInfo<From>,
+    ConnectInfo(from): ConnectInfo<Remote>,
     headers: HeaderMap,
 ) -> Response {
     if let Some(node) = status.node.get()
         && !from.address.ip().is_loopback()
-        && let Err(why) = may_observe(node, &headers, !from.is_secured.load(Ordering::Relaxed))
+        && let Err(why) = may_observe(node, &headers, !from.is_secured())
     {
         let code = if matches!(why, ServiceError::PermissionDenied { .. }) {
             StatusCode::FORBIDDEN
@@ -163,114 +216,12 @@ fn report(ready: bool, checks: &[(&str, Check)], verbose: bool) -> String {
     text
 }
 
-/// A listener with a bounded number of connections; more wait in the system's queue.
-struct Limited {
-    listener: TcpListener,
-    tls: Arc<Acceptor>,
-    places: Arc<Semaphore>,
-    life: Duration,
-}
-
-/// Where a request comes from.
-#[derive(Clone, Debug)]
-struct From {
-    address: SocketAddr,
-    /// Known once the connection has begun.
-    is_secured: Arc<AtomicBool>,
-}
-
-impl Connected<IncomingStream<'_, Limited>> for From {
-    fn connect_info(stream: IncomingStream<'_, Limited>) -> Self {
-        Self { address: *stream.remote_addr(), is_secured: Arc::clone(&stream.io().is_secured) }
-    }
-}
-
-/// A connection that gives its place back when dropped, and ends when its time is up.
-struct Placed {
-    stream: Begun,
-    is_secured: Arc<AtomicBool>,
-    life: Pin<Box<Sleep>>,
-    _place: Option<OwnedSemaphorePermit>,
-}
-
-impl axum::serve::Listener for Limited {
-    type Io = Placed;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Placed, SocketAddr) {
-        let _place = Arc::clone(&self.places).acquire_owned().await.ok();
-        let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
-        let stream = Begun::Begins(Box::pin(begins(stream, Arc::clone(&self.tls))));
-        let life = Box::pin(tokio::time::sleep(self.life));
-        (Placed { stream, is_secured: Arc::default(), life, _place }, address)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-/// A connection that may have to be secured first, which nobody else waits for.
-enum Begun {
-    Begins(Pin<Box<dyn Future<Output = Option<Stream>> + Send>>),
-    Speaks(Stream),
-    /// It hung up, or was not secured.
-    Ended,
-}
-
-async fn begins(stream: TcpStream, tls: Arc<Acceptor>) -> Option<Stream> {
-    connections::begins(stream, &tls).await.map(|(stream, _)| stream)
-}
-
-mod placed {
-    use std::io;
-    use std::pin::Pin;
-    use std::task::{Context, Poll, ready};
-
-    use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-    use super::{Begun, Either, Ordering, Placed};
-
-    impl AsyncRead for Placed {
-        fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-            if self.life.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-            }
-            if let Begun::Begins(begins) = &mut self.stream {
-                // One that says nothing ends as if it had hung up.
-                let begun = ready!(begins.as_mut().poll(cx));
-                self.is_secured.store(matches!(begun, Some(Either::Right(_))), Ordering::Relaxed);
-                self.stream = begun.map_or(Begun::Ended, Begun::Speaks);
-            }
-            let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
-            Pin::new(stream).poll_read(cx, buf)
-        }
-    }
-
-    /// Nothing is written before the first request was read.
-    impl AsyncWrite for Placed {
-        fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-            let Begun::Speaks(stream) = &mut self.stream else {
-                return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
-            };
-            Pin::new(stream).poll_write(cx, buf)
-        }
-
-        fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-            let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
-            Pin::new(stream).poll_flush(cx)
-        }
-
-        fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-            let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
-            Pin::new(stream).poll_shutdown(cx)
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
 
@@ -309,6 +260,14 @@ mod tests {
         assert!(ask(address, "/livez").await.starts_with("HTTP/1.1 200"));
         drop(silent);
         http.close().await;
+    }
+
+    #[test]
+    fn a_port_that_was_opened_for_metrics_gives_nobody_the_data() {
+        let (other, config) = (IpAddr::from([192, 0, 2, 1]), Config::default());
+        assert!(is_kept_out(other, false, &config));
+        assert!(!is_kept_out(other, true, &config) && !is_kept_out([127, 0, 0, 1].into(), false, &config));
+        assert!(!is_kept_out(other, false, &Config { open_to_the_network: true, ..config }));
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Asked {
 impl Members<'_> {
     /// Asks all members, wherever they are, whether they take this process for its node.
     pub async fn ask_all(&self, cancel: &CancellationToken) -> Result<Asked, JoinError> {
-        cancel.run_until_cancelled(self.ask(self.addresses(|_| true))).await.ok_or(JoinError::Stopped)
+        cancel.run_until_cancelled(self.ask(self.addresses(|_| true).await)).await.ok_or(JoinError::Stopped)
     }
 
     /// Asks on until nobody who answers refuses this process. One that another node called outdated waits for that node's own word:
@@ -127,16 +127,16 @@ impl Members<'_> {
             let view = self.current.load();
             if view.members().any(|node| is_missing(NodeId(node.node_id))) {
                 // What it says of this process its links hear as well.
-                let asked = self.ask(self.addresses(is_missing));
+                let asked = self.ask(self.addresses(is_missing).await);
                 let _ = cancel.run_until_cancelled(asked).await;
             }
         }
     }
 
     /// Where a member may be: all addresses known of those that are looked for, and those of the list where no other one is.
-    fn addresses(&self, looked_for: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
-        let view = self.current.load();
-        addresses(&view, &self.config.join, &self.config.advertise, looked_for)
+    async fn addresses(&self, looked_for: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
+        let list = super::expand(&self.config.join).await;
+        addresses(&self.current.load(), &list, &self.config.advertise, looked_for)
     }
 
     /// Asks who is there and takes in where they are.

@@ -4,6 +4,8 @@
 //! Invariants:
 //! - of one list at most one node begins, and none while a node of the list belongs to a cluster or does not answer: a
 //!   silent one may hold the data of a cluster, and a second cluster beside it would look like one that lost everything;
+//! - one name for several nodes is the list of all addresses that it has had. That only grows, so no node confirms two lists that
+//!   each lack the first of the other;
 //! - the verdict is pure and is made from answers of one round.
 //!
 //! Not here: being let in (membership); the first records (bootstrap).
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kv_proto::pb::raft::v1::IntroduceResponse;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{JoinError, PAUSE};
@@ -38,25 +41,40 @@ struct Own<'a> {
     instance_id: &'a [u8],
     address: &'a str,
     seeds: &'a [String],
+    /// If the seeds are the addresses of one name: how many nodes must be behind them.
+    expected: Option<usize>,
 }
 
 /// What each seed answered, in the order of the list.
 type Answers = [Result<IntroduceResponse, String>];
 
-/// Asks all seeds again and again until one round tells the way; `waits` is told why not yet.
+/// Asks all seeds again and again until one round tells the way; `waits` is told why not yet. `list` is what this node tells
+/// others that it was given.
 pub async fn meet(
     peers: &Peers,
     identity: &Identity,
-    config: &Config,
+    (config, list): (&Config, &Mutex<Vec<String>>),
     waits: impl Fn(&str),
     cancel: &CancellationToken,
 ) -> Result<Way, JoinError> {
     let instance_id = identity.instance_bytes();
-    let own = Own { instance_id: &instance_id, address: &config.advertise, seeds: &config.join };
-    let mut said = String::new();
+    let name = match config.join.as_slice() {
+        [only] if config.bootstrap_nodes > 1 && *only != config.advertise => Some(only),
+        _ => None,
+    };
+    let (mut said, mut found) = (String::new(), BTreeSet::new());
     loop {
+        if let Some(name) = name {
+            found.extend(kv_net::names::resolve(name).await);
+            if !found.is_empty() {
+                *list.lock() = found.iter().cloned().collect();
+            }
+        }
+        let seeds = list.lock().clone();
+        let expected = name.map(|_| config.bootstrap_nodes as usize);
+        let own = Own { instance_id: &instance_id, address: &config.advertise, seeds: &seeds, expected };
         let ask = |seed| async move { peers.introduce(seed, None, ASK).await.map_err(|error| error.to_string()) };
-        let asked = join_all(config.join.iter().map(|seed| ask(seed)));
+        let asked = join_all(seeds.iter().map(|seed| ask(seed)));
         let answers = cancel.run_until_cancelled(asked).await.ok_or(JoinError::Stopped)?;
         match decide(own, &answers) {
             Ok(way) => return Ok(way),
@@ -80,8 +98,12 @@ fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
         [_] => return Ok(Way::Join),
         [one, other, ..] => return Err(format!("the list names nodes of two clusters, {one} and {other}")),
     }
+    let nodes: BTreeSet<_> = answers.iter().flatten().map(|answer| &answer.instance_id).collect();
+    if let Some(expected) = own.expected.filter(|expected| nodes.len() < *expected) {
+        return Err(format!("{} of {expected} nodes answer at {}", nodes.len(), own.seeds.join(",")));
+    }
     // A name that reaches several nodes would make each of them the first of the list.
-    if !own.seeds.iter().any(|seed| seed == own.address) {
+    if own.expected.is_none() && !own.seeds.iter().any(|seed| seed == own.address) {
         return Err(format!("{}, the address of this node, is not in the list", own.address));
     }
     let mut seeds = own.seeds.iter().zip(answers);
@@ -137,7 +159,7 @@ mod tests {
         };
         let seeds = list(LIST);
         let address = format!("{node}:1");
-        let own = Own { instance_id: node.as_bytes(), address: &address, seeds: &seeds };
+        let own = Own { instance_id: node.as_bytes(), address: &address, seeds: &seeds, expected: None };
         decide(own, &answers.map(answer))
     }
 

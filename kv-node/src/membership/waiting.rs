@@ -52,7 +52,7 @@ impl Waiting {
             .http2_keepalive_interval(Some(config.keepalive_interval))
             .http2_keepalive_timeout(Some(config.keepalive_timeout))
             .add_routes(Routes::from(routes))
-            .serve_with_incoming_shutdown(incoming(port, config, &serving), stop.cancelled_owned());
+            .serve_with_incoming_shutdown(incoming(port, config, &serving).0, stop.cancelled_owned());
         serving.run("the listener of a waiting node", END, server);
         Self(serving)
     }

@@ -12,6 +12,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::{Hello, IntroduceRequest, IntroduceResponse};
 use kv_raft::transport::Transport;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::start::StartError;
@@ -48,10 +49,11 @@ impl Entry<'_> {
         port: Option<Port>,
     ) -> Result<Identity, StartError> {
         self.waits("waiting to be let into the cluster");
-        let seeds = if self.config.bootstrap { self.config.join.clone() } else { Vec::new() };
-        let instance_id = identity.instance_bytes().into();
-        let own = IntroduceResponse { instance_id, seeds, ..IntroduceResponse::default() };
-        self.answering(port, Box::new(move |_| own.clone()), self.enter(identity, folder)).await
+        let list = Arc::new(Mutex::new(if self.config.bootstrap { self.config.join.clone() } else { Vec::new() }));
+        let own = IntroduceResponse { instance_id: identity.instance_bytes().into(), ..IntroduceResponse::default() };
+        let told = Arc::clone(&list);
+        let introduce = move |_: &IntroduceRequest| IntroduceResponse { seeds: told.lock().clone(), ..own.clone() };
+        self.answering(port, Box::new(introduce), self.enter(identity, folder, &list)).await
     }
 
     /// A member that comes back is taken for the node that it is, by all that answer.
@@ -111,14 +113,19 @@ impl Entry<'_> {
         Ok(done)
     }
 
-    async fn enter(&self, identity: Identity, folder: &DataFolder) -> Result<Identity, StartError> {
+    async fn enter(
+        &self,
+        identity: Identity,
+        folder: &DataFolder,
+        list: &Mutex<Vec<String>>,
+    ) -> Result<Identity, StartError> {
         let Self { config, keyring, peers, current, cancel, .. } = self;
         if config.join.is_empty() {
             return Err(StartError::WhichCluster(folder.path().display().to_string()));
         }
         if config.bootstrap {
             let waits = |why: &str| self.waits(&format!("waiting for the other nodes of its list: {why}"));
-            if seeds::meet(peers, &identity, config, waits, cancel).await? == Way::Begin {
+            if seeds::meet(peers, &identity, (config, list), waits, cancel).await? == Way::Begin {
                 let identity = identity.into_first(random_id(), FIRST_NODE);
                 folder.write_identity(&identity)?;
                 tracing::info!(cluster = identity.cluster_id, "every node of the list is new: beginning a cluster");

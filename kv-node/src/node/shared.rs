@@ -10,6 +10,7 @@ use kv_client::connection::NodePool;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
+use kv_proto::pb::admin::v1::DiskForecast;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use tokio::sync::Semaphore;
 
 use crate::access::caller::{Caller, Standing};
 use crate::access::strangers::Strangers;
+use crate::activity::Activity;
 use crate::admission::Admission;
 use crate::audit::Audit;
 use crate::catalog::current::CurrentCatalog;
@@ -83,6 +85,10 @@ pub struct NodeShared {
     pub editor: Editor,
     /// This node's clock.
     pub clock: Clock,
+    /// What it answered lately.
+    pub activity: Activity,
+    /// What becomes of its disk.
+    pub forecast: Mutex<Option<DiskForecast>>,
     /// Who did what here.
     pub audit: Audit,
     /// The keys of sealed tenants.

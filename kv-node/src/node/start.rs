@@ -30,9 +30,10 @@ use super::enter::Entry;
 use super::follow::{follow_catalog, follow_leaders, watch_clock};
 use super::loads::follow_loads;
 use super::shared::{DISK_READS_MAX, NodeShared};
-use super::tenants;
 use super::{Node, Owned};
+use super::{settings, tenants};
 use crate::access::strangers::Strangers;
+use crate::activity::Activity;
 use crate::admission::Admission;
 use crate::audit::Audit;
 use crate::audit::chain::Event;
@@ -217,6 +218,8 @@ impl Node {
         let changed = Arc::new(Notify::new());
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&leaders), Arc::clone(&changed));
         let shared = Arc::new(NodeShared {
+            activity: Activity::new(&config),
+            forecast: parking_lot::Mutex::default(),
             identity,
             config,
             started,
@@ -264,8 +267,7 @@ impl Node {
             shared.peers.clone(),
             Arc::clone(&changed),
         )
-        .replacing_after(shared.config.node_silence_max)
-        .merging_after(shared.config.merge_after)
+        .configured(Arc::clone(&shared.config))
         .showing(&shared.sight);
         self.controller.spawn(|cancel| controller.run(cancel));
         self.background.spawn(|cancel| follow_catalog(Arc::clone(shared), changed, cancel));
@@ -278,6 +280,7 @@ impl Node {
         let (host, current) = (Arc::clone(&shared.host), Arc::clone(&shared.current));
         self.background.spawn(|cancel| async move { host.follow_births(&current, &cancel).await });
         self.background.spawn(|cancel| tenants::follow(Arc::clone(shared), cancel));
+        self.background.spawn(|cancel| settings::follow(Arc::clone(shared), cancel));
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
         self.background.spawn(|cancel| announce(Arc::clone(shared), cancel));
         self.background.spawn(|cancel| look_for_members(Arc::clone(shared), cancel));

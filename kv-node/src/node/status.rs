@@ -42,6 +42,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         processor_seconds: process.processor_seconds,
         disk_total_bytes,
         disk_free_bytes,
+        disk_forecast: *shared.forecast.lock(),
         read_only: shared.is_read_only(),
         clock_offset_ms: furthest(&clocks),
         may_lead: may_not_lead.is_none(),

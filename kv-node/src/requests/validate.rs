@@ -47,6 +47,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     reserve: 0,
     seen_timestamp: 0,
     link: 0,
+    trace: None,
 };
 
 /// What `grpc-timeout` said.

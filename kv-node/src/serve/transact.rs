@@ -216,6 +216,7 @@ impl Server {
             let mut request = Request::Participate(request);
             let own = requests::header_mut(&mut request);
             (own.reserve, own.seen_timestamp, own.link) = (header.reserve, header.seen_timestamp, header.link);
+            own.trace.clone_from(&header.trace);
             self.prepare(request, part, by)
         });
         let answers = join_all(prepares).await;

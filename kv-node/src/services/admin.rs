@@ -12,6 +12,7 @@ mod audit;
 mod security;
 mod placement;
 mod backups;
+mod settings;
 mod loads;
 mod subjects;
 

@@ -16,7 +16,7 @@ use kv_proto::pb::v1::{
     BatchGetRequest, BatchGetResponse, BatchWriteRequest, BatchWriteResponse, CompareAndSetRequest,
     CompareAndSetResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, ListRoutesRequest,
     ListRoutesResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, ScanRequest, ScanResponse,
-    ScanStreamRequest, ScanStreamResponse, TakeSnapshotRequest, TakeSnapshotResponse, TransactRequest,
+    ScanStreamRequest, ScanStreamResponse, TakeSnapshotRequest, TakeSnapshotResponse, TraceContext, TransactRequest,
     TransactResponse, WatchRequest, WatchResponse,
 };
 use kv_raft::replica::{ProposeResult, ProposeResults};
@@ -70,6 +70,17 @@ fn caller<T>(request: &Request<T>) -> Caller {
     request.extensions().get().cloned().unwrap_or_default()
 }
 
+/// The call, under the name that its `traceparent` gives it.
+fn traced(request: Request<Call>) -> Call {
+    let (metadata, _, mut call) = request.into_parts();
+    if let Some(trace) =
+        metadata.get("traceparent").and_then(|text| TraceContext::from_traceparent(text.to_str().ok()?))
+    {
+        requests::header_mut(&mut call).trace = Some(Box::new(trace));
+    }
+    call
+}
+
 /// An answer of another kind than its call.
 fn mismatched() -> Status {
     ServiceError::Internal { why: "an answer of another kind".to_owned(), outcome: Outcome::Unknown }.into()
@@ -78,7 +89,7 @@ fn mismatched() -> Status {
 macro_rules! answer {
     ($api:ident, $request:ident, $kind:ident) => {{
         let (grpc, caller) = (grpc_timeout(&$request), caller(&$request));
-        match $api.server.call(&caller, Call::$kind($request.into_inner()), grpc).await? {
+        match $api.server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
             (Reply::$kind(response), permit) => {
                 let mut response = Response::new(response);
                 // Given back once the response is sent (unsent).

@@ -27,7 +27,7 @@ use super::store::LogStore;
 use super::writer::{Running, Writer};
 use crate::failpoint;
 use crate::failure::Failure;
-use crate::metrics::{RaftMetrics, Stage};
+use crate::metrics::RaftMetrics;
 
 /// How a log engine is opened.
 #[derive(Clone, Debug)]
@@ -266,8 +266,8 @@ impl LogEngine {
     }
 
     /// Counts synced writes among the stages of a request as well.
-    pub(crate) fn share_metrics(&self, metrics: &RaftMetrics) {
-        self.0.shared.metrics.share(metrics.stage(Stage::Fsync));
+    pub(crate) fn share_metrics(&self, metrics: &Arc<RaftMetrics>) {
+        self.0.shared.metrics.share(metrics);
     }
 
     /// Completes once storage has failed, with the reason: the process must end.

@@ -5,10 +5,13 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use kv_proto::pb::admin::v1::EventKind;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
+
+use crate::metrics::{RaftMetrics, Stage};
 
 /// Families of the log engine; one per process.
 #[derive(Debug)]
@@ -16,7 +19,7 @@ pub struct LogMetrics {
     pub(super) queue: Histogram,
     pub(super) fsync: Histogram,
     /// The same among the stages of a request, once they are known.
-    stage: OnceLock<Histogram>,
+    stages: OnceLock<Arc<RaftMetrics>>,
     pub(super) batch_entries: Histogram,
     pub(super) batch_bytes: Histogram,
     pub(super) entries: Counter,
@@ -53,14 +56,15 @@ impl LogMetrics {
     /// One synced write.
     pub(super) fn synced(&self, taken: Duration) {
         self.fsync.observe(taken.as_secs_f64());
-        if let Some(stage) = self.stage.get() {
-            stage.observe(taken.as_secs_f64());
+        if let Some(stages) = self.stages.get() {
+            stages.observe_duration(Stage::Fsync, taken);
+            stages.timeline.took(EventKind::SlowDisk, 0, taken);
         }
     }
 
     /// Counts synced writes here as well; the first one given stays.
-    pub(super) fn share(&self, stage: &Histogram) {
-        self.stage.get_or_init(|| stage.clone());
+    pub(super) fn share(&self, stages: &Arc<RaftMetrics>) {
+        self.stages.get_or_init(|| Arc::clone(stages));
     }
 
     /// Counts without being shown, for tests and offline commands.
@@ -71,7 +75,7 @@ impl LogMetrics {
         Arc::new(Self {
             queue: seconds(),
             fsync: seconds(),
-            stage: OnceLock::new(),
+            stages: OnceLock::new(),
             batch_entries: Histogram::new(exponential_buckets(1.0, 2.0, 17)),
             batch_bytes: Histogram::new(exponential_buckets(256.0, 4.0, 10)),
             entries: Counter::default(),

@@ -221,7 +221,7 @@ impl Replica {
             let Some(Ok(_turn)) = self.stopping.run_until_cancelled(self.context.checking.acquire()).await else {
                 return;
             };
-            let rate = self.context.timing.check_bytes_per_second;
+            let rate = self.context.check_rate();
             let mut pace = Pace { began: Instant::now(), bytes: 0, rate, stopping: self.stopping.clone() };
             let taken = crate::blocking::spawn_blocking(move || view.digest(&mut |bytes| pace.read(bytes))).await;
             match taken.map_err(|stopped| DataError::Failed(stopped.to_string())).and_then(|digest| digest) {

@@ -24,6 +24,7 @@ use crate::data_engine::{DataEngine, DataError};
 use crate::failure::Failure;
 use crate::log_store::LogEngine;
 use crate::metrics::RaftMetrics;
+use crate::timeline::Timeline;
 use crate::timing::Timing;
 use crate::transport::{Inbound, Transport};
 
@@ -60,6 +61,8 @@ pub(super) struct Shared {
     pub(super) cancel: CancellationToken,
     /// One checksum is computed at a time.
     pub(super) checking: tokio::sync::Semaphore,
+    /// Bytes that may be read for it each second.
+    check_rate: AtomicU64,
     replicas: RwLock<BTreeMap<ShardId, Registered>>,
     pub(super) surplus: Surplus,
     /// Bytes that went into the log since the process began.
@@ -96,6 +99,7 @@ impl RaftContext {
             transport,
             clock,
             metrics,
+            check_rate: timing.check_bytes_per_second.into(),
             timing,
             started: Instant::now(),
             cancel: CancellationToken::new(),
@@ -168,6 +172,18 @@ impl RaftContext {
     #[must_use]
     pub fn transport(&self) -> &Transport {
         &self.shared.transport
+    }
+
+    /// What requests may have waited for lately.
+    #[must_use]
+    pub fn timeline(&self) -> &Timeline {
+        &self.shared.metrics.timeline
+    }
+
+    /// Changes how many bytes a second are sent as snapshots, and read by checks that begin from now on.
+    pub fn set_rates(&self, snapshots: u64, checks: u64) {
+        self.shared.transport.set_snapshot_rate(snapshots);
+        self.shared.check_rate.store(checks, Ordering::Relaxed);
     }
 
     /// The node's clock.
@@ -270,6 +286,10 @@ impl Registered {
 }
 
 impl Shared {
+    pub(super) fn check_rate(&self) -> u64 {
+        self.check_rate.load(Ordering::Relaxed)
+    }
+
     pub(super) fn now_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }

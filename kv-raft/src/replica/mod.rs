@@ -385,6 +385,7 @@ impl Replica {
         }
         if leads(leader) {
             self.context.metrics.elections_won.inc();
+            self.context.metrics.timeline.elected(self.shard);
             let term = leader.map_or(0, |leader| leader.term);
             #[cfg(kv_sim)]
             crate::simulated::saw(self.shard, crate::simulated::Event::Leads { term });

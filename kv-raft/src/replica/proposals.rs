@@ -36,6 +36,7 @@ use super::{ProposeError, ReadError, Replica};
 use crate::command::{CommandBatch, EncodedCommand, Reply};
 use crate::failpoint;
 use crate::metrics::Stage;
+use crate::timeline::Passage;
 use crate::types::ShardRaft;
 
 /// Entries of one replica proposed at once. Consensus costs per entry, so commands had better wait for company than set
@@ -524,12 +525,18 @@ impl Replica {
                 ProposeError::Fatal(fatal.to_string())
             });
         }
-        let observed = async {
-            if committed.await.is_ok() {
-                self.context.metrics.observe(Stage::Commit, begun);
-            }
-        };
-        let (completed, ()) = tokio::join!(completed, observed);
+        let (completed, committed) = tokio::join!(completed, async { committed.await.map(|_| Instant::now()) });
+        if let Ok(committed) = committed {
+            let (metrics, shard, last_commit) = (&self.context.metrics, self.shard, self.last_commit());
+            metrics.observe_duration(Stage::Commit, committed - begun);
+            metrics.timeline.passed(Passage {
+                shard,
+                last_commit,
+                proposed: begun,
+                committed,
+                applied: Instant::now(),
+            });
+        }
         // The responder is only lost when consensus ends with the entry at hand.
         completed.map_err(|_| ProposeError::OutcomeUnknown)
     }

@@ -36,6 +36,7 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use kv_proto::ids::ShardId;
+use kv_proto::pb::admin::v1::EventKind;
 use kv_proto::timestamp::Timestamp;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
@@ -169,7 +170,9 @@ impl StateMachine {
                 responder.send(replies);
             }
         }
-        self.metrics.observe(Stage::Apply, started);
+        let taken = started.elapsed();
+        self.metrics.observe_duration(Stage::Apply, taken);
+        self.metrics.timeline.took(EventKind::SlowApply, self.shard.0, taken);
         Ok(())
     }
 

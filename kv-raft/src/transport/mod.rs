@@ -256,6 +256,10 @@ impl Transport {
         !is_full && self.alive(node)
     }
 
+    pub(crate) fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.inner.snapshots.set_rate(bytes_per_second);
+    }
+
     /// Tells the peers, with the next heartbeat, whether this node's disk is nearly full.
     pub(crate) fn set_full(&self, full: bool) {
         self.inner.full.store(full, Ordering::Relaxed);

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::Stream;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
+use kv_proto::pb::admin::v1::EventKind;
 use kv_proto::pb::raft::v1::{Frame, FrameKind};
 use openraft::base::{BoxFuture as RaftFuture, BoxStream};
 use openraft::errors::{
@@ -191,12 +192,14 @@ impl Connection {
         let body = messages::encode_append(request);
         let bytes = body.len();
         let observed = (!request.entries.is_empty()).then(|| Arc::clone(&self.inner.metrics));
-        let sent = Instant::now();
+        let (sent, node) = (Instant::now(), self.link.node());
         let answer = self.call(FrameKind::Append, body, within);
         let answer = async move {
             let answer = answer.await.map_err(error)?;
             if let Some(metrics) = observed {
-                metrics.observe(Stage::Replicate, sent);
+                let taken = sent.elapsed();
+                metrics.observe_duration(Stage::Replicate, taken);
+                metrics.timeline.took(EventKind::SlowFollower, node.0, taken);
             }
             decoded(messages::decode_appended(&answer))
         };

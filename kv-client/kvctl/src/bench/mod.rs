@@ -15,10 +15,10 @@ use futures::future::{LocalBoxFuture, Shared};
 use kv_load::{
     Chooser, ClusterTarget, Distribution, Mix, Plan, Report, RunError, Workload, load_keys_until, run_until,
 };
+use kv_view::human;
 
 use crate::context::{Context, client};
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 use crate::progress::Progress;
 use crate::stop;
 

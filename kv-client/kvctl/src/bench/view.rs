@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use kv_load::{Report, Stats};
+use kv_view::human;
 use serde_json::{Value, json};
 
-use crate::human;
 use crate::output::{Grid, Look, Text, Tone, toned};
 
 use super::BenchArgs;

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kv_view::human;
 use serde::de::{DeserializeSeed, SeqAccess, Visitor};
 use serde::{Deserialize as _, Deserializer};
 use serde_json::{Map, Value};
@@ -20,7 +21,6 @@ use super::record::{Feed, Record, Sink};
 use super::text::{END, Text};
 use crate::batch_format::{self, Encodings, Operation};
 use crate::exit::{Exit, Failure};
-use crate::human;
 use crate::input::Input;
 use crate::lifetime;
 use crate::lines::Lines;

@@ -16,11 +16,11 @@ use futures::future::LocalBoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use kv_client::{Batch, BatchResult};
 use kv_proto::limits::BATCH_BYTES_MAX;
+use kv_view::human;
 
 use super::record::Record;
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::human;
 
 /// Entries sent at a time: spread over the shards they fill a log entry of each.
 const GROUP_ENTRIES: usize = 2048;

@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use kv_view::human;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
@@ -14,7 +15,6 @@ use super::record::Sink;
 use crate::batch_format::Encodings;
 use crate::exit::Failure;
 use crate::file_format::TABLE;
-use crate::human;
 
 /// Reads all rows of a table.
 pub(super) fn read(

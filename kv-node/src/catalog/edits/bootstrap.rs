@@ -46,6 +46,7 @@ pub fn first_records(
         security: security.into(),
         next_access_id: 1,
         balance_paused: false,
+        settings: Vec::new(),
         next_backup_schedule_id: 1,
     }));
     change.put(Record::Keyspace(Keyspace {

@@ -90,7 +90,7 @@ impl Way {
 }
 
 impl AdminApi {
-    /// As [`Self::carried`], for calls of this service, which also have dry runs.
+    /// As [`Self::carried_or_dry`], for calls of this service.
     pub(super) async fn at_leader<M, T>(
         &self,
         request: Request<M>,
@@ -100,10 +100,20 @@ impl AdminApi {
     where
         M: Clone + Sync + Subject,
     {
+        self.carried_or_dry(request, decide, |leader, request| call(AdminServiceClient::new(leader), request)).await
+    }
+
+    /// As [`Self::carried`], for calls that also have dry runs.
+    pub(super) async fn carried_or_dry<M: Clone + Sync + Subject, T>(
+        &self,
+        request: Request<M>,
+        decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
+        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
+    ) -> Result<Response<T>, Status> {
         if self.is_dry(&request)? {
             return self.only_decided(request, decide, call).await;
         }
-        self.carried(request, decide, |leader, request| call(AdminServiceClient::new(leader), request)).await
+        self.carried(request, decide, call).await
     }
 
     /// Whether only the answer to a change is asked for, and nothing is to be done.
@@ -124,13 +134,12 @@ impl AdminApi {
         &self,
         request: Request<M>,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(AdminServiceClient<Channel>, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
     ) -> Result<Response<T>, Status>
     where
         M: Clone + Sync,
     {
         let way = Way { is_dry: true, ..Way::of(&request)? };
-        let call = |leader, request| call(AdminServiceClient::new(leader), request);
         let made = self.decided(&request.into_inner(), way, decide, call).await;
         made.map(|(answer, _)| Response::new(answer)).map_err(|error| self.explained(error))
     }

@@ -7,6 +7,7 @@ use futures::FutureExt as _;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::keys::{self, Layout};
+use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetBalanceResponse, ListLoadsRequest, ListLoadsResponse, MergeShardsRequest,
     MergeShardsResponse, SetBalanceRequest, SetBalanceResponse, SplitShardRequest, SplitShardResponse,
@@ -87,8 +88,8 @@ impl AdminApi {
         let decide = |records: &Records, _: &GetBalanceRequest| {
             Ok((Change::default(), outlook(records, sight.load().as_deref())))
         };
-        self.only_decided(request, decide, |mut leader, request| {
-            async move { leader.get_balance(request).await }.boxed()
+        self.only_decided(request, decide, |leader, request| {
+            async move { AdminServiceClient::new(leader).get_balance(request).await }.boxed()
         })
         .await
     }

@@ -10,7 +10,7 @@ use kv_proto::pb::admin::v1::{
     AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateBackupScheduleRequest, CreateKeyspaceRequest,
     DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest,
     MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest, RemoveReplicaRequest, SetBalanceRequest,
-    SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest,
+    SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest, UpdateSettingsRequest,
 };
 
 /// A request that changes the cluster.
@@ -66,5 +66,6 @@ subjects! {
     SetBalanceRequest "SetBalance": paused;
     CreateBackupScheduleRequest "CreateBackupSchedule": schedule;
     DeleteBackupScheduleRequest "DeleteBackupSchedule": name;
+    UpdateSettingsRequest "UpdateSettings": set reset;
     FinishUpgradeRequest "FinishUpgrade": ;
 }

@@ -118,6 +118,10 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
+    pub(super) fn set_rate(&self, bytes_per_second: u64) {
+        self.rate.set(bytes_per_second);
+    }
+
     pub(super) fn new(timing: &Timing) -> Self {
         Self {
             rate: Rate::new(timing.snapshot_bytes_per_second),

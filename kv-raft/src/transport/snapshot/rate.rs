@@ -2,19 +2,24 @@
 //!
 //! Not here: how many at once (send).
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 /// A rate in bytes per second that everyone who asks shares.
 pub(super) struct Rate {
-    bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
     free_at: Mutex<Instant>,
 }
 
 impl Rate {
     pub(super) fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second, free_at: Mutex::new(Instant::now()) }
+        Self { bytes_per_second: bytes_per_second.into(), free_at: Mutex::new(Instant::now()) }
+    }
+
+    pub(super) fn set(&self, bytes_per_second: u64) {
+        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Waits until that many bytes may pass.
@@ -26,10 +31,11 @@ impl Rate {
     }
 
     fn reserve(&self, bytes: usize, now: Instant) -> Duration {
-        if self.bytes_per_second == 0 {
+        let bytes_per_second = self.bytes_per_second.load(Ordering::Relaxed);
+        if bytes_per_second == 0 {
             return Duration::ZERO;
         }
-        let taken = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+        let taken = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         let mut free_at = self.free_at.lock();
         let starts = (*free_at).max(now);
         *free_at = starts + taken;

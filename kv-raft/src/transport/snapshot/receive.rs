@@ -11,6 +11,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use kv_proto::ids::{ExtentId, NodeId, ReplicaId, ShardId};
+use kv_proto::pb::admin::v1::EventKind;
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
 use kv_proto::pb::raft::v1::send_snapshot_response::Part as Answer;
 use kv_proto::pb::raft::v1::{
@@ -307,6 +308,7 @@ impl Receiving<'_> {
         let (extent, have) = (self.sink.extent(), self.have());
         let Self { inner, replica, mut arrival, sink } = self;
         let data = sink.finish(files).await.map_err(|error| Status::data_loss(error.to_string()))?;
+        let began = std::time::Instant::now();
         let mut installing = replica.install_snapshot(vote, meta, data);
         let installed = loop {
             tokio::select! {
@@ -320,6 +322,7 @@ impl Receiving<'_> {
             }
         };
         inner.metrics.snapshots_installed.inc();
+        inner.metrics.timeline.took(EventKind::Snapshot, 0, began.elapsed());
         Ok(installed)
     }
 }

@@ -3,6 +3,7 @@
 mod disk_space;
 mod security;
 
+use kv_proto::pb::admin::v1::ReplicaStatus;
 use kv_proto::pb::admin::v1::{PeerStatus, Replica, ReplicaLag, ReplicaRole, Shard};
 
 use super::*;

@@ -7,18 +7,19 @@
 //!   same are one finding;
 //! - no command is named that would make it worse: nodes that a quorum needs are never to be removed.
 //!
-//! Not here: how facts are gathered and findings printed (checkup).
+//! Not here: how facts are gathered and findings printed (kvctl, checkup; kv-web, summary).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_mirror::standby::Standby;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::admin::v1::{
     Action, ActionState, BackupSchedule, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState, NodeStatus,
-    ReplicaRole, ReplicaStatus, ShardListing,
+    ReplicaRole, ShardListing,
 };
 
+use crate::document::document;
 use crate::human;
+use crate::shards::leader_of;
 
 mod backups;
 mod disks;
@@ -33,55 +34,68 @@ mod standbys;
 mod tests;
 
 /// Why an endpoint did not answer that took too long.
-pub(crate) const NO_ANSWER_IN_TIME: &str = "no answer in time";
+pub const NO_ANSWER_IN_TIME: &str = "no answer in time";
 
 /// Where only the reader knows the address.
 const PLACE: &str = "HOST:PORT";
 
+/// Members that a new node is told of: any one will do.
+const SEEDS: usize = 5;
 /// An action that runs longer than this is worth a look; moving a large shard takes minutes.
 const ACTION_SLOW_MS: u64 = 10 * 60 * 1000;
 
 /// What was seen of a cluster at one time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Facts {
+pub struct Facts {
     /// The endpoints asked.
-    pub(crate) endpoints: Vec<Endpoint>,
+    pub endpoints: Vec<Endpoint>,
     /// As the catalog and the nodes themselves say.
-    pub(crate) nodes: Vec<NodeListing>,
+    pub nodes: Vec<NodeListing>,
     /// As the catalog says.
-    pub(crate) keyspaces: Vec<Keyspace>,
+    pub keyspaces: Vec<Keyspace>,
     /// As the catalog and the nodes that hold them say.
-    pub(crate) shards: Vec<ShardListing>,
+    pub shards: Vec<ShardListing>,
     /// The same a moment earlier, to tell a replica that catches up from one that stands still; may be empty.
-    pub(crate) earlier: Vec<ShardListing>,
+    pub earlier: Vec<ShardListing>,
     /// What the cluster did not answer, and why.
-    pub(crate) unanswered: Vec<String>,
+    pub unanswered: Vec<String>,
     /// Running and ended.
-    pub(crate) actions: Vec<Action>,
+    pub actions: Vec<Action>,
     /// None of a cluster that does not spread its load by itself.
-    pub(crate) balance: Option<GetBalanceResponse>,
+    pub balance: Option<GetBalanceResponse>,
     /// Of backups that the cluster makes by itself.
-    pub(crate) schedules: Vec<BackupSchedule>,
-    /// Keyspaces that are tied to those of another cluster, if there are any, or why they cannot be read.
-    pub(crate) standbys: Option<Result<Vec<Standby>, String>>,
+    pub schedules: Vec<BackupSchedule>,
+    /// Keyspaces that follow those of another cluster, if there are any, or why they cannot be read.
+    pub standbys: Option<Result<Vec<Standby>, String>>,
     /// When, in milliseconds since the epoch.
-    pub(crate) now_ms: u64,
+    pub now_ms: u64,
     /// The numbers by which scripts/cluster knows the nodes that it started, by address.
-    pub(crate) script_nodes: BTreeMap<String, u32>,
+    pub script_nodes: BTreeMap<String, u32>,
+}
+
+/// A keyspace that follows one of another cluster.
+#[derive(Clone, Debug)]
+pub struct Standby {
+    /// Its name.
+    pub name: String,
+    /// Where the other cluster is.
+    pub address: String,
+    /// Up to when changes have come; None before any did.
+    pub reached_ms: Option<u64>,
 }
 
 /// One address of `--endpoints`.
 #[derive(Clone, Debug)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     /// As given.
-    pub(crate) address: String,
+    pub address: String,
     /// The cluster it belongs to, or why it did not answer.
-    pub(crate) answer: Result<String, String>,
+    pub answer: Result<String, String>,
 }
 
 /// How bad it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Severity {
+pub enum Severity {
     /// Requests fail, or one more failure makes them fail.
     Critical,
     /// It works, but not as it should.
@@ -92,7 +106,7 @@ pub(crate) enum Severity {
 
 impl Severity {
     /// In one word.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
@@ -103,28 +117,46 @@ impl Severity {
 
 /// Something a person should know.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
+pub struct Finding {
     /// How bad.
-    pub(crate) severity: Severity,
+    pub severity: Severity,
     /// Stable name of the kind of problem, for programs.
-    pub(crate) problem: &'static str,
+    pub problem: &'static str,
     /// "node 3", "nodes 1 and 2", "shard 7", "shards 2, 3 and 4", "action 2", "cluster".
-    pub(crate) subject: String,
+    pub subject: String,
     /// If it is several nodes: each, as programs know it.
-    pub(crate) nodes: Vec<u64>,
+    pub nodes: Vec<u64>,
     /// What is wrong, in one or two sentences.
-    pub(crate) what: String,
+    pub what: String,
     /// What helps, most likely first.
-    pub(crate) help: Vec<Help>,
+    pub help: Vec<Help>,
 }
 
 /// A command, and when to use it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Help {
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, schemars::JsonSchema)]
+pub struct Help {
     /// When or why.
-    pub(crate) when: String,
+    pub when: String,
     /// To be pasted into a shell.
-    pub(crate) command: String,
+    pub command: String,
+}
+
+document! {
+    /// What is wrong, worst first.
+    DiagnosisView(findings: &[Finding]) {
+        healthy: bool = !has_problems(findings),
+        findings: Vec<FindingView> = findings.iter().flat_map(Finding::views).collect(),
+    }
+
+    /// Something a person should know.
+    FindingView(finding: &Finding, subject: String) {
+        /// critical, warning or note.
+        severity: &'static str = finding.severity.name(),
+        problem: &'static str = finding.problem,
+        subject: String = subject,
+        what: String = finding.what.clone(),
+        help: Vec<Help> = finding.help.clone(),
+    }
 }
 
 fn help(when: impl Into<String>, command: impl Into<String>) -> Help {
@@ -136,6 +168,13 @@ fn finding(severity: Severity, problem: &'static str, subject: impl Into<String>
 }
 
 impl Finding {
+    /// Programs look for a node by its name, so each has a finding of its own.
+    pub fn views(&self) -> Vec<FindingView> {
+        let each = self.nodes.iter().map(|node| format!("node {node}"));
+        let subjects: Vec<_> = if self.nodes.is_empty() { vec![self.subject.clone()] } else { each.collect() };
+        subjects.into_iter().map(|subject| FindingView::of(self, subject)).collect()
+    }
+
     fn of_nodes(self, ids: &[u64]) -> Self {
         Self { subject: human::nodes(ids), nodes: ids.to_vec(), ..self }
     }
@@ -151,12 +190,13 @@ impl Finding {
 }
 
 /// What is wrong, worst first.
-pub(crate) fn diagnose(facts: &Facts) -> Vec<Finding> {
+pub fn diagnose(facts: &Facts) -> Vec<Finding> {
     let picture = Picture::new(facts);
     let mut findings = endpoints(&picture);
     findings.extend(catalog(&picture));
     if !facts.nodes.is_empty() {
         findings.extend(disks::findings(&picture));
+        findings.extend(disks::filling(&picture));
         findings.extend(nodes::findings(&picture));
         findings.extend(distance::findings(&picture));
         findings.extend(security::findings(&picture));
@@ -171,7 +211,7 @@ pub(crate) fn diagnose(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Whether any finding is more than a note.
-pub(crate) fn has_problems(findings: &[Finding]) -> bool {
+pub fn has_problems(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| finding.severity < Severity::Note)
 }
 
@@ -226,7 +266,7 @@ impl<'a> Picture<'a> {
     /// How to start a new node at these addresses.
     fn join(&self, address: &str, http: &str) -> String {
         let living = self.nodes.values().filter(|(_, status)| status.is_some()).map(|(node, _)| node.address.as_str());
-        let members: Vec<&str> = living.filter(|member| *member != address).collect();
+        let members: Vec<&str> = living.filter(|member| *member != address).take(SEEDS).collect();
         format!("kv-node --data-dir EMPTY-FOLDER --listen {address} --http-listen {http} --join {}", members.join(","))
     }
 
@@ -288,16 +328,6 @@ impl<'a> Picture<'a> {
 
 fn replicas_of(listing: &ShardListing) -> impl Iterator<Item = &kv_proto::pb::admin::v1::Replica> {
     listing.shard.iter().flat_map(|shard| &shard.replicas)
-}
-
-/// The replica that leads, by what the replicas that answered say; of several, the one with the highest term.
-pub(crate) fn leader_of(listing: &ShardListing) -> Option<&ReplicaStatus> {
-    listing.replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
-}
-
-/// Whether a shard has a leader that no majority answers.
-pub(crate) fn lacks_quorum(listing: &ShardListing) -> bool {
-    leader_of(listing).is_some_and(|leader| leader.no_quorum)
 }
 
 fn endpoints(picture: &Picture<'_>) -> Vec<Finding> {
@@ -386,7 +416,7 @@ fn actions(picture: &Picture<'_>) -> Vec<Finding> {
         let id = action.action_id;
         let what = format!(
             "action {id} ({} of shard {}) {why}; it stands at {} % ({})",
-            crate::action::kind_name(action.kind()),
+            crate::actions::kind_name(action.kind()),
             action.shard_id,
             action.percent,
             if action.progress.is_empty() { "no progress reported" } else { &action.progress },

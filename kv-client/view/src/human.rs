@@ -1,27 +1,27 @@
 //! Numbers for people: sizes, durations, counts, rates.
 //!
-//! Not here: keys and values (values).
+//! Not here: keys and values (text).
 
 use std::time::Duration;
 
 use bytesize::ByteSize;
-pub(crate) use kv_proto::words::{list, nodes};
+pub use kv_proto::words::{list, nodes};
 
 /// What stands where there is nothing to say.
-pub(crate) const NOTHING: &str = "-";
+pub const NOTHING: &str = "-";
 
 /// `14.2 MiB`.
-pub(crate) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
 }
 
 /// The same of what lies in files: nodes see 0 while all is in memory, or too little to be estimated.
-pub(crate) fn size_on_disk(bytes: u64) -> String {
+pub fn size_on_disk(bytes: u64) -> String {
     if bytes == 0 { NOTHING.to_owned() } else { size(bytes) }
 }
 
 /// The two largest units: `3d 4h`, `12m 5s`, `850ms`.
-pub(crate) fn duration(duration: Duration) -> String {
+pub fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     if days > 0 {
@@ -45,8 +45,13 @@ pub(crate) fn duration(duration: Duration) -> String {
     }
 }
 
+/// The same of microseconds.
+pub fn micros(micros: u64) -> String {
+    duration(Duration::from_micros(micros))
+}
+
 /// What is left of a time, rounded up: all of it a moment after it began.
-pub(crate) fn left(left: Duration) -> String {
+pub fn left(left: Duration) -> String {
     let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
     let shown: u64 = match ms {
         10_000.. => 1000,
@@ -57,22 +62,22 @@ pub(crate) fn left(left: Duration) -> String {
 }
 
 /// The same for a number of seconds as processes count them.
-pub(crate) fn seconds(seconds: f64) -> String {
+pub fn seconds(seconds: f64) -> String {
     Duration::try_from_secs_f64(seconds).map_or_else(|_| NOTHING.to_owned(), duration)
 }
 
 /// `1 shard`, `2 shards`.
-pub(crate) fn count(number: usize, noun: &str) -> String {
+pub fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", grouped(number as u64)) }
 }
 
 /// `1 entry`, `2,000 entries`.
-pub(crate) fn entries(number: u64) -> String {
+pub fn entries(number: u64) -> String {
     format!("{} {}", grouped(number), if number == 1 { "entry" } else { "entries" })
 }
 
 /// `12,345,678`.
-pub(crate) fn grouped(number: u64) -> String {
+pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (position, digit) in digits.chars().enumerate() {
@@ -86,22 +91,22 @@ pub(crate) fn grouped(number: u64) -> String {
 
 /// What is left of a measure without its fraction.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-pub(crate) fn whole(number: f64) -> u64 {
+pub fn whole(number: f64) -> u64 {
     number.round() as u64
 }
 
 /// So many a second: `12,345`, or `0.3` where little happens.
-pub(crate) fn rate(rate: f64) -> String {
+pub fn rate(rate: f64) -> String {
     if (0.05..10.0).contains(&rate) { format!("{rate:.1}") } else { grouped(whole(rate)) }
 }
 
 /// `71 %`, of a part of 1.
-pub(crate) fn percent(part: f64) -> String {
+pub fn percent(part: f64) -> String {
     format!("{} %", whole(100.0 * part))
 }
 
 /// `shard 7`, `shards 2, 4 and 6`, `shards 2 to 9`; ids ascend.
-pub(crate) fn shards(ids: &[u64]) -> String {
+pub fn shards(ids: &[u64]) -> String {
     match ids {
         [only] => format!("shard {only}"),
         [first, .., last] if ids.len() > 2 && last - first + 1 == ids.len() as u64 => {
@@ -112,18 +117,18 @@ pub(crate) fn shards(ids: &[u64]) -> String {
 }
 
 /// Milliseconds since the epoch, now.
-pub(crate) fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// How long ago a moment in milliseconds since the epoch was.
-pub(crate) fn age(now_ms: u64, then_ms: u64) -> String {
+pub fn age(now_ms: u64, then_ms: u64) -> String {
     if then_ms == 0 { NOTHING.to_owned() } else { duration(Duration::from_millis(now_ms.saturating_sub(then_ms))) }
 }
 
 /// A moment in milliseconds since the epoch, in UTC.
-pub(crate) fn moment(ms: u64) -> String {
+pub fn moment(ms: u64) -> String {
     let time = std::time::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
     time.map_or_else(|| NOTHING.to_owned(), |time| humantime::format_rfc3339_millis(time).to_string())
 }

@@ -16,6 +16,9 @@ const USED_FRACTION: u64 = 10;
 /// Nodes on one disk are asked at almost the same time: what they see free differs by less than this part of the disk.
 const SAME_FRACTION: u64 = 100;
 
+/// Time to order a disk or a machine.
+const DAYS_AHEAD: u32 = 14;
+
 /// How short of room a node is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shortage {
@@ -64,6 +67,20 @@ pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
         }
     }
     all.iter().map(|short| finding_of(picture, short)).collect()
+}
+
+/// Disks that have room today, and will not for long.
+pub(super) fn filling(picture: &Picture<'_>) -> Vec<Finding> {
+    let found = picture.nodes.iter().filter_map(|(&id, &(_, status))| {
+        let status = status.filter(|status| !status.read_only)?;
+        let forecast =
+            status.disk_forecast.filter(|forecast| forecast.days_min.is_some_and(|days| days <= DAYS_AHEAD))?;
+        let (daily, when) = (human::size(forecast.bytes_per_day.unsigned_abs()), crate::nodes::forecast(status));
+        let what = format!("the disk of {} fills by {daily} a day, and is {when}", picture.name(id));
+        let found = finding(Severity::Warning, "disk-filling", "", what).of_nodes(&[id]);
+        Some(found.help("see what is large", "kvctl shard list").help("add a node", picture.add_node()))
+    });
+    found.collect()
 }
 
 fn is_one_disk(one: &NodeStatus, other: &NodeStatus) -> bool {

@@ -90,7 +90,7 @@ impl Shards {
     fn new(listings: &[&ShardListing]) -> Self {
         let ids: Vec<u64> = listings.iter().filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
         let keyspaces: std::collections::BTreeSet<String> =
-            listings.iter().map(|listing| crate::values::show(listing.keyspace.as_bytes()).to_string()).collect();
+            listings.iter().map(|listing| crate::text::show(listing.keyspace.as_bytes()).to_string()).collect();
         let keyspaces: Vec<String> = keyspaces.into_iter().collect();
         let noun = if keyspaces.len() == 1 { "keyspace" } else { "keyspaces" };
         let title = format!("{} of {noun} {}", human::shards(&ids), human::list(&keyspaces));
@@ -248,7 +248,7 @@ fn wrong_replicas(picture: &Picture<'_>, listing: &ShardListing, shard: &Shard) 
         let id = shard.shard_id;
         let what = format!(
             "the replica of shard {id} of keyspace {} on {} differs from the majority: it serves nothing and is being replaced",
-            crate::values::show(listing.keyspace.as_bytes()),
+            crate::text::show(listing.keyspace.as_bytes()),
             picture.name(status.node_id)
         );
         finding(Severity::Warning, "replica-wrong", format!("shard {id}"), what)
@@ -264,7 +264,7 @@ fn wrong_replicas(picture: &Picture<'_>, listing: &ShardListing, shard: &Shard) 
 fn old_lock(listing: &ShardListing, shard: &Shard) -> Option<Finding> {
     let lock = leader_of(listing)?.oldest_lock.as_ref().filter(|lock| lock.age_ms >= OLD_LOCK_MS)?;
     let (id, age) = (shard.shard_id, human::duration(Duration::from_millis(lock.age_ms)));
-    let (keyspace, shards) = (crate::values::show(listing.keyspace.as_bytes()), human::shards(&lock.shard_ids));
+    let (keyspace, shards) = (crate::text::show(listing.keyspace.as_bytes()), human::shards(&lock.shard_ids));
     let what = format!(
         "keys in shard {id} of keyspace {keyspace} are locked by a transaction over {shards} that was begun {age} ago: it ends once \
          all of them have a leader that a majority answers"
@@ -342,7 +342,7 @@ fn keyspaces(picture: &Picture<'_>) -> Vec<Finding> {
             KeyspaceState::Deleting => "deleted",
             KeyspaceState::Ready | KeyspaceState::Unspecified => return None,
         };
-        let name = crate::values::show(keyspace.name.as_bytes());
+        let name = crate::text::show(keyspace.name.as_bytes());
         let what = format!("keyspace {name} is still being {doing}");
         let found = finding(Severity::Note, "keyspace-unfinished", format!("keyspace {name}"), what);
         Some(found.help("see how far it is", "kvctl keyspace list"))

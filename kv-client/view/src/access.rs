@@ -1,0 +1,147 @@
+//! Users, roles, keys of programs, tenants.
+
+use std::collections::BTreeMap;
+
+use kv_proto::pb::access::v1::{
+    EraseTenantResponse, GetCallerResponse, Grant, Key, NamedGrant, NodeAudit, Role, SecurityMode, TenantListing, User,
+    Verb,
+};
+
+use crate::document::document;
+use crate::text;
+
+/// Names of keyspaces by their ids.
+pub type Names = BTreeMap<u32, String>;
+
+const VERBS: [(&str, Verb); 5] = [
+    ("read", Verb::Read),
+    ("write", Verb::Write),
+    ("observe", Verb::Observe),
+    ("operate", Verb::Operate),
+    ("manage", Verb::Manage),
+];
+
+/// Reads `VERBS[:KEYSPACE[:PREFIX]]`.
+pub fn parse_grant(text: &str) -> Result<NamedGrant, String> {
+    let mut parts = text.splitn(3, ':');
+    let verbs = parts.next().unwrap_or_default().split(',').map(|word| {
+        let known = VERBS.iter().find(|(name, _)| *name == word.trim());
+        known.map(|(_, verb)| i32::from(*verb)).ok_or_else(|| {
+            format!("{word:?} is none of read, write, observe, operate, manage; a grant is VERBS[:KEYSPACE[:PREFIX]]")
+        })
+    });
+    Ok(NamedGrant {
+        verbs: verbs.collect::<Result<_, _>>()?,
+        keyspace: parts.next().unwrap_or_default().to_owned(),
+        prefix: parts.next().unwrap_or_default().as_bytes().to_vec().into(),
+    })
+}
+
+/// What a grant allows.
+pub fn verbs(grant: &Grant) -> Vec<&'static str> {
+    VERBS.iter().filter(|(_, verb)| grant.verbs.contains(&i32::from(*verb))).map(|(name, _)| *name).collect()
+}
+
+/// Where it does, if not everywhere.
+pub fn keyspace(grant: &Grant, names: &Names) -> String {
+    names.get(&grant.keyspace_id).cloned().unwrap_or_else(|| format!("#{}", grant.keyspace_id))
+}
+
+/// A grant in words.
+pub fn describe(grant: &Grant, names: &Names) -> String {
+    let verbs = verbs(grant).join(", ");
+    let keys =
+        if grant.prefix.is_empty() { String::new() } else { format!(" keys with {}", text::show(&grant.prefix)) };
+    match grant.keyspace_id {
+        0 if keys.is_empty() => format!("{verbs} everywhere"),
+        0 => format!("{verbs}{keys} in all keyspaces"),
+        _ => format!("{verbs}{keys} in {}", keyspace(grant, names)),
+    }
+}
+
+/// As the mode is written.
+pub fn mode_name(mode: SecurityMode) -> &'static str {
+    match mode {
+        SecurityMode::Unspecified | SecurityMode::Open => "open",
+        SecurityMode::Started => "started",
+        SecurityMode::Required => "required",
+    }
+}
+
+document! {
+    /// Who the caller is to the cluster.
+    CallerView(found: &GetCallerResponse, names: &Names) {
+        /// user, operator or anyone.
+        kind: String = found.kind.clone(),
+        name: String = found.name.clone(),
+        roles: Vec<String> = found.roles.clone(),
+        expires_ms: u64 = found.expires_ms,
+        grants: Vec<GrantView> = found.grants.iter().map(|grant| GrantView::of(grant, names)).collect(),
+        /// open, started or required.
+        security: &'static str = mode_name(found.mode()),
+    }
+
+    /// A user.
+    UserView(user: &User) {
+        name: String = user.name.clone(),
+        roles: Vec<String> = user.roles.clone(),
+        has_password: bool = !user.password_hash.is_empty(),
+        keys: usize = user.keys.len(),
+    }
+
+    /// A role.
+    RoleView(role: &Role, names: &Names) {
+        name: String = role.name.clone(),
+        grants: Vec<GrantView> = role.grants.iter().map(|grant| GrantView::of(grant, names)).collect(),
+    }
+
+    /// What a role allows.
+    GrantView(grant: &Grant, names: &Names) {
+        verbs: Vec<&'static str> = verbs(grant),
+        /// Null: all.
+        keyspace: Option<String> = (grant.keyspace_id != 0).then(|| keyspace(grant, names)),
+        prefix: String = text::show(&grant.prefix),
+    }
+
+    /// A key of a program, without its secret part.
+    ApiKeyView(user: &User, key: &Key) {
+        user: String = user.name.clone(),
+        id: String = key.key_id.clone(),
+        note: String = key.note.clone(),
+        created_ms: u64 = key.created_ms,
+        expires_ms: u64 = key.expires_ms,
+    }
+
+    /// A group of keyspaces with limits.
+    TenantView(listing: &TenantListing) where tenant = listing.tenant.clone().unwrap_or_default(); {
+        name: String = tenant.name.clone(),
+        sealed: bool = tenant.is_sealed,
+        erased: bool = tenant.is_erased,
+        keys: Vec<u32> = tenant.key_ids.clone(),
+        keyspaces: Vec<String> = listing.keyspaces.clone(),
+        operations_per_second: QuotaView = QuotaView::of(tenant.operations_per_second, listing.used_operations_per_second),
+        bytes: QuotaView = QuotaView::of(tenant.bytes, listing.used_bytes),
+        connections: QuotaView = QuotaView::of(tenant.connections, listing.used_connections),
+    }
+
+    /// A limit, 0 for none, and what is used.
+    QuotaView(limit: u64, used: u64) {
+        limit: u64 = limit,
+        used: u64 = used,
+    }
+
+    /// Where the keys of a tenant were destroyed.
+    ErasureView(name: &str, erased: &EraseTenantResponse) {
+        tenant: String = name.to_owned(),
+        r#final: bool = erased.unreached_node_ids.is_empty(),
+        confirmed_nodes: Vec<u64> = erased.confirmed_node_ids.clone(),
+        missing_nodes: Vec<u64> = erased.unreached_node_ids.clone(),
+    }
+
+    /// Whether a node's audit log is as it was written.
+    AuditView(node: &NodeAudit) {
+        node: u64 = node.node_id,
+        lines: u64 = node.lines,
+        wrong: String = node.wrong.clone(),
+    }
+}

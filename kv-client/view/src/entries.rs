@@ -1,0 +1,44 @@
+//! Keys with their values, and their changes.
+
+use kv_proto::ids::LeaseId;
+use kv_proto::pb::v1::{KeyChange, KeyValue};
+use kv_proto::timestamp::Timestamp;
+
+use crate::document::document;
+use crate::text::{binary, utf8};
+
+document! {
+    /// A key: as text, or in base64 if it is not UTF-8.
+    KeyView(key: &[u8]) {}.optional {
+        key: String = utf8(key),
+        key_base64: String = binary(key),
+    }
+
+    /// A key with its value.
+    EntryView(entry: &KeyValue, with_value: bool) where value = with_value.then_some(entry.value.as_ref()); {
+        #[serde(flatten)]
+        key: KeyView = KeyView::of(&entry.key),
+        /// The commit timestamp of its last write: a number of 64 bits.
+        version: String = entry.commit_timestamp.to_string(),
+        written_ms: u64 = Timestamp(entry.commit_timestamp).millis(),
+    }.optional {
+        value: String = value.and_then(utf8),
+        value_base64: String = value.and_then(binary),
+        /// For how long it still exists.
+        ttl_ms: u64 = entry.ttl_ms,
+        /// The lease that it lives as long as.
+        lease: String = (entry.lease_id != 0).then(|| LeaseId(entry.lease_id).to_string()),
+    }
+
+    /// What became of a key.
+    ChangeView(change: &KeyChange, with_value: bool, with_previous: bool) {
+        /// put or delete.
+        change: &'static str = if change.deleted { "delete" } else { "put" },
+        #[serde(flatten)]
+        entry: EntryView = EntryView::of(&change.entry.clone().unwrap_or_default(), with_value && !change.deleted),
+    }.optional {
+        /// Null if it did not exist.
+        previous: Option<EntryView> =
+            with_previous.then(|| change.previous.as_ref().map(|before| EntryView::of(before, with_value))),
+    }
+}

@@ -1,0 +1,51 @@
+//! Keyspaces.
+
+use kv_proto::pb::access::v1::AuditLevel;
+use kv_proto::pb::admin::v1::{KeyspaceKind, KeyspaceListing, KeyspaceState, SplitMode};
+
+use crate::document::document;
+
+/// `hash` or `range`.
+pub fn kind_name(kind: KeyspaceKind) -> &'static str {
+    match kind {
+        KeyspaceKind::Hash => "hash",
+        KeyspaceKind::Range => "range",
+        KeyspaceKind::Unspecified => "unknown",
+    }
+}
+
+/// In one word.
+pub fn state_word(state: KeyspaceState) -> &'static str {
+    match state {
+        KeyspaceState::Creating => "creating",
+        KeyspaceState::Ready => "ready",
+        KeyspaceState::Deleting => "deleting",
+        KeyspaceState::Unspecified => "unknown",
+    }
+}
+
+document! {
+    /// A named set of keys with its own policy.
+    KeyspaceView(listing: &KeyspaceListing) where keyspace = listing.keyspace.clone().unwrap_or_default(); {
+        keyspace_id: u32 = keyspace.keyspace_id,
+        name: String = keyspace.name.clone(),
+        replicas: u32 = keyspace.replicas,
+        retention_seconds: u64 = keyspace.retention_seconds,
+        epoch: u64 = keyspace.epoch,
+        max_age_seconds: u64 = keyspace.max_age_seconds,
+        tenant_id: u64 = keyspace.tenant_id,
+        split_bytes: u64 = keyspace.split_bytes,
+        leader_zones: Vec<String> = keyspace.leader_zones.clone(),
+        /// hash or range.
+        kind: &'static str = kind_name(keyspace.kind()),
+        shards: u32 = listing.shards,
+        /// creating, ready or deleting.
+        state: &'static str = state_word(keyspace.state()),
+        audit: &'static str = match keyspace.audit() {
+            AuditLevel::Unspecified | AuditLevel::Off => "off",
+            AuditLevel::Writes => "writes",
+            AuditLevel::All => "all",
+        },
+        split: &'static str = if keyspace.split() == SplitMode::Off { "off" } else { "auto" },
+    }
+}

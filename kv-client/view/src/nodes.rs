@@ -1,0 +1,115 @@
+//! Nodes: what the catalog says of them, and what they say of themselves.
+
+use kv_proto::pb::admin::v1::{DiskForecast, Node, NodeListing, NodeState, NodeStatus, PeerStatus, ReplicaStatus};
+
+use crate::document::document;
+use crate::human;
+
+/// In one word.
+pub fn state_word(state: NodeState) -> &'static str {
+    match state {
+        NodeState::Active => "active",
+        NodeState::Draining => "draining",
+        NodeState::Drained => "drained",
+        NodeState::Removed => "removed",
+        NodeState::Lost => "lost",
+        NodeState::Unspecified => "unknown",
+    }
+}
+
+/// How many of them lead and are answered by a majority.
+pub fn leaders(replicas: &[ReplicaStatus]) -> usize {
+    replicas.iter().filter(|replica| replica.role == "leader" && !replica.no_quorum).count()
+}
+
+/// When a disk is full if it goes on as it did: `full in 30 to 70 days`.
+pub fn forecast(status: &NodeStatus) -> String {
+    match status.disk_forecast.map(|forecast| (forecast.days_min, forecast.days_max)) {
+        None => "known after a day".to_owned(),
+        Some((None, _)) => "not filling".to_owned(),
+        Some((Some(366..), _)) => "room for over a year".to_owned(),
+        Some((Some(least), None)) => format!("full in {} or later", human::count(least as usize, "day")),
+        Some((Some(least), Some(most))) if least == most => format!("full in {}", human::count(most as usize, "day")),
+        Some((Some(least), Some(most))) => format!("full in {least} to {most} days"),
+    }
+}
+
+document! {
+    /// A node as the catalog has it.
+    NodeRecordView(node: &Node) {
+        node: u64 = node.node_id,
+        address: String = node.address.clone(),
+        http_address: String = node.http_address.clone(),
+        joined_ms: u64 = node.joined_ms,
+        zone: String = node.zone.clone(),
+        /// active, draining, drained, removed or lost.
+        state: &'static str = state_word(node.state()),
+        weight: f64 = f64::from(if node.weight == 0 { 100 } else { node.weight }) / 100.0,
+    }
+
+    /// A node, with what it says of itself if it answers.
+    NodeView(listing: &NodeListing, with_replicas: bool) where status = listing.status.as_ref(); {
+        #[serde(flatten)]
+        record: NodeRecordView = NodeRecordView::of(&listing.node.clone().unwrap_or_default()),
+        answers: bool = status.is_some(),
+    }.optional {
+        status: NodeStatusView = status.map(NodeStatusView::of),
+        unreachable_reason: String = status.is_none().then(|| listing.unreachable_reason.clone()),
+        replicas: Vec<HeldView> =
+            status.filter(|_| with_replicas).map(|status| status.replicas.iter().map(HeldView::of).collect()),
+    }
+
+    /// What a node says of itself.
+    NodeStatusView(status: &NodeStatus) {
+        version: String = status.version.clone(),
+        pid: u64 = status.pid,
+        data_dir: String = status.data_dir.clone(),
+        uptime_seconds: u64 = status.uptime_seconds,
+        resident_bytes: u64 = status.resident_bytes,
+        processor_seconds: f64 = status.processor_seconds,
+        disk_total_bytes: u64 = status.disk_total_bytes,
+        disk_free_bytes: u64 = status.disk_free_bytes,
+        disk_free_min_bytes: u64 = status.disk_free_min_bytes,
+        read_only: bool = status.read_only,
+        clock_offset_ms: i64 = status.clock_offset_ms,
+        may_lead: bool = status.may_lead,
+        may_not_lead_reason: String = status.may_not_lead_reason.clone(),
+        catalog_version: String = status.catalog_version.to_string(),
+        leaders: usize = leaders(&status.replicas),
+        replica_count: usize = status.replicas.len(),
+        peers: Vec<PeerView> = status.peers.iter().map(PeerView::of).collect(),
+    }.optional {
+        disk_forecast: ForecastView = status.disk_forecast.map(ForecastView::of),
+    }
+
+    /// In how many days a disk takes no more writes if it goes on as it did; null: never.
+    ForecastView(forecast: DiskForecast) {
+        bytes_per_day: i64 = forecast.bytes_per_day,
+        days_min: Option<u32> = forecast.days_min,
+        days_max: Option<u32> = forecast.days_max,
+    }
+
+    /// How a node reaches another one.
+    PeerView(peer: &PeerStatus) {
+        node: u64 = peer.node_id,
+        connected: bool = peer.connected,
+        last_heard_ms: u64 = peer.last_heard_ms,
+        round_trip_us: u64 = peer.round_trip_us,
+    }
+
+    /// A replica that a node holds.
+    HeldView(replica: &ReplicaStatus) {
+        shard: u64 = replica.shard_id,
+        replica: u64 = replica.replica_id,
+        role: String = replica.role.clone(),
+        no_quorum: bool = replica.no_quorum,
+        term: u64 = replica.term,
+        last_index: u64 = replica.last_index,
+        committed_index: u64 = replica.committed_index,
+        applied_index: u64 = replica.applied_index,
+        durable_index: u64 = replica.durable_index,
+        purged_index: u64 = replica.purged_index,
+        data_bytes: u64 = replica.data_bytes,
+        hibernated: bool = replica.hibernated,
+    }
+}

@@ -1,0 +1,37 @@
+//! Backups that the cluster makes by itself.
+
+use kv_proto::pb::admin::v1::BackupSchedule;
+
+use crate::document::document;
+
+/// The first of a schedule's moments after its last good backup began. If it is past, that backup is being made, or fails.
+pub fn next_backup_ms(schedule: &BackupSchedule) -> u64 {
+    let done_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms);
+    let every_ms = schedule.every_seconds.saturating_mul(1000).max(1);
+    let after = |passed: u64| (done_ms - passed % every_ms).saturating_add(every_ms);
+    done_ms.checked_sub(schedule.first_ms).map_or(schedule.first_ms, after)
+}
+
+document! {
+    /// A schedule of backups, and what became of it.
+    ScheduleView(schedule: &BackupSchedule) where state = schedule.state.clone().unwrap_or_default(); {
+        name: String = schedule.name.clone(),
+        target: String = schedule.target.clone(),
+        keyspaces: Vec<String> = schedule.keyspaces.clone(),
+        first_ms: u64 = schedule.first_ms,
+        every_seconds: u64 = schedule.every_seconds,
+        full_every_seconds: u64 = schedule.full_every_seconds,
+        keep_seconds: u64 = schedule.keep_seconds,
+        bytes_per_second: u64 = schedule.bytes_per_second,
+        archive: bool = schedule.archive,
+        users: bool = schedule.users,
+        next_backup_ms: u64 = next_backup_ms(schedule),
+        last_backup: String = state.done_id.clone(),
+        last_backup_ms: u64 = state.done_ms,
+        last_try_ms: u64 = state.tried_ms,
+        node_id: u64 = state.node_id,
+        failure: String = state.failure.clone(),
+        archived_ms: u64 = state.archived_ms,
+        archive_failure: String = state.archive_failure.clone(),
+    }
+}

@@ -1,0 +1,206 @@
+//! Shards: range, leader, replicas, lag.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::keys::{self, Layout};
+use kv_proto::pb::admin::v1::{
+    CheckShardResponse, Keyspace, KeyspaceKind, Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing,
+};
+use kv_proto::slot::SLOTS;
+
+use crate::document::document;
+use crate::text::{self, binary, utf8};
+
+/// Kind of each keyspace by id.
+pub type Kinds = BTreeMap<u32, KeyspaceKind>;
+
+/// Characters of a key in a range.
+const KEY_SHOWN: usize = 24;
+
+/// Of these keyspaces, and of the catalog's own.
+pub fn kinds<'a>(keyspaces: impl IntoIterator<Item = &'a Keyspace>) -> Kinds {
+    let known = keyspaces.into_iter().map(|keyspace| (keyspace.keyspace_id, keyspace.kind()));
+    [(SYSTEM_KEYSPACE.0, KeyspaceKind::Range)].into_iter().chain(known).collect()
+}
+
+fn layout(shard: &Shard, kinds: &Kinds) -> Layout {
+    match kinds.get(&shard.keyspace_id) {
+        Some(KeyspaceKind::Hash) => Layout::Hash,
+        Some(KeyspaceKind::Range | KeyspaceKind::Unspecified) | None => Layout::Range,
+    }
+}
+
+/// Where a shard is cut in two: the new one begins there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cut {
+    /// In a hash keyspace.
+    Slot(u16),
+    /// In a range keyspace.
+    Key(Bytes),
+}
+
+impl Cut {
+    /// From its encoded key; None if that or its keyspace is not known.
+    pub fn of(encoded: &Bytes, kinds: &Kinds) -> Option<Self> {
+        let keyspace = u32::from_be_bytes(*encoded.first_chunk()?);
+        match kinds.get(&keyspace)? {
+            KeyspaceKind::Hash => keys::slot_of(encoded).map(|slot| Self::Slot(slot.get())),
+            KeyspaceKind::Range | KeyspaceKind::Unspecified => keys::decode(Layout::Range, encoded).map(Self::Key),
+        }
+    }
+}
+
+/// First and last slot of a shard of a hash keyspace.
+fn slots(shard: &Shard) -> (u16, u16) {
+    let first = keys::slot_of(&shard.start).map_or(0, |slot| slot.get());
+    let last = keys::slot_of(&shard.end).map_or(SLOTS - 1, |slot| slot.get().saturating_sub(1));
+    (first, last)
+}
+
+/// The user key of a bound; None where the keyspace begins or ends.
+fn bound(encoded: &Bytes, keyspace: u32) -> Option<Bytes> {
+    let inside = encoded.starts_with(&keyspace.to_be_bytes());
+    keys::decode(Layout::Range, encoded).filter(|key| inside && !key.is_empty())
+}
+
+/// Its keys, in words.
+pub fn range(shard: &Shard, kinds: &Kinds) -> String {
+    match layout(shard, kinds) {
+        Layout::Hash => {
+            let (first, last) = slots(shard);
+            format!("slots {first}-{last}")
+        }
+        Layout::Range => {
+            let (start, end) = (bound(&shard.start, shard.keyspace_id), bound(&shard.end, shard.keyspace_id));
+            let shown = |key: &Bytes| text::shorten(&text::show(key), KEY_SHOWN);
+            match (start.as_ref().map(shown), end.as_ref().map(shown)) {
+                (None, None) => "all keys".to_owned(),
+                (Some(start), None) => format!("from {start}"),
+                (None, Some(end)) => format!("below {end}"),
+                (Some(start), Some(end)) => format!("{start} to below {end}"),
+            }
+        }
+    }
+}
+
+/// The replica that leads, by what the replicas that answered say; of several, the one with the highest term.
+pub fn leader_of(listing: &ShardListing) -> Option<&ReplicaStatus> {
+    listing.replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
+}
+
+/// Whether a shard has a leader that no majority answers.
+pub fn lacks_quorum(listing: &ShardListing) -> bool {
+    leader_of(listing).is_some_and(|leader| leader.no_quorum)
+}
+
+/// What a replica says of itself, if it answers.
+pub fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a ReplicaStatus> {
+    listing.replicas.iter().find(|status| status.replica_id == replica.replica_id && status.role != "down")
+}
+
+/// The role a replica has, or is to have: `leader`, `follower`, `candidate`, `learner`, `down`.
+pub fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
+    let leads = leader_of(listing).is_some_and(|leader| leader.replica_id == replica.replica_id);
+    match status_of(listing, replica) {
+        _ if leads => "leader",
+        Some(status) if status.role == "leader" => "follower",
+        Some(status) => &status.role,
+        None => "down",
+    }
+}
+
+/// Entries the replica that is furthest behind lacks, also one that is down; None without a leader.
+pub fn worst_lag(listing: &ShardListing) -> Option<u64> {
+    let leader = leader_of(listing)?;
+    Some(leader.followers.iter().map(|lag| lag.lag).max().unwrap_or(0))
+}
+
+/// Whether it serves.
+pub fn state(listing: &ShardListing) -> &'static str {
+    match leader_of(listing) {
+        Some(leader) if leader.no_quorum => "no quorum",
+        Some(leader) if leader.hibernated => "asleep",
+        Some(_) => "serving",
+        None if listing.shard.as_ref().is_some_and(|shard| shard.creating) => "creating",
+        None => "no leader",
+    }
+}
+
+fn nodes_of(shard: &Shard, replicas: &[u64]) -> Vec<u64> {
+    let named = shard.replicas.iter().filter(|replica| replicas.contains(&replica.replica_id));
+    named.map(|replica| replica.node_id).collect()
+}
+
+document! {
+    /// A shard. What only its leader knows is null while it has none.
+    ShardView(listing: &ShardListing, kinds: &Kinds)
+    where shard = listing.shard.clone().unwrap_or_default(), leader = leader_of(listing); {
+        shard: u64 = shard.shard_id,
+        keyspace: String = listing.keyspace.clone(),
+        keyspace_id: u32 = shard.keyspace_id,
+        /// Rises with every change of range or replicas.
+        epoch: u64 = shard.epoch,
+        range: RangeView = RangeView::of(&shard, layout(&shard, kinds)),
+        leader_node: Option<u64> = leader.map(|leader| leader.node_id),
+        no_quorum: bool = lacks_quorum(listing),
+        /// serving, asleep, creating, no leader or no quorum.
+        state: &'static str = state(listing),
+        term: Option<u64> = leader.map(|leader| leader.term),
+        hibernated: bool = leader.is_some_and(|leader| leader.hibernated),
+        creating: bool = shard.creating,
+        /// Entries that the replica lacks which is furthest behind.
+        lag: Option<u64> = worst_lag(listing),
+        data_bytes: Option<u64> = leader.map(|leader| leader.data_bytes),
+        replicas: Vec<ReplicaView> = shard.replicas.iter().map(|replica| ReplicaView::of(listing, replica)).collect(),
+    }
+
+    /// Slots in a hash keyspace; keys in a range keyspace, where an empty one is no bound.
+    RangeView(shard: &Shard, layout: Layout)
+    where
+        slots = (layout == Layout::Hash).then(|| slots(shard)),
+        key = |encoded| slots.is_none().then(|| bound(encoded, shard.keyspace_id).unwrap_or_default());
+    {}.optional {
+        first_slot: u16 = slots.map(|(first, _)| first),
+        last_slot: u16 = slots.map(|(_, last)| last),
+        start: String = key(&shard.start).as_deref().and_then(utf8),
+        start_base64: String = key(&shard.start).as_deref().and_then(binary),
+        end: String = key(&shard.end).as_deref().and_then(utf8),
+        end_base64: String = key(&shard.end).as_deref().and_then(binary),
+    }
+
+    /// A replica of a shard. What it says of itself is null while it is down.
+    ReplicaView(listing: &ShardListing, replica: &Replica) where status = status_of(listing, replica); {
+        node: u64 = replica.node_id,
+        replica: u64 = replica.replica_id,
+        voter: bool = replica.role() == ReplicaRole::Voter,
+        /// leader, follower, candidate, learner or down.
+        role: String = role(listing, replica).to_owned(),
+        no_quorum: Option<bool> = status.map(|status| status.no_quorum),
+        term: Option<u64> = status.map(|status| status.term),
+        last_index: Option<u64> = status.map(|status| status.last_index),
+        committed_index: Option<u64> = status.map(|status| status.committed_index),
+        applied_index: Option<u64> = status.map(|status| status.applied_index),
+        durable_index: Option<u64> = status.map(|status| status.durable_index),
+        purged_index: Option<u64> = status.map(|status| status.purged_index),
+        data_bytes: Option<u64> = status.map(|status| status.data_bytes),
+        lag: Option<u64> = leader_of(listing)
+            .and_then(|leader| leader.followers.iter().find(|lag| lag.replica_id == replica.replica_id))
+            .map(|lag| lag.lag),
+        hibernated: Option<bool> = status.map(|status| status.hibernated),
+        quarantined: Option<bool> = status.map(|status| status.quarantined),
+        /// The index at which its content was compared last.
+        checked: Option<u64> = status.map(|status| status.checked_index),
+    }
+
+    /// What a comparison of a shard's replicas found.
+    CheckView(shard: &Shard, found: &CheckShardResponse) {
+        shard: u64 = shard.shard_id,
+        index: u64 = found.index,
+        equal_nodes: Vec<u64> = nodes_of(shard, &found.equal_replica_ids),
+        wrong_nodes: Vec<u64> = nodes_of(shard, &found.wrong_replica_ids),
+        missing_nodes: Vec<u64> = nodes_of(shard, &found.missing_replica_ids),
+        undecided_nodes: Vec<u64> = nodes_of(shard, &found.undecided_replica_ids),
+    }
+}

@@ -1,0 +1,70 @@
+//! Keys and values as text: for people without harm, for programs without loss.
+//!
+//! Invariants: [`show`] never yields a character that a terminal acts upon, and two different byte strings never look alike.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Map, Value};
+
+/// Text as it is where that is harmless and clear; otherwise quoted with escapes; `hex:...` where it is not UTF-8.
+pub fn show(bytes: &[u8]) -> String {
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return format!("hex:{}", hex::encode(bytes));
+    };
+    let plain = !text.is_empty()
+        && !text.starts_with('"')
+        && !text.starts_with("hex:")
+        && !text.starts_with(char::is_whitespace)
+        && !text.ends_with(char::is_whitespace)
+        && text.chars().all(is_harmless);
+    if plain { text.to_owned() } else { quoted(text) }
+}
+
+/// Cut to a number of characters for a table cell, with a mark where something is missing.
+pub fn shorten(text: &str, longest: usize) -> String {
+    if text.chars().count() <= longest {
+        return text.to_owned();
+    }
+    text.chars().take(longest.saturating_sub(1)).chain(['…']).collect()
+}
+
+/// Whether the text can go to a terminal as it is, line breaks and tabs included.
+pub fn is_harmless_text(text: &str) -> bool {
+    text.chars().all(|character| matches!(character, '\n' | '\t') || is_harmless(character))
+}
+
+fn is_harmless(character: char) -> bool {
+    matches!(character, '"' | '\'' | '\\') || character.escape_debug().eq([character])
+}
+
+fn quoted(text: &str) -> String {
+    let mut out = String::with_capacity(text.len() + 2);
+    out.push('"');
+    for character in text.chars() {
+        if character == '\'' {
+            out.push(character);
+        } else {
+            out.extend(character.escape_debug());
+        }
+    }
+    out.push('"');
+    out
+}
+
+/// Adds `name` if the bytes are text, `name_base64` if they are not.
+pub fn put_json(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => object.insert(name.to_owned(), Value::from(text)),
+        Err(_) => object.insert(format!("{name}_base64"), Value::from(STANDARD.encode(bytes))),
+    };
+}
+
+/// The bytes, if they are text.
+pub fn utf8(bytes: &[u8]) -> Option<String> {
+    std::str::from_utf8(bytes).ok().map(str::to_owned)
+}
+
+/// The bytes in base64, if they are not text.
+pub fn binary(bytes: &[u8]) -> Option<String> {
+    std::str::from_utf8(bytes).is_err().then(|| STANDARD.encode(bytes))
+}

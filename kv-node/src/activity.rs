@@ -1,0 +1,249 @@
+//! What this node answered lately: a record of each request, more of those that were slow or came with a name, and sums over time.
+//!
+//! Invariants: memory is bounded; no key and no value is kept; an ordinary request costs one lock and no allocation.
+//!
+//! Not here: what is known of a request (serve, record); asking other nodes (services, activity); histograms for Prometheus (metrics).
+
+pub mod explain;
+pub mod otlp;
+pub mod series;
+pub mod record;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use kv_raft::timeline::{keep, micros, now_us};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use self::record::{Detailed, Record, RequestId};
+use self::series::{Counted, HEAT_ONE_IN, Series, TICK_MS, Tally};
+use crate::config::Config;
+
+/// A mebibyte at most, which stays in the processor's cache.
+const RECENT_MAX: usize = 16_384;
+/// Of slow requests, of named ones, and of those whose spans wait to be sent.
+const DETAILED_MAX: usize = 4096;
+/// For how long a slow request is listed.
+const LISTED: Duration = Duration::from_secs(3600);
+/// One for each tick of that time.
+const WORST_MAX: usize = (LISTED.as_secs() * 1000 / TICK_MS) as usize;
+
+/// One for each node.
+pub struct Activity {
+    recent: Mutex<Recent>,
+    kept: Mutex<Kept>,
+    /// Sums over time.
+    pub series: Mutex<Series>,
+}
+
+/// What every request changes.
+#[derive(Default)]
+struct Recent {
+    records: VecDeque<Record>,
+    /// Of the last record. It begins with the time in microseconds, so that no id comes again after a restart.
+    number: u64,
+    tally: Tally,
+    slow_us: u64,
+    /// Whether there is a collector.
+    exports: bool,
+    heat: Sampler,
+    traces: Sampler,
+}
+
+#[derive(Default)]
+struct Kept {
+    slow: VecDeque<Detailed>,
+    /// The slowest of each tick, which no flood of slow requests pushes out.
+    worst: VecDeque<Detailed>,
+    named: VecDeque<Detailed>,
+    unsent: VecDeque<Detailed>,
+}
+
+/// Chooses one in so many, at gaps of random length: callers have rhythms.
+#[derive(Default)]
+struct Sampler {
+    one_in: u32,
+    next: u64,
+}
+
+impl Sampler {
+    fn new(one_in: u32) -> Self {
+        Self { one_in, next: if one_in == 0 { u64::MAX } else { 0 } }
+    }
+
+    #[inline]
+    fn takes(&mut self, number: u64) -> bool {
+        let takes = number >= self.next;
+        if takes {
+            self.next = number + rand::random_range(1..2 * u64::from(self.one_in));
+        }
+        takes
+    }
+}
+
+/// What else is to be noted of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted {
+    /// That of its record.
+    pub number: u64,
+    /// It took long.
+    pub is_slow: bool,
+    /// It stands for others in the heat map.
+    pub for_heat: bool,
+    /// Its spans are sent, unless its caller decides that.
+    pub for_trace: bool,
+    /// Whether any are.
+    pub exports: bool,
+}
+
+impl Activity {
+    /// With nothing yet.
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        let recent = Recent { number: now_us(), heat: Sampler::new(HEAT_ONE_IN), ..Recent::default() };
+        let activity = Self { recent: recent.into(), kept: Mutex::default(), series: Mutex::default() };
+        activity.configure(config);
+        activity
+    }
+
+    /// Goes by these settings from now on.
+    pub fn configure(&self, config: &Config) {
+        let (mut recent, exports) = (self.recent.lock(), !config.otlp_endpoint.is_empty());
+        (recent.slow_us, recent.exports) = (micros(config.slow_request), exports);
+        recent.traces = Sampler::new(if exports { config.trace_one_in } else { 0 });
+    }
+
+    /// Notes a request that was answered; None if that is all.
+    #[inline]
+    pub fn note(&self, record: Record, counted: Counted, is_named: bool) -> Option<Wanted> {
+        let recent = &mut *self.recent.lock();
+        keep(&mut recent.records, record, RECENT_MAX);
+        recent.number += 1;
+        recent.tally.count(counted, record.took_us);
+        let (number, is_slow) = (recent.number, u64::from(record.took_us) >= recent.slow_us);
+        let (for_heat, for_trace) = (recent.heat.takes(number), recent.traces.takes(number));
+        (is_named || is_slow || for_heat || for_trace).then_some(Wanted {
+            number,
+            is_slow,
+            for_heat,
+            for_trace,
+            exports: recent.exports,
+        })
+    }
+
+    /// Keeps more of it.
+    pub fn detail(&self, detailed: Detailed, wanted: Wanted) {
+        let kept = &mut *self.kept.lock();
+        if wanted.is_slow {
+            keep(&mut kept.slow, detailed, DETAILED_MAX);
+            let tick = |one: &Detailed| (one.began_us + u64::from(one.record.took_us)) / 1000 / TICK_MS;
+            match kept.worst.back_mut().filter(|worst| tick(worst) == tick(&detailed)) {
+                Some(worst) if worst.record.took_us < detailed.record.took_us => *worst = detailed,
+                Some(_) => {}
+                None => keep(&mut kept.worst, detailed, WORST_MAX),
+            }
+        }
+        if let Some(trace) = detailed.trace {
+            keep(&mut kept.named, detailed, DETAILED_MAX);
+            if trace.sampled && wanted.exports {
+                keep(&mut kept.unsent, detailed, DETAILED_MAX);
+            }
+        }
+    }
+
+    /// The requests whose spans are to be sent.
+    pub fn take_unsent(&self) -> Vec<Detailed> {
+        self.kept.lock().unsent.drain(..).collect()
+    }
+
+    /// The latest so many.
+    pub fn recent(&self, limit: usize) -> Vec<Detailed> {
+        let recent = self.recent.lock();
+        let (records, last): (Vec<Record>, _) =
+            (recent.records.iter().rev().take(limit).copied().collect(), recent.number);
+        drop(recent);
+        (0..=last).rev().zip(records).map(|(number, record)| Detailed::new(number, record)).collect()
+    }
+
+    /// The slowest so many of the last hour.
+    pub fn slowest(&self, limit: usize) -> Vec<Detailed> {
+        let (since_us, slow_us) = (now_us().saturating_sub(micros(LISTED)), self.recent.lock().slow_us);
+        let mut found = self.kept(|one| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us);
+        found.sort_by_key(|one| std::cmp::Reverse(one.record.took_us));
+        found.truncate(limit);
+        found
+    }
+
+    /// All that is known under an id; a number is taken for one of this node.
+    pub fn find(&self, id: RequestId) -> Vec<Detailed> {
+        match id {
+            RequestId::Trace(id) => self.kept(|one| one.trace.is_some_and(|trace| trace.id() == id)),
+            RequestId::Numbered(_, number) => {
+                let brief = || {
+                    let recent = self.recent.lock();
+                    let back = usize::try_from(recent.number.checked_sub(number)?).ok()?;
+                    Some(Detailed::new(number, *recent.records.iter().nth_back(back)?))
+                };
+                self.kept(|one| one.number == number).pop().or_else(brief).into_iter().collect()
+            }
+        }
+    }
+
+    fn kept(&self, is_wanted: impl Fn(&Detailed) -> bool) -> Vec<Detailed> {
+        let kept = self.kept.lock();
+        let mut found: Vec<_> =
+            kept.worst.iter().chain(&kept.slow).chain(&kept.named).filter(|one| is_wanted(one)).copied().collect();
+        drop(kept);
+        found.sort_by_key(|one| one.number);
+        found.dedup_by_key(|one| one.number);
+        found
+    }
+
+    /// Closes a step of the series at each tick of the wall clock, as all other nodes do, until cancelled.
+    pub async fn tick(&self, cancel: CancellationToken) {
+        loop {
+            let now_ms = now_us() / 1000;
+            let pause = tokio::time::sleep(Duration::from_millis(TICK_MS - now_ms % TICK_MS));
+            let Some(()) = cancel.run_until_cancelled(pause).await else { return };
+            let tally = std::mem::take(&mut self.recent.lock().tally);
+            self.series.lock().close(now_ms / TICK_MS, &tally);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::ids::{NodeId, ShardId};
+
+    use super::*;
+
+    fn answer(activity: &Activity, took_us: u32) {
+        let record =
+            Record { arrived: std::time::Instant::now(), took_us, shard: ShardId(2), call: "put", failure: "" };
+        if let Some(wanted) = activity.note(record, Counted::Write, false) {
+            activity.detail(Detailed::new(wanted.number, record), wanted);
+        }
+    }
+
+    #[test]
+    fn the_slowest_request_outlasts_a_flood_and_a_fast_one_does_not() {
+        let activity = Activity::new(&Config::default());
+        answer(&activity, 100);
+        let fast = RequestId::Numbered(NodeId(1), activity.recent(1)[0].number);
+        answer(&activity, 900_000);
+        assert_eq!((activity.find(fast)[0].record.took_us, activity.slowest(9).len()), (100, 1));
+        (0..RECENT_MAX).for_each(|_| answer(&activity, 60_000));
+        assert_eq!((activity.find(fast).len(), activity.slowest(1)[0].record.took_us), (0, 900_000));
+    }
+
+    #[test]
+    fn about_one_in_so_many_is_sampled() {
+        let taken = |one_in| {
+            let mut sampler = Sampler::new(one_in);
+            (1..=100_000).filter(|number| sampler.takes(*number)).count()
+        };
+        assert_eq!((taken(0), taken(1)), (0, 100_000));
+        assert!((800..1200).contains(&taken(100)));
+    }
+}

@@ -1,0 +1,219 @@
+//! Why a request took as long as it did: from its records, and what the nodes of its shards saw meanwhile. Pure.
+//!
+//! Invariants: a stall is named only if it lasted a good part of the request; a cause is named once, where it is: a follower that
+//! waits for its disk is a slow disk.
+//!
+//! Not here: gathering all that (services, activity).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kv_proto::pb::admin::v1::{Cause, Event, EventKind, ExplainResponse, RequestRecord};
+
+/// A caller that waited for a dead leader leaves no record until it finds the next one, one attempt's time later at most.
+const ELECTION_BEFORE_US: u64 = 2_000_000;
+/// Clocks that are kept in step differ by less.
+const CLOCKS_US: u64 = 10_000;
+/// A stall counts from this part of the slowest attempt on.
+const PART: u64 = 5;
+/// More attempts and causes than these tell a person nothing new.
+const ATTEMPTS_SHOWN: usize = 20;
+const CAUSES_MAX: usize = 8;
+
+/// What one node of a request's shards saw.
+pub struct Witness {
+    /// Which.
+    pub node: u64,
+    /// Within [`window`].
+    pub events: Vec<Event>,
+}
+
+fn ended_us(record: &RequestRecord) -> u64 {
+    record.began_us.saturating_add(record.took_us)
+}
+
+fn span(records: &[RequestRecord]) -> (u64, u64) {
+    (records.iter().map(|record| record.began_us).min().unwrap_or(0), records.iter().map(ended_us).max().unwrap_or(0))
+}
+
+/// From when to when events may matter.
+#[must_use]
+pub fn window(records: &[RequestRecord]) -> (u64, u64) {
+    let (began, ended) = span(records);
+    (began.saturating_sub(ELECTION_BEFORE_US), ended.saturating_add(CLOCKS_US))
+}
+
+fn time(micros: u64) -> String {
+    kv_proto::words::limit(Duration::from_micros(micros))
+}
+
+/// The answer; `slow` is from when on requests are kept.
+#[must_use]
+pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Duration) -> ExplainResponse {
+    records.sort_by_key(|record| std::cmp::Reverse(record.took_us));
+    // Where a request was sent on to, more is known of it.
+    let is_own = |record: &&RequestRecord| record.stages.first().is_none_or(|stage| stage.name != "forward");
+    let Some(slowest) = records.iter().find(is_own).or(records.first()) else {
+        let summary = format!(
+            "No node that answers has a record of this request. It reached none, its node restarted since, or later requests took its \
+             place, which they soon do if it took less than {slow:?}."
+        );
+        return ExplainResponse { summary, ..Default::default() };
+    };
+    let mut causes = elections(&records, witnesses);
+    causes.extend(stalls(slowest, witnesses));
+    causes.truncate(CAUSES_MAX);
+    let mut summary = summary(&records, slowest);
+    if causes.is_empty() && Duration::from_micros(slowest.took_us) >= slow {
+        summary += " No election or stall was seen: `kvctl shard top` shows whether the shard is busy.";
+    }
+    records.truncate(ATTEMPTS_SHOWN);
+    records.sort_by_key(|record| record.began_us);
+    ExplainResponse { summary, causes, requests: records, ..Default::default() }
+}
+
+fn summary(records: &[RequestRecord], slowest: &RequestRecord) -> String {
+    let RequestRecord { call, node_id, shard_id, keyspace, failure, .. } = slowest;
+    let (began, ended) = span(records);
+    let mut text = match records.len() {
+        1 => format!("This {call}"),
+        count => format!("{count} calls have this id, over {}. The slowest {call}", time(ended - began)),
+    };
+    text += &format!(" took {} on node {node_id}", time(slowest.took_us));
+    if *shard_id != 0 {
+        text += &format!(" (shard {shard_id} of {keyspace})");
+    }
+    if !failure.is_empty() {
+        text += &format!(" and failed with {failure}");
+    }
+    if let Some(stage) = slowest.stages.iter().max_by_key(|stage| stage.took_us) {
+        let doing = match stage.name.as_str() {
+            "queue" => "waiting behind earlier writes or locks",
+            "commit" => "waiting for the disks of a majority",
+            "apply" => "being applied",
+            "answer" => "waiting to be answered",
+            "forward" => "at the node that it was sent on to",
+            "transaction" => "waiting for its shards to prepare",
+            _ => "confirming the leader and reading",
+        };
+        let part = if slowest.stages.len() == 1 { String::new() } else { format!("{} of it ", time(stage.took_us)) };
+        text += &format!(", {part}{doing}");
+    }
+    text + "."
+}
+
+fn seen(witnesses: &[Witness]) -> impl Iterator<Item = (u64, &Event)> {
+    witnesses.iter().flat_map(|witness| witness.events.iter().map(|event| (witness.node, event)))
+}
+
+fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
+    let (began, _) = span(records);
+    let is_ours = |event: &Event| {
+        event.kind() == EventKind::Election && records.iter().any(|record| record.shard_id == event.subject)
+    };
+    let cause = |(node_id, event): (u64, &Event)| {
+        let when = format!(
+            "{} {}",
+            time(event.ended_us.abs_diff(began)),
+            if event.ended_us < began { "before" } else { "after" }
+        );
+        let what = format!(
+            "shard {} held an election, which node {node_id} won {when} the request first reached a node",
+            event.subject
+        );
+        Cause { kind: "election".to_owned(), node_id, what }
+    };
+    seen(witnesses).filter(|(_, event)| is_ours(event)).map(cause).collect()
+}
+
+fn stalls(request: &RequestRecord, witnesses: &[Witness]) -> Vec<Cause> {
+    let matters = |event: &Event| {
+        let is_meanwhile =
+            event.ended_us.saturating_add(CLOCKS_US) >= request.began_us && event.began_us <= ended_us(request);
+        is_meanwhile && event.longest_us >= request.took_us / PART && request.took_us >= CLOCKS_US
+    };
+    let mut found: Vec<_> = seen(witnesses).filter(|(_, event)| matters(event)).collect();
+    // Of each node the deepest cause: whoever applies or acknowledges waits for the disk.
+    found.sort_by_key(|(_, event)| {
+        let weight = if event.kind() == EventKind::SlowDisk { PART } else { 1 };
+        std::cmp::Reverse(event.longest_us.saturating_mul(weight))
+    });
+    let is_written_here = request.stages.len() > 1;
+    let cause = |(node, event): (u64, &Event)| {
+        let (long, is_here, other) = (time(event.longest_us), node == request.node_id, event.subject);
+        let role = if !is_written_here {
+            ""
+        } else if is_here {
+            ", the leader,"
+        } else {
+            ", a follower,"
+        };
+        let (kind, node_id, what) = match event.kind() {
+            EventKind::SlowDisk => {
+                ("slow-disk", node, format!("the disk of node {node}{role} took up to {long} to sync its log"))
+            }
+            EventKind::SlowFollower if is_here && witnesses.iter().any(|witness| witness.node == other) => (
+                "slow-follower",
+                other,
+                format!("node {other} took up to {long} to acknowledge entries: it is busy, or the network is"),
+            ),
+            EventKind::SlowApply if is_here => {
+                ("slow-apply", node, format!("node {node} took up to {long} to apply entries of shard {other}"))
+            }
+            EventKind::Snapshot => ("snapshot", node, format!("node {node} took {long} to install a snapshot")),
+            EventKind::SlowFollower | EventKind::SlowApply | EventKind::Election | EventKind::Unspecified => {
+                return None;
+            }
+        };
+        Some(Cause { kind: kind.to_owned(), node_id, what })
+    };
+    let mut named = BTreeSet::new();
+    found.into_iter().filter_map(cause).filter(|cause| named.insert(cause.node_id)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of a request for shard 7 that took node 1 from 5,000 to 5,100 ms; an event is its node, kind, subject, begin and length.
+    fn causes(events: &[(u64, EventKind, u64, u64, u64)]) -> Vec<String> {
+        let record =
+            RequestRecord { node_id: 1, shard_id: 7, began_us: 5_000_000, took_us: 100_000, ..Default::default() };
+        let mut witnesses = [1, 2, 3].map(|node| Witness { node, events: Vec::new() });
+        for &(node, kind, subject, began, long) in events {
+            let (began_us, longest_us) = (began * 1000, long * 1000);
+            witnesses[node as usize - 1].events.push(Event {
+                kind: kind.into(),
+                subject,
+                began_us,
+                ended_us: began_us + longest_us,
+                longest_us,
+            });
+        }
+        explain(vec![record], &witnesses, Duration::ZERO)
+            .causes
+            .iter()
+            .map(|cause| format!("{} {}", cause.kind, cause.node_id))
+            .collect()
+    }
+
+    #[test]
+    fn a_follower_that_waits_for_its_disk_is_a_slow_disk() {
+        let late = (1, EventKind::SlowFollower, 2, 5000, 99);
+        assert_eq!(causes(&[late]), ["slow-follower 2"]);
+        assert_eq!(causes(&[late, (2, EventKind::SlowDisk, 0, 5001, 90)]), ["slow-disk 2"]);
+    }
+
+    #[test]
+    fn what_was_brief_earlier_or_of_other_shards_is_no_cause() {
+        let others = [
+            (2, EventKind::SlowDisk, 0, 5001, 11),
+            (2, EventKind::SlowDisk, 0, 4000, 500),
+            (1, EventKind::SlowFollower, 9, 5000, 99),
+            (3, EventKind::SlowApply, 7, 5000, 99),
+            (2, EventKind::Election, 8, 5050, 0),
+            (3, EventKind::Election, 7, 5050, 0),
+        ];
+        assert_eq!(causes(&others), ["election 3"]);
+    }
+}

@@ -1,0 +1,162 @@
+//! The settings that change while nodes run: what the catalog says of them stands above all that a node was started with. Pure.
+//!
+//! Invariants: whether a value is good does not depend on the node; none can keep the cluster from taking it back.
+//!
+//! Not here: what a change does (node, settings).
+
+use kv_proto::errors::{ServiceError, Violation};
+use kv_proto::pb::admin::v1::{Setting, SettingChange, SettingListing, UpdateSettingsRequest};
+
+use super::Config;
+use super::check::check;
+use super::layers::unknown_key;
+use super::settings::{self, SETTINGS};
+
+/// Their keys. A key is added with a feature level: older builds pass over what they do not know.
+pub(super) const LIVE: [&str; 9] = [
+    "log",
+    "slow_request",
+    "otlp_endpoint",
+    "trace_one_in",
+    "node_silence_max",
+    "merge_after",
+    "snapshot_bytes_per_second",
+    "check_bytes_per_second",
+    "requests_max",
+];
+
+/// Every catalog that is sent carries the values.
+const VALUE_BYTES_MAX: usize = 1024;
+/// Below it the wait for one chunk outlasts the correction of the mistake.
+const RATE_MIN: u64 = 1 << 20;
+
+fn find(name: &str) -> Result<&'static settings::Setting, String> {
+    let key = name.trim().replace('-', "_");
+    match SETTINGS.iter().find(|setting| setting.key == key) {
+        Some(setting) if LIVE.contains(&setting.key) => Ok(setting),
+        Some(setting) => {
+            Err(format!("cannot change while nodes run: restart them one by one with --{}", setting.flag()))
+        }
+        None => Err(unknown_key(name)),
+    }
+}
+
+/// What a node goes by.
+#[must_use]
+pub fn apply(own: &Config, of_cluster: &[Setting]) -> Config {
+    let mut config = own.clone();
+    for Setting { name, value } in of_cluster {
+        // It was checked before it was stored.
+        let _ = find(name).and_then(|setting| (setting.set)(&mut config, value));
+    }
+    config
+}
+
+/// All settings of a node.
+#[must_use]
+pub fn list(own: &Config, of_cluster: &[Setting]) -> Vec<SettingListing> {
+    let (config, defaults) = (apply(own, of_cluster), Config::default());
+    let listing = |setting: &settings::Setting| SettingListing {
+        name: setting.key.to_owned(),
+        value: (setting.show)(&config),
+        default_value: (setting.show)(&defaults),
+        is_live: LIVE.contains(&setting.key),
+        is_of_cluster: of_cluster.iter().any(|set| set.name == setting.key),
+        help: setting.help.to_owned(),
+    };
+    SETTINGS.iter().map(listing).collect()
+}
+
+/// A value as it is stored.
+fn checked(setting: &settings::Setting, value: &str) -> Result<String, String> {
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(format!("is {} bytes; at most {VALUE_BYTES_MAX}", value.len()));
+    }
+    let mut config = Config::default();
+    (setting.set)(&mut config, value)?;
+    if let Some(fault) = check(&config).into_iter().find(|fault| fault.key == setting.key) {
+        return Err(fault.what);
+    }
+    // A misspelt level counts as a target, and would silence every node.
+    if crate::telemetry::filter(&config.log).is_ok_and(|filter| filter.default_level().is_none()) {
+        return Err("names no level: error, warn, info, debug or trace, as in info,kv_raft=debug".to_owned());
+    }
+    if [config.snapshot_bytes_per_second, config.check_bytes_per_second].iter().any(|rate| (1..RATE_MIN).contains(rate))
+    {
+        return Err("must be at least 1MiB, or 0 for no limit".to_owned());
+    }
+    Ok((setting.show)(&config))
+}
+
+/// The cluster's settings after a request, and what that changes on a node.
+pub fn update(
+    own: &Config,
+    before: &[Setting],
+    request: &UpdateSettingsRequest,
+) -> Result<(Vec<Setting>, Vec<SettingChange>), ServiceError> {
+    if !(1..=LIVE.len()).contains(&(request.set.len() + request.reset.len())) {
+        return Err(ServiceError::invalid("set", format!("names 1 to {} settings, together with reset", LIVE.len())));
+    }
+    let (mut after, mut named, mut violations) = (before.to_vec(), Vec::new(), Vec::new());
+    let set = request.set.iter().map(|setting| (&setting.name, Some(&setting.value)));
+    for (name, value) in set.chain(request.reset.iter().map(|name| (name, None))) {
+        let field: String = name.chars().take(kv_proto::limits::NAME_BYTES_MAX).collect();
+        let changed = find(&field).and_then(|setting| {
+            if named.contains(&setting.key) {
+                return Err("is named twice".to_owned());
+            }
+            named.push(setting.key);
+            let value = value.map(|value| checked(setting, value)).transpose()?;
+            after.retain(|other| other.name != setting.key);
+            after.extend(value.map(|value| Setting { name: setting.key.to_owned(), value }));
+            Ok(())
+        });
+        violations.extend(changed.err().map(|description| Violation { field, description }));
+    }
+    if !violations.is_empty() {
+        return Err(ServiceError::Invalid { violations });
+    }
+    after.sort_by(|one, other| one.name.cmp(&other.name));
+    let changed = list(own, before).into_iter().zip(list(own, &after)).filter(|(old, new)| old != new);
+    Ok((
+        after,
+        changed.map(|(old, new)| SettingChange { name: old.name, before: old.value, after: new.value }).collect(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(pairs: &[(&str, &str)]) -> UpdateSettingsRequest {
+        let set = pairs.iter().map(|&(name, value)| Setting { name: name.into(), value: value.into() }).collect();
+        UpdateSettingsRequest { set, reset: Vec::new() }
+    }
+
+    #[test]
+    fn the_cluster_stands_above_the_node_until_it_is_reset() {
+        let own = Config { requests_max: 7, ..Config::default() };
+        let (stored, changes) = update(&own, &[], &set(&[("requests-max", " 9 ")])).unwrap();
+        assert_eq!((apply(&own, &stored).requests_max, changes[0].before.as_str()), (9, "7"));
+        let reset = UpdateSettingsRequest { reset: vec!["requests_max".into()], ..set(&[]) };
+        let (stored, changes) = update(&own, &stored, &reset).unwrap();
+        assert_eq!((stored.len(), changes[0].after.as_str()), (0, "7"));
+        assert!(LIVE.iter().all(|key| find(key).is_ok()));
+    }
+
+    #[test]
+    fn one_fault_refuses_all_and_says_what_to_do() {
+        for (name, value, said) in [
+            ("slow_requests", "1s", "did you mean slow_request"),
+            ("slow_request", "20", "as in 100ms"),
+            ("memory_budget", "1GiB", "restart them one by one with --memory-budget"),
+            ("requests_max", "0", "at least 1"),
+            ("log", "debgu", "names no level"),
+            ("snapshot_bytes_per_second", "64", "at least 1MiB"),
+            ("merge_after", "2h", "named twice"),
+        ] {
+            let error = update(&Config::default(), &[], &set(&[("merge_after", "1h"), (name, value)])).unwrap_err();
+            assert!(error.to_string().contains(said), "{error}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Connections of the HTTP port.
+//!
+//! A connection begins in one of a few places, for half a minute: enough for probes and scrapers. With its first request for REST or the
+//! console it moves to a place among all clients, and stays for as long as it is used.
+//!
+//! Invariants: callers of REST keep no probe out; one that neither finishes a request nor takes an answer ends.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::extract::connect_info::Connected;
+use axum::serve::IncomingStream;
+use futures::future::BoxFuture;
+use kv_net::tls::acceptor::Acceptor;
+use kv_proto::limits::TIMEOUT_MS_MAX;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, Sleep};
+use tokio_util::either::Either;
+
+use crate::connections::places::{Peer, Place, Places};
+use crate::connections::{Stream, begins};
+
+/// Longer than any request, and than the pools of common HTTP clients keep a connection that they do not use.
+const IDLE: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
+
+/// A listener with a bounded number of new connections; more wait in the system's queue.
+pub(super) struct Limited {
+    pub(super) listener: TcpListener,
+    pub(super) tls: Arc<Acceptor>,
+    pub(super) places: Arc<Semaphore>,
+    /// Of a connection that does not become a client's.
+    pub(super) life: Duration,
+}
+
+/// The connection that a request came over.
+#[derive(Clone, Debug)]
+pub(super) struct Remote {
+    pub(super) address: SocketAddr,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug)]
+struct State {
+    is_secured: bool,
+    until: Instant,
+    first_place: Option<OwnedSemaphorePermit>,
+    place: Option<Arc<Place>>,
+}
+
+impl Remote {
+    pub(super) fn is_secured(&self) -> bool {
+        self.state.lock().is_secured
+    }
+
+    /// As a client of the node; None if there is no place for another one.
+    pub(super) fn client(&self, places: &Places) -> Option<Peer> {
+        let mut state = self.state.lock();
+        let place = state.place.clone().or_else(|| Some(places.take()).filter(|place| !place.is_late()))?;
+        (state.first_place, state.place, state.until) = (None, Some(Arc::clone(&place)), Instant::now() + IDLE);
+        // A browser would show a certificate to whatever page asks it to, so none counts here.
+        Some(Peer { place, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true })
+    }
+}
+
+impl Connected<IncomingStream<'_, Limited>> for Remote {
+    fn connect_info(stream: IncomingStream<'_, Limited>) -> Self {
+        Self { address: *stream.remote_addr(), state: Arc::clone(&stream.io().state) }
+    }
+}
+
+/// A connection that gives its place back when dropped, and ends when its time is up.
+pub(super) struct Placed {
+    stream: Begun,
+    state: Arc<Mutex<State>>,
+    life: Pin<Box<Sleep>>,
+}
+
+/// A connection that may have to be secured first, which nobody else waits for.
+enum Begun {
+    Begins(BoxFuture<'static, Option<Stream>>),
+    Speaks(Stream),
+    /// It hung up, or was not secured.
+    Ended,
+}
+
+impl axum::serve::Listener for Limited {
+    type Io = Placed;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Placed, SocketAddr) {
+        let first_place = Arc::clone(&self.places).acquire_owned().await.ok();
+        let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
+        let (tls, until) = (Arc::clone(&self.tls), Instant::now() + self.life);
+        let stream = Begun::Begins(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
+        let state = Arc::new(Mutex::new(State { is_secured: false, until, first_place, place: None }));
+        (Placed { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, address)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+impl Placed {
+    fn check_life(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while self.life.as_mut().poll(cx).is_ready() {
+            let until = self.state.lock().until;
+            if until <= self.life.deadline() {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            self.life.as_mut().reset(until);
+        }
+        Ok(())
+    }
+}
+
+impl AsyncRead for Placed {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_life(cx)?;
+        if let Begun::Begins(begins) = &mut self.stream {
+            // One that says nothing ends as if it had hung up.
+            let begun = ready!(begins.as_mut().poll(cx));
+            self.state.lock().is_secured = matches!(begun, Some(Either::Right(_)));
+            self.stream = begun.map_or(Begun::Ended, Begun::Speaks);
+        }
+        let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
+        Pin::new(stream).poll_read(cx, buf)
+    }
+}
+
+/// Nothing is written before the first request was read.
+impl AsyncWrite for Placed {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.check_life(cx)?;
+        let Begun::Speaks(stream) = &mut self.stream else {
+            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
+        };
+        let written = ready!(Pin::new(stream).poll_write_vectored(cx, bufs));
+        let mut state = self.state.lock();
+        if state.place.is_some() {
+            state.until = Instant::now() + IDLE;
+        }
+        Poll::Ready(written)
+    }
+
+    /// Or hyper would copy answers into a buffer of its own, where no budget counts them.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
+        Pin::new(stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
+        Pin::new(stream).poll_shutdown(cx)
+    }
+}

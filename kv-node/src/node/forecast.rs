@@ -1,0 +1,100 @@
+//! When the disk will be full: its use is noted each hour, and what it did is taken to go on.
+//!
+//! Invariants: the file is advice. Lines that cannot be read are passed over, and a node runs as well without it.
+//!
+//! Not here: a disk that is nearly full now (disk).
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use kv_proto::pb::admin::v1::DiskForecast;
+use tokio_util::sync::CancellationToken;
+
+use super::disk::space;
+use super::shared::NodeShared;
+use crate::config::Config;
+use crate::controller::run::now_ms;
+
+/// In the data folder; a line holds hours since 1970 and bytes in use.
+const FILE: &str = "disk-history";
+/// Four weeks: each day of the week counts alike.
+const HOURS_KEPT: u64 = 28 * 24;
+/// Less than a day says more of the time of day than of growth.
+const SAMPLES_MIN: usize = 24;
+const LOOK: Duration = Duration::from_secs(600);
+
+/// Until cancelled.
+pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
+    // What a disk holds right after a start is not what it usually does.
+    let mut notes = false;
+    loop {
+        let config = Arc::clone(&shared.config);
+        match kv_raft::blocking::spawn_blocking(move || look(&config, now_ms() / 3_600_000, notes)).await {
+            Ok(Ok(found)) => *shared.forecast.lock() = found,
+            failed => tracing::debug!(?failed, "the use of the disk was not noted"),
+        }
+        notes = true;
+        if cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_none() {
+            return;
+        }
+    }
+}
+
+fn look(config: &Config, now: u64, notes: bool) -> io::Result<Option<DiskForecast>> {
+    let (file, space) = (config.data_dir.join(FILE), space(&config.data_dir)?);
+    let sample = |line: &str| line.split_once(' ').and_then(|(hour, used)| hour.parse().ok().zip(used.parse().ok()));
+    let mut samples: Vec<(u64, u64)> =
+        fs::read_to_string(&file).unwrap_or_default().lines().filter_map(sample).collect();
+    samples.retain(|(hour, _)| now.checked_sub(*hour).is_some_and(|age| age < HOURS_KEPT));
+    if notes && samples.last().is_none_or(|(hour, _)| *hour < now) {
+        samples.push((now, space.total.saturating_sub(space.free)));
+        let new = file.with_extension("new");
+        fs::write(&new, samples.iter().map(|(hour, used)| format!("{hour} {used}\n")).collect::<String>())?;
+        fs::rename(new, file)?;
+    }
+    Ok(forecast(&samples, space.free.saturating_sub(config.disk_free_min)))
+}
+
+/// By the quartiles of the slopes between samples a fifth of all apart: one import, or one compaction, is in less than a quarter.
+fn forecast(samples: &[(u64, u64)], room: u64) -> Option<DiskForecast> {
+    if samples.len() < SAMPLES_MIN {
+        return None;
+    }
+    let pairs = samples.iter().zip(samples.iter().skip((samples.len() - 1) / 5)).filter(|(old, new)| old.0 < new.0);
+    let mut slopes: Vec<f64> =
+        pairs.map(|(old, new)| 24.0 * (new.1 as f64 - old.1 as f64) / (new.0 - old.0) as f64).collect();
+    slopes.sort_by(f64::total_cmp);
+    let quartile = |which: usize| slopes.get(slopes.len().checked_sub(1)? * which / 4).copied();
+    let median = quartile(2)?;
+    let days = |slope: f64| (slope > 0.0 && median > 0.0).then(|| (room as f64 / slope) as u32);
+    Some(DiskForecast { bytes_per_day: median as i64, days_min: days(quartile(3)?), days_max: days(quartile(1)?) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn days(hours: u64, used: impl Fn(u64) -> u64) -> Option<(Option<u32>, Option<u32>)> {
+        let samples: Vec<_> = (0..hours).map(|hour| (hour, used(hour))).collect();
+        forecast(&samples, 240_000).map(|found| (found.days_min, found.days_max))
+    }
+
+    #[test]
+    fn growth_is_taken_to_go_on_and_one_import_is_not() {
+        assert_eq!(days(23, |hour| hour * 100), None);
+        assert_eq!(days(200, |hour| hour * 100), Some((Some(100), Some(100))));
+        assert_eq!(days(200, |hour| hour * 100 + hour / 120 * 900_000), Some((Some(100), Some(100))));
+        assert_eq!(days(200, |hour| 50_000 - hour), Some((None, None)));
+        assert_eq!(days(200, |hour| hour * 100 + hour % 2 * 1300), Some((Some(75), Some(150))));
+    }
+
+    #[test]
+    fn a_day_of_samples_is_gathered_over_restarts_and_damage() {
+        let folder = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: folder.path().to_owned(), ..Config::default() };
+        fs::write(folder.path().join(FILE), "torn\n99999 1\n").unwrap();
+        assert!((0..46).all(|half| look(&config, half / 2, true).unwrap().is_none()));
+        assert!(look(&config, 23, true).unwrap().is_some());
+    }
+}

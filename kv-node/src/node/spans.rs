@@ -1,0 +1,62 @@
+//! Sends the spans of sampled requests to an OpenTelemetry collector.
+//!
+//! Invariants: no request waits for the collector; what it does not take is dropped, and one line says so.
+//!
+//! Not here: which requests are sampled, and what their spans hold (activity).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::uri::PathAndQuery;
+use kv_net::dial::{Settings, dial};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::client::Grpc;
+use tonic::transport::Channel;
+use tonic_prost::ProstCodec;
+
+use super::shared::NodeShared;
+use crate::activity::otlp::{self, Export};
+use crate::config::live;
+
+const EVERY: Duration = Duration::from_secs(1);
+const WITHIN: Duration = Duration::from_secs(5);
+
+/// Until cancelled.
+pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
+    let (mut collector, mut fails) = (None, false);
+    while cancel.run_until_cancelled(sleep(EVERY)).await.is_some() {
+        let requests = shared.activity.take_unsent();
+        if requests.is_empty() {
+            continue;
+        }
+        let view = shared.view.load_full();
+        let address = live::apply(&shared.config, &view.catalog().settings).otlp_endpoint;
+        if address.is_empty() {
+            continue;
+        }
+        let known = collector.take().filter(|(at, _)| *at == address).map(|(_, channel)| channel);
+        let sent = timeout(WITHIN, send(&address, known, otlp::export(&requests, shared.node(), &view)));
+        let Some(sent) = cancel.run_until_cancelled(sent).await else { return };
+        match sent.unwrap_or_else(|late| Err(late.to_string())) {
+            Ok(channel) => collector = Some((address, channel)),
+            Err(why) if !fails => {
+                tracing::warn!(address, why, "the collector takes no spans: they are dropped until it does")
+            }
+            Err(_) => {}
+        }
+        fails = collector.is_none();
+    }
+}
+
+async fn send(address: &str, known: Option<Channel>, spans: Export) -> Result<Channel, String> {
+    let channel = match known {
+        Some(channel) => channel,
+        None => dial(address, Settings::default()).await.map_err(|error| error.to_string())?,
+    };
+    let mut grpc = Grpc::new(channel.clone());
+    grpc.ready().await.map_err(|error| error.to_string())?;
+    let sent =
+        grpc.unary(tonic::Request::new(spans), PathAndQuery::from_static(otlp::PATH), ProstCodec::<_, ()>::default());
+    sent.await.map(|_| channel).map_err(|status| status.to_string())
+}

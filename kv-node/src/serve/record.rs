@@ -1,0 +1,104 @@
+//! What is noted of a call when it ends.
+//!
+//! Not here: how long that is kept (activity).
+
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
+use kv_proto::keys::{self, Layout};
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::{ResponseHeader, TraceContext};
+use kv_proto::timestamp::Timestamp;
+use kv_raft::timeline::micros;
+use tokio::time::Instant;
+
+use super::{Served, Server};
+use crate::activity::Wanted;
+use crate::activity::record::{Detailed, Record, Stages};
+use crate::activity::series::{Counted, Part};
+use crate::requests::{self, Keys};
+
+impl Server {
+    /// Counts and records a call that has its answer.
+    pub(super) fn record_end(&self, request: &Request, arrived: Instant, served: &Served) {
+        let (took, kind, header) = (arrived.elapsed(), requests::position(request), requests::header(request));
+        let (answered, failure, counted) = match served {
+            Ok((response, _)) => {
+                (response.header(), None, if requests::is_write(request) { Counted::Write } else { Counted::Read })
+            }
+            Err(told) => (
+                None,
+                Some(told.error.reason()),
+                if told.error.route_hint().is_some() { Counted::Elsewhere } else { Counted::Failure },
+            ),
+        };
+        self.metrics.answered(kind, took, failure);
+        let record = Record {
+            arrived: arrived.into_std(),
+            took_us: u32::try_from(micros(took)).unwrap_or(u32::MAX),
+            shard: ShardId(answered.map_or(0, |header| header.shard_id)),
+            call: requests::LABELS.get(kind).copied().unwrap_or_default(),
+            failure: failure.unwrap_or_default(),
+        };
+        let counted = if header.hops == 0 { counted } else { Counted::Elsewhere };
+        if let Some(wanted) = self.shared.activity.note(record, counted, header.trace.is_some()) {
+            self.record_more(request, served, record, wanted);
+        }
+    }
+
+    #[cold]
+    fn record_more(&self, request: &Request, served: &Served, mut record: Record, wanted: Wanted) {
+        let (header, view) = (requests::header(request), self.shared.view.load());
+        let situation = self.shared.situation(&view);
+        match served.as_ref().map_err(|told| &told.error) {
+            // Strangers push nothing out that users may ask for.
+            Err(ServiceError::Unauthenticated { .. }) => return,
+            // Only what was found good is routed.
+            Err(
+                ServiceError::Invalid { .. } | ServiceError::ClusterMismatch { .. } | ServiceError::DeadlineMissing,
+            ) => {}
+            Err(_) => {
+                record.shard = requests::route(&situation, request).map_or(ShardId(0), |(_, shard, _)| shard.id())
+            }
+            Ok(_) if wanted.for_heat && header.hops == 0 => {
+                if let Ok((space, shard, keys)) = requests::route(&situation, request) {
+                    let first =
+                        if let Keys::Scan { from, .. } = &keys { Some(from.as_ref()) } else { keys.iter().next() };
+                    let part = match space.layout {
+                        Layout::Hash => first.and_then(keys::slot_of).map_or(Part::Slots(0), Part::of),
+                        Layout::Range => Part::Shard(shard.id()),
+                    };
+                    self.shared.activity.series.lock().sample(space.id, part);
+                }
+            }
+            Ok(_) => {}
+        }
+        let trace = match header.trace.as_deref() {
+            // A caller with a span of its own has decided whether it is sampled.
+            Some(trace) => {
+                Some(TraceContext { sampled: trace.sampled || (trace.span_id == 0 && wanted.for_trace), ..*trace })
+            }
+            None => wanted.for_trace.then(|| TraceContext::new(rand::random(), true)),
+        };
+        if wanted.is_slow || trace.is_some() {
+            let answered = served.as_ref().ok().and_then(|(response, _)| response.header());
+            let stages = answered.map_or(Stages::Unknown, |answered| self.stages(request, &record, answered));
+            self.shared.activity.detail(Detailed { trace, stages, ..Detailed::new(wanted.number, record) }, wanted);
+        }
+    }
+
+    fn stages(&self, request: &Request, record: &Record, answered: &ResponseHeader) -> Stages {
+        if answered.node_id != self.shared.node().0 {
+            Stages::One("forward")
+        } else if !requests::is_write(request) {
+            Stages::One("read")
+        } else if answered.epoch == 0 {
+            // A coordinator answers for no shard in particular.
+            Stages::One("transaction")
+        } else {
+            let timeline = self.shared.host.context().timeline();
+            timeline
+                .passage(record.shard, record.arrived, Timestamp(answered.timestamp))
+                .map_or(Stages::Unknown, Stages::Written)
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! `kv.admin.v1.ActivityService`: asks all nodes what they answered lately.
+//!
+//! Invariants: a node that does not answer is named, and holds nothing up for longer than a second.
+//!
+//! Not here: what is kept, and what explains a request (activity).
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
+use kv_proto::pb::admin::v1::activity_service_server::ActivityService;
+use kv_proto::pb::admin::v1::{
+    ExplainRequest, ExplainResponse, GetActivityRequest, GetActivityResponse, ListEventsRequest, ListEventsResponse,
+    ListRequestsRequest, ListRequestsResponse, RequestRecord,
+};
+use kv_proto::rpc::Rpc;
+use tonic::{Request, Response, Status};
+
+use crate::activity::explain::{Witness, explain, window};
+use crate::activity::record::RequestId;
+use crate::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
+use crate::config::live;
+use crate::controller::run::now_ms;
+use crate::node::NodeShared;
+
+/// Records in an answer if its caller names no number, and at most.
+const LIMIT: u32 = 20;
+const LIMIT_MAX: u32 = 1000;
+/// Nodes answer from memory.
+const WITHIN: Duration = Duration::from_secs(1);
+/// By then every node has closed a tick.
+const CLOSED_MS: u64 = 500;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+/// The service.
+pub struct ActivityApi(pub Arc<NodeShared>);
+
+impl ActivityApi {
+    /// The answers of the members that are meant, and those of them that gave none.
+    async fn ask<M: Rpc>(&self, is_meant: impl Fn(u64) -> bool, message: &M) -> (Vec<(u64, M::Response)>, Vec<u64>) {
+        let mut nodes: Vec<u64> =
+            self.0.view.load().members().map(|node| node.node_id).filter(|node| is_meant(*node)).collect();
+        let ask =
+            |node: u64| async move { Some((node, self.0.peers.call(NodeId(node), message.clone(), WITHIN).await?)) };
+        let answers: Vec<_> = join_all(nodes.iter().copied().map(ask)).await.into_iter().flatten().collect();
+        nodes.retain(|node| answers.iter().all(|(answered, _)| answered != node));
+        (answers, nodes)
+    }
+
+    async fn requests(&self, asked: ListRequestsRequest) -> Result<ListRequestsResponse, ServiceError> {
+        let limit = match asked.limit {
+            0 => LIMIT,
+            limit @ ..=LIMIT_MAX => limit,
+            limit => return Err(ServiceError::invalid("limit", format!("is {limit}; at most {LIMIT_MAX}"))),
+        } as usize;
+        let id: Option<RequestId> = (!asked.id.is_empty()).then(|| asked.id.parse()).transpose()?;
+        let (mut requests, unreached_node_ids): (Vec<RequestRecord>, _) = if asked.only_own {
+            let (activity, view) = (&self.0.activity, self.0.view.load());
+            let found = match id {
+                Some(id) => activity.find(id),
+                None if asked.recent => activity.recent(limit),
+                None => activity.slowest(limit),
+            };
+            (found.iter().map(|one| one.to_pb(self.0.node(), &view)).collect(), Vec::new())
+        } else {
+            let may_know = |node| !matches!(id, Some(RequestId::Numbered(own, _)) if own.0 != node);
+            let (answers, silent) = self.ask(may_know, &ListRequestsRequest { only_own: true, ..asked.clone() }).await;
+            (answers.into_iter().flat_map(|(_, answer)| answer.requests).collect(), silent)
+        };
+        requests.sort_by_key(|record| Reverse(if asked.recent { record.began_us } else { record.took_us }));
+        if id.is_none() {
+            let mut listed = BTreeSet::new();
+            requests.retain(|record| listed.insert(record.id.clone()));
+        }
+        requests.truncate(limit);
+        Ok(ListRequestsResponse { requests, unreached_node_ids })
+    }
+}
+
+#[tonic::async_trait]
+impl ActivityService for ActivityApi {
+    async fn list_requests(&self, request: Request<ListRequestsRequest>) -> Answer<ListRequestsResponse> {
+        Ok(Response::new(self.requests(request.into_inner()).await?))
+    }
+
+    async fn explain(&self, request: Request<ExplainRequest>) -> Answer<ExplainResponse> {
+        let id = request.get_ref().id.parse::<RequestId>()?.to_string();
+        let ListRequestsResponse { requests, mut unreached_node_ids } =
+            self.requests(ListRequestsRequest { id, limit: LIMIT_MAX, ..Default::default() }).await?;
+        let (view, (since_us, until_us)) = (self.0.view.load_full(), window(&requests));
+        let shards = requests.iter().filter_map(|record| view.shard(ShardId(record.shard_id)));
+        let holders: BTreeSet<NodeId> = shards.flat_map(|shard| shard.nodes()).collect();
+        let is_witness = |node| holders.contains(&NodeId(node)) && !unreached_node_ids.contains(&node);
+        let (answers, silent) = self.ask(is_witness, &ListEventsRequest { since_us, until_us }).await;
+        unreached_node_ids.extend(silent);
+        let witnesses: Vec<_> =
+            answers.into_iter().map(|(node, answer)| Witness { node, events: answer.events }).collect();
+        let slow = live::apply(&self.0.config, &view.catalog().settings).slow_request;
+        Ok(Response::new(ExplainResponse { unreached_node_ids, ..explain(requests, &witnesses, slow) }))
+    }
+
+    async fn list_events(&self, request: Request<ListEventsRequest>) -> Answer<ListEventsResponse> {
+        let ListEventsRequest { since_us, until_us } = request.into_inner();
+        Ok(Response::new(ListEventsResponse { events: self.0.host.context().timeline().events(since_us, until_us) }))
+    }
+
+    async fn get_activity(&self, request: Request<GetActivityRequest>) -> Answer<GetActivityResponse> {
+        let (asked, view) = (request.into_inner(), self.0.view.load_full());
+        let ticks = (u64::from(asked.window_seconds) * 1000).div_ceil(TICK_MS * STEPS as u64).max(1);
+        if ticks > (TICKS_MAX / STEPS) as u64 {
+            return Err(ServiceError::invalid("window_seconds", "is more than nodes keep: at most 86400, a day").into());
+        }
+        let keyspace = view.keyspace(&asked.keyspace).map(|keyspace| KeyspaceId(keyspace.keyspace_id));
+        if keyspace.is_none() && !asked.keyspace.is_empty() {
+            return Err(ServiceError::KeyspaceNotFound { name: asked.keyspace }.into());
+        }
+        if asked.own_until_ms != 0 {
+            return Ok(Response::new(self.0.activity.series.lock().read(asked.own_until_ms, ticks, keyspace)));
+        }
+        let own_until_ms = (now_ms().saturating_sub(CLOSED_MS) / TICK_MS).max(1) * TICK_MS;
+        let (answers, unreached_node_ids) = self.ask(|_| true, &GetActivityRequest { own_until_ms, ..asked }).await;
+        let mut all = series::sum(answers.into_iter().map(|(_, answer)| answer));
+        all.heat
+            .sort_by_key(|row| (view.shard(ShardId(row.shard_id)).map(|shard| shard.range.start()), row.first_slot));
+        Ok(Response::new(GetActivityResponse { unreached_node_ids, ..all }))
+    }
+}

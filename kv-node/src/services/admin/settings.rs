@@ -1,0 +1,37 @@
+//! `kv.admin.v1.SettingsService`.
+//!
+//! Not here: which settings there are (config, live).
+
+use futures::FutureExt as _;
+use kv_proto::pb::admin::v1::settings_service_client::SettingsServiceClient;
+use kv_proto::pb::admin::v1::settings_service_server::SettingsService;
+use kv_proto::pb::admin::v1::{
+    ListSettingsRequest, ListSettingsResponse, UpdateSettingsRequest, UpdateSettingsResponse,
+};
+use tonic::{Request, Response, Status};
+
+use super::AdminApi;
+use crate::catalog::Records;
+use crate::catalog::edits::settings;
+use crate::config::live;
+
+#[tonic::async_trait]
+impl SettingsService for AdminApi {
+    async fn list_settings(&self, _: Request<ListSettingsRequest>) -> Result<Response<ListSettingsResponse>, Status> {
+        let settings = live::list(&self.shared.config, &self.shared.view.load().catalog().settings);
+        Ok(Response::new(ListSettingsResponse { node_id: self.shared.node().0, settings }))
+    }
+
+    async fn update_settings(
+        &self,
+        request: Request<UpdateSettingsRequest>,
+    ) -> Result<Response<UpdateSettingsResponse>, Status> {
+        let decide = |records: &Records, message: &UpdateSettingsRequest| {
+            settings::update(records, message, &self.shared.config)
+        };
+        self.carried_or_dry(request, decide, |leader, request| {
+            async move { SettingsServiceClient::new(leader).update_settings(request).await }.boxed()
+        })
+        .await
+    }
+}

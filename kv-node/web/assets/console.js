@@ -1,0 +1,327 @@
+// Keeps the page fresh, previews forms and sends them to REST, follows watches. The node renders everything else.
+//
+// A token stays in this tab and goes in a header: a cookie would also go to every other port of the machine.
+
+const REFRESH_MS = 2000;
+const ANSWER_MS = 15000;
+const CHANGES_SHOWN = 200;
+
+/** @typedef {HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement} Field */
+/** @typedef {{name: string, before: string, after: string}} Difference */
+/** @typedef {{change: string, written_ms: number, key?: string, key_base64?: string, value?: string, value_base64?: string}} Change */
+
+/** @type {(selector: string, within?: ParentNode) => HTMLElement} */
+const find = (selector, within = document) => /** @type {HTMLElement} */ (within.querySelector(selector));
+/** @type {(tag: string, textContent: string) => HTMLElement} */
+const element = (tag, textContent) => Object.assign(document.createElement(tag), { textContent });
+/** @type {(place: HTMLElement, text: string) => void} */
+const say = (place, text) => Object.assign(place, { textContent: text, hidden: !text });
+/** @type {(error: unknown) => string} */
+const reason = (error) => (error instanceof Error ? error.message : String(error));
+
+const dialog = /** @type {HTMLDialogElement} */ (find("dialog"));
+const timers = { refresh: 0, toast: 0 };
+let loads = 0;
+/** @type {AbortController | undefined} */
+let watching;
+
+/** @param {string} text */
+function toast(text) {
+  say(find("#toast"), text);
+  clearTimeout(timers.toast);
+  timers.toast = setTimeout(() => say(find("#toast"), ""), 5000);
+}
+
+/** @param {string} url @param {RequestInit} options */
+async function send(url, options = {}) {
+  const headers = new Headers(options.body ? { "Content-Type": "application/json" } : {});
+  const token = sessionStorage.getItem("token");
+  if (token) headers.set("Authorization", `Bearer ${token}`);
+  try {
+    return await fetch(url, { signal: AbortSignal.timeout(ANSWER_MS), ...options, headers });
+  } catch {
+    throw new Error(`This node does not answer.${options.method ? " It may have got the request." : ""}`);
+  }
+}
+
+/** Fails with what the node says is wrong. @param {string} url @param {RequestInit} options */
+async function call(url, options = {}) {
+  const response = await send(url, options);
+  if (response.ok) return response;
+  const problem = await response.json();
+  throw new Error(problem.detail + (problem.outcome === "UNKNOWN" ? ". It may have been done all the same." : ""));
+}
+
+// Pages
+
+/** Changes only what differs, so that focus, selection and what is typed stay. @param {ChildNode} old @param {ChildNode} fresh */
+function patch(old, fresh) {
+  if (old.isEqualNode(fresh)) return;
+  if (!(old instanceof Element && fresh instanceof Element) || old.tagName !== fresh.tagName)
+    return old.replaceWith(fresh);
+  if (old.hasAttribute("data-keep") && old.getAttribute("data-keep") === fresh.getAttribute("data-keep")) return;
+  for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  const [olds, news] = [[...old.childNodes], [...fresh.childNodes]];
+  for (const [at, child] of news.entries()) olds[at] ? patch(olds[at], child) : old.append(child);
+  for (const child of olds.slice(news.length)) child.remove();
+}
+
+/** Shows what the address names: as another page, or as the same one now. */
+async function load(isAnother = false) {
+  const own = ++loads;
+  clearTimeout(timers.refresh);
+  try {
+    const response = await send(location.href);
+    const text = await response.text();
+    if (own !== loads) return;
+    const fresh = new DOMParser().parseFromString(text, "text/html");
+    if (!response.headers.get("Content-Type")?.startsWith("text/html"))
+      throw new Error(`This node answers ${response.status}.`);
+    if (response.status === 401) sessionStorage.removeItem("token");
+    if (isAnother || response.status === 401) {
+      watching?.abort();
+      find("#page").replaceWith(find("#page", fresh));
+      (find("[autofocus]") ?? find("main")).focus({ preventScroll: true });
+    } else {
+      patch(find("#page"), find("#page", fresh));
+    }
+    document.title = fresh.title;
+    say(find("#stale"), "");
+    refreshLater();
+  } catch (error) {
+    if (own !== loads) return;
+    say(find("#stale"), `${reason(error)} What you see is out of date; every other node has a console too.`);
+    timers.refresh = setTimeout(() => load(isAnother), REFRESH_MS);
+  }
+}
+
+function refreshLater() {
+  if (find("[data-live]")) timers.refresh = setTimeout(() => (document.hidden ? refreshLater() : load()), REFRESH_MS);
+}
+
+/** @param {string} url */
+async function go(url) {
+  const before = location.pathname;
+  history.pushState(null, "", url);
+  await load(true);
+  if (before !== location.pathname) scrollTo(0, 0);
+}
+
+/** @param {HTMLFormElement} form */
+async function logIn(form) {
+  if (!isSecureContext) throw new Error("Others could read the password on its way: open this page with https://.");
+  const { user, password } = Object.fromEntries(new FormData(form));
+  try {
+    const given = user && (await call("/v1/login", { method: "POST", body: JSON.stringify({ user, password }) }));
+    sessionStorage.setItem("token", given ? (await given.json()).token : String(password).trim());
+    await call("/v1/whoami");
+  } catch (error) {
+    sessionStorage.removeItem("token");
+    throw error;
+  }
+  await load(true);
+}
+
+// Changes
+
+/** @type {(form: HTMLFormElement) => Field[]} */
+const fieldsOf = (form) => /** @type {Field[]} */ ([...form.querySelectorAll("[name]")]);
+
+/** @param {Field} field @returns {unknown} */
+function typed({ value, dataset }) {
+  if (dataset.type === "json") return JSON.parse(value);
+  if (dataset.type === "lines")
+    return value
+      .split("\n")
+      .map((line) => line.trim())
+      .filter(Boolean);
+  return dataset.type === "number" ? Number(value) : value;
+}
+
+/** @param {HTMLFormElement} form @param {boolean} isDry */
+async function request(form, isDry) {
+  const body = isDry ? { dry_run: true } : {};
+  for (const field of fieldsOf(form).filter(({ value, dataset }) => value !== "" || "before" in dataset)) {
+    for (const path of field.name.split(" ").map((name) => name.split("."))) {
+      /** @type {Record<string, any>} */
+      let place = body;
+      for (const [at, name] of path.entries()) {
+        place[name] ??= at === path.length - 1 ? typed(field) : path[at + 1] === "0" ? [] : {};
+        place = place[name];
+      }
+    }
+  }
+  const [method, url] = String(form.dataset.request).split(" ");
+  return (await call(url, { method, body: JSON.stringify(body) })).json();
+}
+
+/** @param {HTMLFormElement} form @param {boolean} isPreviewed */
+function setPreviewed(form, isPreviewed) {
+  find(".preview", form).hidden = find("[data-apply]", form).hidden = !isPreviewed;
+  find("[data-preview]", form).hidden = isPreviewed;
+}
+
+/** @param {HTMLFormElement} form */
+async function preview(form) {
+  const answer = "dryRun" in form.dataset ? await request(form, true) : {};
+  /** @type {Difference[]} */
+  const edits = [];
+  for (const field of fieldsOf(form)) {
+    const shown = field instanceof HTMLSelectElement ? field.selectedOptions[0].text : field.value;
+    form.querySelector(`[data-of="${field.name}"]`)?.replaceChildren(shown);
+    if ("before" in field.dataset && "defaultValue" in field && field.defaultValue !== shown) {
+      edits.push({ name: field.name.replace(/.*\./, ""), before: field.defaultValue, after: shown });
+    }
+  }
+  /** @param {Difference} difference */
+  const lines = ({ name, before, after }) => [
+    before && element("del", `− ${name} = ${before}`),
+    element("ins", `+ ${name} = ${after}`),
+  ];
+  find(".diff", form).replaceChildren(...(answer.changes ?? edits).flatMap(lines));
+  find(".request", form).textContent = String(form.dataset.request);
+  setPreviewed(form, true);
+}
+
+/** @param {HTMLFormElement} form */
+async function apply(form) {
+  const answer = await request(form, false);
+  dialog.close();
+  toast(`${find("h2", form).textContent}: ${answer.action || answer.node?.state === "draining" ? "begun" : "done"}.`);
+  await load();
+}
+
+/** Nothing is typed or pressed meanwhile: what is applied is what was previewed, once. @param {HTMLFormElement} form @param {(form: HTMLFormElement) => Promise<void>} work */
+async function attempt(form, work) {
+  const focused = /** @type {HTMLElement} */ (document.activeElement);
+  say(find(".notice", form), "");
+  form.inert = true;
+  await work(form).catch((error) => say(find(".notice", form), reason(error)));
+  form.inert = false;
+  (focused.hidden ? find("[data-close]", form) : focused).focus();
+}
+
+/** @param {string} name */
+async function openForm(name) {
+  dialog.innerHTML = await (await call(`/console/forms/${name}`)).text();
+  dialog.showModal();
+  if (!find("label", dialog)) await attempt(/** @type {HTMLFormElement} */ (find("form", dialog)), preview);
+}
+
+// Watches
+
+/** @param {Change} change */
+function showChange({ change, written_ms, key, key_base64, value, value_base64 }) {
+  const text = value ?? (value_base64 ? `base64:${value_base64}` : "");
+  const parts = [
+    new Date(written_ms).toLocaleTimeString(),
+    change.padEnd(6),
+    key ?? `base64:${key_base64}`,
+    text.slice(0, 200),
+  ];
+  const list = find("#changes");
+  list.prepend(element("li", parts.join("  ").replaceAll("\n", "\\n")));
+  list.children[CHANGES_SHOWN]?.remove();
+}
+
+/** EventSource cannot send a token. @param {string} url @param {AbortSignal} signal */
+async function follow(url, signal) {
+  const reader = (await call(url, { signal })).body?.pipeThrough(new TextDecoderStream()).getReader();
+  say(find("#watching"), "Watching, the newest first.");
+  let rest = "";
+  for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
+    const lines = (rest + read.value).split("\n");
+    rest = lines.pop() ?? "";
+    for (const line of lines.filter((line) => line.startsWith("data: "))) {
+      const event = JSON.parse(line.slice("data: ".length));
+      if (!event.changes) throw new Error(event.detail);
+      event.changes.slice(-CHANGES_SHOWN).forEach(showChange);
+    }
+  }
+  throw new Error("the node stops");
+}
+
+/** @param {HTMLElement} button */
+async function toggleWatch(button) {
+  if (watching) return watching.abort();
+  watching = new AbortController();
+  const [{ signal }, status] = [watching, find("#watching")];
+  button.textContent = "Stop";
+  await follow(String(button.dataset.watch), signal).catch((error) =>
+    say(status, signal.aborted ? "" : `The watch has ended: ${reason(error)}`),
+  );
+  button.textContent = "Watch";
+  watching = undefined;
+}
+
+// What people do
+
+/** By the data attribute of a button. @type {Record<string, (button: HTMLButtonElement) => unknown>} */
+const BUTTONS = {
+  form: (button) => openForm(String(button.dataset.form)),
+  apply: (button) => button.form && attempt(button.form, apply),
+  close: () => dialog.close(),
+  watch: toggleWatch,
+  async copy(button) {
+    getSelection()?.selectAllChildren(button.previousSibling ?? button);
+    await navigator.clipboard?.writeText(String(getSelection()));
+    toast(navigator.clipboard ? "Copied." : "It is selected: copy it with the keyboard.");
+  },
+  logout() {
+    sessionStorage.removeItem("token");
+    return load(true);
+  },
+  theme() {
+    const { style } = document.documentElement;
+    const isDark = style.colorScheme
+      ? style.colorScheme === "dark"
+      : matchMedia("(prefers-color-scheme: dark)").matches;
+    style.colorScheme = isDark ? "light" : "dark";
+    localStorage.setItem("theme", style.colorScheme);
+  },
+};
+
+document.addEventListener("click", async (event) => {
+  const target = event.target instanceof Element && event.target.closest("a, button");
+  if (target instanceof HTMLButtonElement) {
+    // The second half of a double click on Preview must not apply.
+    if (event.detail > 1 && "apply" in target.dataset) return;
+    await Promise.resolve(BUTTONS[Object.keys(target.dataset)[0]]?.(target)).catch((error) => toast(reason(error)));
+  } else if (target instanceof HTMLAnchorElement && target.pathname.startsWith("/console/") && !target.hash) {
+    if (event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+    event.preventDefault();
+    await go(target.href);
+  }
+});
+
+document.addEventListener("submit", (event) => {
+  const form = /** @type {HTMLFormElement} */ (event.target);
+  event.preventDefault();
+  if ("request" in form.dataset) return attempt(form, preview);
+  if ("login" in form.dataset) return attempt(form, logIn);
+  return go(`?${new URLSearchParams(fieldsOf(form).map(({ name, value }) => [name, value]))}`);
+});
+
+document.addEventListener("input", (event) => {
+  const { form } = /** @type {Field} */ (event.target);
+  if (form && "request" in form.dataset) setPreviewed(form, false);
+  else if (form?.length === 1 && event.target instanceof HTMLSelectElement) form.requestSubmit();
+});
+
+document.addEventListener("keydown", (event) => {
+  if (event.key === "/" && !document.activeElement?.matches("input, textarea, select") && find("[type=search]")) {
+    event.preventDefault();
+    find("[type=search]").focus();
+  }
+});
+
+addEventListener("popstate", () => load(true));
+document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? "";
+if (sessionStorage.getItem("token")) {
+  // The browser asked for this page without the token.
+  find("#page").replaceChildren();
+  load(true);
+} else {
+  refreshLater();
+}

@@ -1,0 +1,86 @@
+//! Charts as SVG, which stretches to any width; their labels stand beside it as text.
+
+use std::fmt::Write as _;
+
+use kv_view::activity::ActivityView;
+use kv_view::human;
+use maud::{Markup, html};
+
+/// Of a heat map, beside none.
+const SHADES: u64 = 5;
+
+/// The next of 2, 4, 6, 8, 10, 20 and so on, so that half of it is round as well.
+fn ceiling(highest: f64) -> f64 {
+    let step = 2.0 * 10_f64.powf(highest.max(1.0).log10().floor());
+    (highest / step).ceil().max(1.0) * step
+}
+
+fn times(activity: &ActivityView) -> Markup {
+    let minutes = activity.step_seconds as usize * activity.points.len() / 60;
+    let ago =
+        |minutes: usize| if minutes > 90 { format!("{} h ago", minutes / 60) } else { format!("{minutes} min ago") };
+    html! { div.x { span { (ago(minutes)) } span { (ago(minutes / 2)) } span { "now" } } }
+}
+
+/// One line, or a second one that is dashed.
+pub(super) fn lines(
+    title: &str,
+    activity: &ActivityView,
+    series: &[(&str, Vec<f64>)],
+    show: fn(f64) -> String,
+) -> Markup {
+    let highest = series.iter().flat_map(|(_, values)| values).copied().fold(0.0, f64::max);
+    let (top, end) = (ceiling(highest), activity.points.len().saturating_sub(1));
+    let points = |values: &[f64]| {
+        values
+            .iter()
+            .enumerate()
+            .map(|(x, value)| format!("{x},{:.1} ", 100.0 - 100.0 * value / top))
+            .collect::<String>()
+    };
+    html! {
+        figure.chart {
+            figcaption {
+                h3 { (title) }
+                @for (name, values) in series { span { b { (show(values.last().copied().unwrap_or(0.0))) } " " i { (name) } } }
+            }
+            div.y { span { (show(top)) } span { (show(top / 2.0)) } span { "0" } }
+            svg viewBox={ "0 0 " (end) " 100" } preserveAspectRatio="none" role="img" aria-label={ (title) ": at most " (show(highest)) } {
+                path d={ "M0 0H" (end) "M0 50H" (end) "M0 100H" (end) } {}
+                @for (_, values) in series { g {
+                    polygon points={ "0,100 " (points(values)) (end) ",100" } {}
+                    polyline points=(points(values)) {}
+                } }
+            }
+            (times(activity))
+        }
+    }
+}
+
+/// A row for each part, darker where more was asked.
+pub(super) fn heat(activity: &ActivityView) -> Markup {
+    let counts = || activity.heat.iter().flat_map(|row| &row.requests);
+    let (highest, all) =
+        (counts().copied().max().unwrap_or(0).max(1), counts().map(|count| *count as f64).sum::<f64>());
+    let cells = |requests: &[u64], shade| {
+        let own =
+            requests.iter().enumerate().filter(|(_, count)| count.saturating_mul(SHADES).div_ceil(highest) == shade);
+        own.fold(String::new(), |mut path, (x, _)| {
+            let _ = write!(path, "M{x} .5h.9");
+            path
+        })
+    };
+    html! {
+        div.heat {
+            @for row in &activity.heat {
+                span { (row.part) }
+                svg viewBox={ "0 0 " (row.requests.len()) " 1" } preserveAspectRatio="none" aria-hidden="true" {
+                    @for shade in 1..=SHADES { path d=(cells(&row.requests, shade)) opacity=(shade as f64 / SHADES as f64) {} }
+                }
+                span { (human::percent(row.requests.iter().map(|count| *count as f64).sum::<f64>() / all)) }
+            }
+            (times(activity))
+        }
+        footer { "The strongest cell is about " (human::rate(highest as f64 / f64::from(activity.step_seconds))) " requests a second." }
+    }
+}

@@ -1,0 +1,187 @@
+//! Finding, reading and changing keys.
+//!
+//! Invariants: nothing is scanned before somebody asks; a key is changed only if it still is as it was shown; a value that a browser
+//! would alter is edited in base64.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use kv_proto::ids::LeaseId;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
+use kv_proto::timestamp::Timestamp;
+use kv_view::human;
+use kv_view::text::{shorten, show, utf8};
+use maud::{Markup, html};
+
+use super::Shown;
+use super::form::{Form, chosen};
+use super::parts::{card, empty, facts, keyspace_choice, refusal};
+use super::table::Table;
+use super::visit::Visit;
+use crate::problem::Problem;
+use crate::rest::keys;
+use crate::url;
+
+const PAGE_KEYS: u8 = 100;
+/// Of a key or a value in the table.
+const CHARS_SHOWN: usize = 56;
+
+/// What a value looks like; the cluster knows only bytes.
+fn kind(value: &[u8]) -> &'static str {
+    let is_json = || serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok();
+    match value.trim_ascii().first() {
+        _ if value.contains(&0) || std::str::from_utf8(value).is_err() => "binary",
+        Some(b'{' | b'[') if is_json() => "JSON",
+        Some(b'-' | b'0'..=b'9') if is_json() => "number",
+        _ => "text",
+    }
+}
+
+fn brief(bytes: &[u8]) -> String {
+    let shown = match std::str::from_utf8(bytes) {
+        Ok(text) => show(shorten(text, CHARS_SHOWN).as_bytes()),
+        Err(_) => bytes.iter().take(CHARS_SHOWN).fold("hex:".to_owned(), |text, byte| text + &format!("{byte:02x}")),
+    };
+    shorten(&shown, CHARS_SHOWN)
+}
+
+fn expiry(entry: &KeyValue) -> Markup {
+    match (entry.ttl_ms, entry.lease_id) {
+        (None, 0) => html! { span.dim { "never" } },
+        (Some(ms), 0) => html! { "in " (human::left(Duration::from_millis(ms))) },
+        (_, lease) => html! { "with lease " (LeaseId(lease).to_string()) },
+    }
+}
+
+pub(super) async fn page(visit: &Visit) -> Shown {
+    let content = content(visit).await.unwrap_or_else(|problem| refusal(&problem));
+    Ok(html! {
+        form.bar role="search" {
+            (keyspace_choice(visit))
+            input type="search" name="prefix" value=(visit.text("prefix")) placeholder="Keys that begin with" aria-label="Prefix";
+            button.primary { "Find" }
+        }
+        (content)
+    })
+}
+
+async fn content(visit: &Visit) -> Shown {
+    let (call, keyspace) = (&visit.call, visit.keyspace());
+    let id = call.read(keyspace, |header| ListRoutesRequest { header }).await?.keyspace_id;
+    let (here, may_write) =
+        (format!("?keyspace={}", url::encode(keyspace)), visit.grants(Verb::Write, id).next().is_some());
+    let of = |entry: &KeyValue| format!("{here}&key={}", url::encode(&entry.key));
+    let buttons = |entry: &KeyValue| {
+        html! {
+            @if visit.grants(Verb::Write, id).any(|grant| entry.key.starts_with(&grant.prefix)) {
+                button data-form={ "key/edit" (of(entry)) } { "Edit" }
+                button data-form={ "key/delete" (of(entry)) } { "Delete" }
+            }
+        }
+    };
+    if let Some(key) = visit.bytes("key") {
+        let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
+        return Ok(
+            html! { (card(html! { code { (show(key)) } }, buttons(&entry), one(&entry))) (watch(keyspace, "key", key)) },
+        );
+    }
+    let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
+    let Some(prefix) = visit.bytes("prefix") else {
+        return Ok(card(
+            keyspace,
+            new,
+            empty("Enter the beginning of a key, or nothing for all keys, and press Find."),
+        ));
+    };
+    let scan =
+        ScanRequest { prefix: Bytes::copy_from_slice(prefix), page_size: PAGE_KEYS.into(), ..Default::default() };
+    let (mut entries, cursor) = keys::page(call, keyspace, scan, visit.text("cursor")).await?;
+    entries.sort_by(|one, other| one.key.cmp(&other.key));
+    let title = human::count(entries.len(), "key") + if cursor.is_some() { ", and there may be more" } else { "" };
+    let table = Table::new("keys", entries)
+        .rows_max(PAGE_KEYS.into())
+        .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&entry.key)) } } })
+        .text("Type", |entry| kind(&entry.value))
+        .prose("Value", |entry| html! { code { (brief(&entry.value)) } })
+        .right("Size", |entry| human::size(entry.value.len() as u64))
+        .right("Expires", expiry)
+        .buttons(may_write, buttons)
+        .render(
+            visit,
+            if cursor.is_some() { "None among those that were looked at so far." } else { "No key begins so." },
+        );
+    let more =
+        html! { @if let Some(cursor) = cursor { a href=(visit.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
+    Ok(html! { (watch(keyspace, "prefix", prefix)) (card(title, more, table)) })
+}
+
+fn one(entry: &KeyValue) -> Markup {
+    html! {
+        (facts(&[
+            ("Type", html! { (kind(&entry.value)) }),
+            ("Size", html! { (human::size(entry.value.len() as u64)) }),
+            ("Expires", expiry(entry)),
+            ("Written", html! { (human::moment(Timestamp(entry.commit_timestamp).millis())) }),
+            ("Version", html! { (entry.commit_timestamp) }),
+        ]))
+        pre.value { "\n" (plain(&entry.value).unwrap_or_else(|| show(&entry.value))) }
+    }
+}
+
+/// The value, if it comes back from a browser as it is.
+fn plain(value: &[u8]) -> Option<String> {
+    utf8(value).filter(|text| !text.contains(['\r', '\0']))
+}
+
+fn watch(keyspace: &str, by: &str, bytes: &[u8]) -> Markup {
+    let path = format!("/v1/keyspaces/{}/watch?{by}={}", url::encode(keyspace), url::encode(bytes));
+    html! { section.card data-keep=(path) {
+        header { h2 { "Changes" } span.dim #watching {} div.beside { button data-watch=(path) { "Watch" } } }
+        ol #changes role="log" {}
+    } }
+}
+
+pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
+    // A batch names its key in the body, where a browser takes ".." for no folder.
+    let request = format!("POST /v1/keyspaces/{}/batch", url::encode(visit.keyspace()));
+    let Some(key) = visit.bytes("key") else {
+        let says = html! { (chosen("operations.0.key conditions.0.key")) " is written, unless it exists." };
+        let form = Form::new("New key", request, says)
+            .needed("Key", "operations.0.key conditions.0.key")
+            .fixed("conditions.0.exists", false);
+        return Ok(Some(value(form, b"").optional("Expires in", "operations.0.ttl", "never, or as in 30m")));
+    };
+    let entry = keys::entry(&visit.call, visit.keyspace(), &Bytes::copy_from_slice(key), None).await?;
+    let form = |title, done| {
+        let says = html! { b { (brief(key)) } " is " (done) ", unless somebody else has changed it meanwhile." };
+        Form::new(format!("{title} {}", brief(key)), &request, says)
+            .fixed("operations.0.key_base64 conditions.0.key_base64", STANDARD.encode(key))
+            .fixed("conditions.0.version", entry.commit_timestamp.to_string())
+    };
+    Ok(match verb {
+        "delete" => Some(form("Delete", "deleted").fixed("operations.0.op", "del").for_good()),
+        "edit" if entry.lease_id != 0 => Some(
+            value(form("Edit", "written"), &entry.value)
+                .fixed("operations.0.lease", LeaseId(entry.lease_id).to_string()),
+        ),
+        "edit" => {
+            let left =
+                entry.ttl_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms.div_ceil(1000))).to_string());
+            let ttl = html! { input name="operations.0.ttl" value=[left] placeholder="never, or as in 30m"; };
+            Some(value(form("Edit", "written"), &entry.value).field("Expires in", ttl))
+        }
+        _ => None,
+    })
+}
+
+fn value(form: Form, before: &[u8]) -> Form {
+    let (label, name, text) = match plain(before) {
+        Some(text) => ("Value", "operations.0.value", text),
+        None => ("Value in base64", "operations.0.value_base64", STANDARD.encode(before)),
+    };
+    // HTML drops the first line break.
+    form.field(label, html! { textarea name=(name) rows="7" data-before { "\n" (text) } })
+}

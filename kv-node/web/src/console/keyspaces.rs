@@ -1,0 +1,68 @@
+//! Keyspaces.
+
+use std::collections::BTreeMap;
+
+use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::admin::v1::KeyspaceState;
+use kv_view::human;
+use kv_view::keyspaces::{kind_name, state_word};
+use kv_view::shards::leader_of;
+use maud::html;
+
+use super::Shown;
+use super::form::{Form, button, chosen};
+use super::parts::{Tone, card, seconds, state};
+use super::table::Table;
+use super::visit::Visit;
+use crate::url;
+
+pub(super) fn page(visit: &Visit) -> Shown {
+    let (summary, may, mut sums) = (visit.summary()?, visit.may(Verb::Manage), BTreeMap::<&str, (u64, u64)>::new());
+    for listing in &summary.facts.shards {
+        let (shards, bytes) = sums.entry(&listing.keyspace).or_default();
+        *shards += 1;
+        *bytes += leader_of(listing).map_or(0, |leader| leader.data_bytes);
+    }
+    let table =
+        Table::new("keyspaces", summary.facts.keyspaces.iter().filter(|one| one.keyspace_id != SYSTEM_KEYSPACE.0))
+            .text("Name", |one| html! { a href={ "keys?keyspace=" (url::encode(&one.name)) } { (one.name) } })
+            .text("State", |one| {
+                state(
+                    if one.state() == KeyspaceState::Ready { Tone::Good } else { Tone::Warn },
+                    state_word(one.state()),
+                )
+            })
+            .text("Kind", |one| kind_name(one.kind()))
+            .number("Shards", human::grouped, |one| Some(sums.get(one.name.as_str())?.0))
+            .right("Replicas", |one| one.replicas)
+            .number("Size", human::size, |one| Some(sums.get(one.name.as_str())?.1))
+            .right("Retention", |one| seconds(one.retention_seconds))
+            .buttons(may, |one| button("Delete", "keyspace/delete", &one.name));
+    let new = html! { @if may { (button("New keyspace", "keyspace/new", "")) } };
+    Ok(card(human::count(visit.keyspaces().count(), "keyspace"), new, table.render(visit, "There is none yet.")))
+}
+
+pub(super) fn form(verb: &str, visit: &Visit) -> Option<Form> {
+    let name = visit.text("id");
+    let form = match verb {
+        "new" => Form::new("New keyspace", "POST /v1/keyspaces", html! { "Keyspace " (chosen("name")) " is created." })
+            .needed("Name", "name")
+            .choice("Kind", "kind", [("hash", "hash: spread evenly"), ("range", "range: kept in order")])
+            .number("Replicas", "replicas", "the cluster's default")
+            .choice(
+                "Keep overwritten versions",
+                "retention_seconds",
+                [(0, "not at all"), (3600, "an hour"), (86_400, "a day")],
+            ),
+        "delete" => Form::new(
+            format!("Delete keyspace {name}"),
+            format!("DELETE /v1/keyspaces/{}", url::encode(name)),
+            "All its keys are deleted.",
+        )
+        .needed("Its name, to confirm", "confirm")
+        .for_good(),
+        _ => return None,
+    };
+    Some(form.dry_run())
+}

@@ -1,0 +1,110 @@
+//! What stands around every page, and the login in place of one.
+
+use axum::http::StatusCode;
+use kv_view::doctor::Severity;
+use kv_view::human::count;
+use maud::{DOCTYPE, Markup, html};
+
+use super::Shown;
+use super::parts::{Tone, refusal, state};
+use super::visit::Visit;
+use crate::summary::Summary;
+
+const PAGES: [(&str, &[(&str, &str)]); 3] = [
+    (
+        "Cluster",
+        &[("overview", "Overview"), ("alerts", "Alerts"), ("map", "Map"), ("nodes", "Nodes"), ("shards", "Shards")],
+    ),
+    ("Data", &[("keys", "Keys"), ("keyspaces", "Keyspaces"), ("slow", "Slow requests"), ("backups", "Backups")]),
+    ("Administration", &[("settings", "Settings"), ("users", "Users and tenants"), ("api", "REST API")]),
+];
+
+pub(super) fn page(name: &str, visit: &Visit, shown: Shown) -> Markup {
+    let title = PAGES
+        .iter()
+        .flat_map(|(_, pages)| *pages)
+        .find(|(own, _)| *own == name)
+        .map_or("Not found", |(_, title)| title);
+    let status = shown.as_ref().err().map(|problem| problem.status());
+    // Keys are read when somebody asks for them, never by a timer.
+    let is_live = !matches!(name, "keys" | "api") && status.is_none_or(|status| status.is_server_error());
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · kv" }
+                link rel="icon" href="/console/icon.svg";
+                link rel="stylesheet" href="/console/console.css";
+                script type="module" src="/console/console.js" {}
+            }
+            body {
+                div #page data-live[is_live] {
+                    @if status == Some(StatusCode::UNAUTHORIZED) { (login()) } @else {
+                        a.skip href="#main" { "Skip to the content" }
+                        (navigation(name, visit))
+                        main #main tabindex="-1" {
+                            header { h1 { (title) } @if let (Ok(summary), true) = (visit.summary(), is_live) { (health(summary)) } }
+                            (shown.unwrap_or_else(|problem| refusal(&problem)))
+                        }
+                    }
+                }
+                dialog aria-labelledby="change" {}
+                p #stale role="alert" hidden {}
+                p #toast role="status" hidden {}
+            }
+        }
+    }
+}
+
+fn brand() -> Markup {
+    html! { img src="/console/icon.svg" alt="" width="22" height="22"; b { "kv" } }
+}
+
+fn navigation(name: &str, visit: &Visit) -> Markup {
+    html! {
+        aside {
+            div.brand {
+                (brand())
+                @if let Ok(Summary { cluster_id, .. }) = visit.summary() {
+                    code title={ "Cluster " (cluster_id) } { (cluster_id.get(..8).unwrap_or(cluster_id)) }
+                }
+            }
+            nav { @for (group, pages) in PAGES {
+                span { (group) }
+                @for (own, title) in pages { a href={ "/console/" (own) } aria-current=[(*own == name).then_some("page")] { (title) } }
+            } }
+            footer {
+                @if let Some(user) = visit.caller().ok().filter(|caller| caller.kind == "user") {
+                    button.quiet data-logout { "Log out " (user.name) }
+                }
+                button.quiet data-theme { "Light or dark" }
+            }
+        }
+    }
+}
+
+fn health(summary: &Summary) -> Markup {
+    let problems = summary.findings.iter().filter(|finding| finding.severity < Severity::Note).count();
+    let said = match summary.findings.first().map(|worst| worst.severity) {
+        Some(Severity::Critical) => state(Tone::Bad, count(problems, "problem")),
+        Some(Severity::Warning) => state(Tone::Warn, count(problems, "warning")),
+        Some(Severity::Note) | None => state(Tone::Good, "Healthy"),
+    };
+    html! { a.health href="/console/alerts" { (said) } }
+}
+
+fn login() -> Markup {
+    html! {
+        main.login { form.card method="post" data-login {
+            div.brand { (brand()) }
+            h1 { "Log in" }
+            label { span { "User" } input name="user" autocomplete="username" autofocus; }
+            label { span { "Password" } input name="password" type="password" autocomplete="current-password" required; }
+            p.dim { "With a key or a token, leave the user empty and enter it as the password." }
+            p.notice role="alert" hidden {}
+            button.primary { "Log in" }
+        } }
+    }
+}

@@ -1,0 +1,174 @@
+//! Nodes, those in trouble first; one node; draining and removing them.
+
+use kv_proto::pb::access::v1::{SecurityMode, Verb};
+use kv_proto::pb::admin::v1::{Node, NodeState, NodeStatus};
+use kv_view::doctor::{Finding, Severity};
+use kv_view::human;
+use kv_view::nodes::{NodeRecordView, forecast, leaders, state_word};
+use maud::{Markup, html};
+
+use super::Shown;
+use super::alerts;
+use super::form::{Form, button};
+use super::parts::{Tone, card, command, facts, filter, known, node_link, seconds, shard_link, share, state};
+use super::table::Table;
+use super::visit::Visit;
+use crate::problem::Problem;
+use crate::summary::Summary;
+
+pub(super) struct Row<'a> {
+    pub(super) node: &'a Node,
+    status: Option<&'a NodeStatus>,
+    pub(super) tone: Tone,
+    pub(super) word: &'static str,
+}
+
+fn findings(summary: &Summary, node: u64) -> impl Iterator<Item = &Finding> {
+    let name = format!("node {node}");
+    summary.findings.iter().filter(move |finding| finding.nodes.contains(&node) || finding.subject == name)
+}
+
+/// The worst first.
+pub(super) fn rows(summary: &Summary) -> Vec<Row<'_>> {
+    let all = summary.members().filter_map(|listing| {
+        let (node, status) = (listing.node.as_ref()?, listing.status.as_ref());
+        let (tone, word) = match findings(summary, node.node_id).next().map(|worst| (worst.severity, worst.problem)) {
+            _ if status.is_none() => (Tone::Bad, "down"),
+            Some((Severity::Critical, problem)) => (Tone::Bad, problem),
+            _ if node.state() != NodeState::Active => (Tone::Warn, state_word(node.state())),
+            Some((Severity::Warning, problem)) => (Tone::Warn, problem),
+            _ => (Tone::Good, "active"),
+        };
+        Some(Row { node, status, tone, word })
+    });
+    let mut rows: Vec<_> = all.collect();
+    rows.sort_by_key(|row| (row.tone, row.node.node_id));
+    rows
+}
+
+pub(super) fn table<'a>(rows: impl Iterator<Item = Row<'a>>) -> Table<'a, Row<'a>> {
+    Table::new("nodes", rows)
+        .text("Node", |row| node_link(row.node.node_id))
+        .text("State", |row| state(row.tone, row.word))
+        .text("Address", |row| html! { (row.node.address) " " span.dim { (row.node.zone) } })
+        .number("Leaders", human::grouped, |row| Some(leaders(&row.status?.replicas) as u64))
+        .number("Replicas", human::grouped, |row| Some(row.status?.replicas.len() as u64))
+        .number(
+            "Processor",
+            |percent| share(percent as f64 / 100.0),
+            |row| row.status.map(|status| human::whole(100.0 * status.cores_used / f64::from(status.cores.max(1)))),
+        )
+        .number("Memory", human::size, |row| Some(row.status?.resident_bytes))
+        .number("Disk free", human::size, |row| Some(row.status?.disk_free_bytes))
+        .number("Up", seconds, |row| Some(row.status?.uptime_seconds))
+}
+
+fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
+    let id = node.node_id;
+    html! {
+        @if status.is_none() || node.state() == NodeState::Drained { (button("Remove", "node/remove", id)) }
+        @if node.state() == NodeState::Active { (button("Drain", "node/drain", id)) } @else { (button("Undrain", "node/undrain", id)) }
+        (button("Edit", "node/edit", id))
+    }
+}
+
+pub(super) fn page(visit: &Visit) -> Shown {
+    let (summary, word) = (visit.summary()?, visit.text("q").trim());
+    let rows = rows(summary);
+    if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == visit.number("node")) {
+        return Ok(one(row, summary, visit));
+    }
+    let seeds: Vec<_> =
+        rows.iter().filter(|row| row.status.is_some()).take(3).map(|row| row.node.address.as_str()).collect();
+    let secret = if visit.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };
+    let join = format!(
+        "kv-node --data-dir EMPTY-FOLDER --listen HOST:7001 --http-listen HOST:7101{secret} --join {}",
+        seeds.join(",")
+    );
+    let join = html! { div.padded { p.dim { "It takes its share of the replicas by itself." } (command(&join)) } };
+    let title = human::count(rows.len(), "node");
+    let found = rows.into_iter().filter(|Row { node, word: state, .. }| {
+        word.parse().map_or_else(
+            |_| [&node.address, &node.zone, *state].iter().any(|text| text.contains(word)),
+            |id: u64| id == node.node_id,
+        )
+    });
+    let table = table(found).buttons(visit.may(Verb::Operate), buttons).render(visit, "No node matches.");
+    Ok(
+        html! { (card(title, filter(visit, "Number, address, zone or state"), table)) (card("Add a node", html! {}, join)) },
+    )
+}
+
+fn one(row: &Row<'_>, summary: &Summary, visit: &Visit) -> Markup {
+    let (node, told) = (row.node, |text: fn(&NodeStatus) -> String| known(row.status.map(text)));
+    let about = facts(&[
+        ("State", state(row.tone, row.word)),
+        ("Address", html! { (node.address) }),
+        ("Zone", known(Some(&node.zone).filter(|zone| !zone.is_empty()))),
+        ("Version", html! { (node.version) }),
+        ("Up", known(row.status.map(|status| seconds(status.uptime_seconds)))),
+        ("Processor", told(|status| format!("{:.1} of {} cores", status.cores_used, status.cores))),
+        ("Memory", told(|status| human::size(status.resident_bytes))),
+        (
+            "Disk free",
+            told(|status| {
+                format!("{} of {}", human::size(status.disk_free_bytes), human::size(status.disk_total_bytes))
+            }),
+        ),
+        ("Disk forecast", told(forecast)),
+        ("Clock", told(|status| format!("{} ms from its peers", status.clock_offset_ms.unsigned_abs()))),
+    ]);
+    let replicas = Table::new("replicas", row.status.into_iter().flat_map(|status| &status.replicas))
+        .text("Shard", |replica| shard_link(replica.shard_id))
+        .text("Keyspace", |replica| known(summary.shard(replica.shard_id).map(|listing| &listing.keyspace)))
+        .text("Role", |replica| replica.role.clone())
+        .number("Term", human::grouped, |replica| Some(replica.term))
+        .number("Applied index", human::grouped, |replica| Some(replica.applied_index))
+        .number("Size", human::size, |replica| Some(replica.data_bytes));
+    html! {
+        (card(format!("Node {}", node.node_id), html! { @if visit.may(Verb::Operate) { (buttons(row)) } }, about))
+        @for finding in findings(summary, node.node_id).take(3) { (alerts::finding(finding, summary, 2)) }
+        (card("Replicas", html! {}, replicas.render(visit, "It tells of none.")))
+    }
+}
+
+pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
+    let summary = visit.summary()?;
+    let Some(row) = rows(summary).into_iter().find(|row| Some(row.node.node_id) == visit.number("id")) else {
+        return Ok(None);
+    };
+    let id = row.node.node_id;
+    let held =
+        summary.facts.shards.iter().filter(|listing| listing.replicas.iter().any(|replica| replica.node_id == id));
+    let bytes = held.clone().filter_map(kv_view::shards::leader_of).map(|leader| leader.data_bytes).sum();
+    let held = format!("{} with {}", human::count(held.count(), "replica"), human::size(bytes));
+    let form = match verb {
+        "drain" => Form::new(
+            format!("Drain node {id}"),
+            format!("POST /v1/nodes/{id}/drain"),
+            format!("Other nodes take over {held}."),
+        ),
+        "undrain" => {
+            Form::new(format!("Undrain node {id}"), format!("POST /v1/nodes/{id}/undrain"), "It takes replicas again.")
+        }
+        "remove" if row.node.state() == NodeState::Drained => {
+            Form::new(format!("Remove node {id}"), format!("DELETE /v1/nodes/{id}"), "Its number is never used again.")
+                .for_good()
+        }
+        "remove" => Form::new(
+            format!("Give up node {id}"),
+            format!("DELETE /v1/nodes/{id}?force=not-drained"),
+            format!("It is not let in again with its data. Other nodes rebuild {held}."),
+        )
+        .for_good(),
+        "edit" => Form::new(
+            format!("Edit node {id}"),
+            format!("PATCH /v1/nodes/{id}"),
+            "Replicas may move to fit its zone and weight.",
+        )
+        .edited("Zone", "zone", &row.node.zone)
+        .number("Weight", "weight", &NodeRecordView::of(row.node).weight.to_string()),
+        _ => return Ok(None),
+    };
+    Ok(Some(form.dry_run()))
+}

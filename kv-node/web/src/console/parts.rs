@@ -1,0 +1,99 @@
+//! Small parts that many pages have.
+
+use kv_view::human;
+use maud::{Markup, Render, html};
+
+use super::visit::Visit;
+use crate::problem::Problem;
+
+/// What a state means, worst first. Each has its colour and its shape.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tone {
+    Bad,
+    Warn,
+    Good,
+    Calm,
+}
+
+impl Tone {
+    pub(super) fn class(self) -> &'static str {
+        match self {
+            Self::Bad => "bad",
+            Self::Warn => "warn",
+            Self::Good => "good",
+            Self::Calm => "calm",
+        }
+    }
+}
+
+pub(super) fn state(tone: Tone, word: impl Render) -> Markup {
+    html! { span.state.(tone.class()) { (word) } }
+}
+
+pub(super) fn card(title: impl Render, beside: Markup, content: Markup) -> Markup {
+    html! { section.card { header { h2 { (title) } div.beside { (beside) } } (content) } }
+}
+
+/// Where there is nothing to show yet.
+pub(super) fn empty(text: impl Render) -> Markup {
+    html! { p.empty { (text) } }
+}
+
+/// A dash for what is not known.
+pub(super) fn known(text: Option<impl Render>) -> Markup {
+    html! { @if let Some(text) = text { (text) } @else { span.dim { "–" } } }
+}
+
+pub(super) fn seconds(seconds: u64) -> Markup {
+    known((seconds > 0).then(|| human::duration(std::time::Duration::from_secs(seconds))))
+}
+
+pub(super) fn ago(then_ms: u64) -> Markup {
+    let age_ms = human::now_ms().saturating_sub(then_ms);
+    let words = if age_ms < 10_000 { "just now".to_owned() } else { format!("{} ago", human::micros(age_ms * 1000)) };
+    known((then_ms > 0).then(|| html! { time title=(human::moment(then_ms)) { (words) } }))
+}
+
+/// A part of 1, as a bar and as a number.
+pub(super) fn share(part: f64) -> Markup {
+    let part = if part.is_finite() { part } else { 0.0 };
+    html! { span.share { progress value=(format!("{part:.2}")) aria-hidden="true" {} (human::percent(part)) } }
+}
+
+pub(super) fn command(line: &str) -> Markup {
+    html! { div.command { code { (line) } button.quiet type="button" data-copy { "Copy" } } }
+}
+
+pub(super) fn node_link(node: u64) -> Markup {
+    html! { a href={ "nodes?node=" (node) } { (node) } }
+}
+
+pub(super) fn shard_link(shard: u64) -> Markup {
+    html! { a href={ "shards?shard=" (shard) } { (shard) } }
+}
+
+pub(super) fn facts(facts: &[(&str, Markup)]) -> Markup {
+    html! { dl.facts { @for (name, value) in facts { div { dt { (name) } dd { (value) } } } } }
+}
+
+pub(super) fn refusal(problem: &Problem) -> Markup {
+    html! { p.notice role="alert" { (state(Tone::Bad, problem.0.title)) " " (problem.0.detail) } }
+}
+
+/// Narrows a table to rows that hold a word.
+pub(super) fn filter(visit: &Visit, hint: &str) -> Markup {
+    html! { form role="search" { input type="search" name="q" value=(visit.text("q")) placeholder=(hint) aria-label=(hint); } }
+}
+
+/// A list of those that can be seen, or a field for who may see none, or where there are very many.
+pub(super) fn keyspace_choice(visit: &Visit) -> Markup {
+    html! {
+        @if (1..=200).contains(&visit.keyspaces().count()) {
+            select name="keyspace" aria-label="Keyspace" {
+                @for name in visit.keyspaces() { option selected[name == visit.keyspace()] { (name) } }
+            }
+        } @else {
+            input name="keyspace" aria-label="Keyspace" value=(visit.keyspace()) size="12";
+        }
+    }
+}

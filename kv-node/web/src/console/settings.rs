@@ -1,0 +1,52 @@
+//! Settings: their values, who set them, and changing those that can change while nodes run.
+
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::admin::v1::ListSettingsRequest;
+use kv_view::settings::SettingView;
+use maud::html;
+
+use super::Shown;
+use super::form::{Form, button};
+use super::parts::{card, known};
+use super::table::Table;
+use super::visit::Visit;
+use crate::problem::Problem;
+
+fn table(name: &'static str, settings: Vec<SettingView>) -> Table<'static, SettingView> {
+    let value = |text: &str| known((!text.is_empty()).then(|| html! { code { (text) } }));
+    Table::new(name, settings)
+        .rows_max(100)
+        .prose("Setting", |one| html! { code { b { (one.name) } } p.dim { (one.help.replace('`', "")) } })
+        .prose("Value", move |one| value(&one.value))
+        .text("Set by", |one| html! { span.dim[one.origin == "default"] { (one.origin) } })
+        .text("Default", move |one| html! { span.dim { (value(&one.default)) } })
+}
+
+pub(super) async fn page(visit: &Visit) -> Shown {
+    let listed = visit.call.ask(ListSettingsRequest {}).await?;
+    let (live, mut others): (Vec<_>, _) = listed.settings.iter().map(SettingView::of).partition(|one| one.live);
+    others.sort_by_key(|one| one.origin == "default");
+    let live = table("live", live).buttons(visit.may(Verb::Manage), |one| {
+        html! {
+            @if one.origin == "cluster" { (button("Reset", "setting/reset", &one.name)) }
+            (button("Change", "setting/change", &one.name))
+        }
+    });
+    Ok(html! {
+        (card("For the whole cluster", html! { span.dim { "They change while nodes run." } }, live.render(visit, "")))
+        (card(format!("Of node {}", listed.node_id), html! { span.dim { "They take a restart." } }, table("own", others).render(visit, "")))
+    })
+}
+
+pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
+    let (listed, name) = (visit.call.ask(ListSettingsRequest {}).await?, visit.text("id"));
+    let form = |title, says| Form::new(format!("{title} {name}"), "PATCH /v1/settings", says).dry_run();
+    Ok(listed.settings.iter().find(|one| one.name == name).map(|one| match verb {
+        "reset" => form("Reset", "Each node goes by what it was started with again.").fixed("reset.0", name),
+        _ => form("Change", "It holds on every node at once, and after restarts.").edited(
+            "Value",
+            &format!("set.{name}"),
+            &one.value,
+        ),
+    }))
+}

@@ -1,0 +1,199 @@
+//! Shards, those in trouble first; one shard; moving and cutting them.
+
+use kv_proto::ids::SYSTEM_SHARD;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::admin::v1::{Action, ActionState, ReplicaRole, Shard, ShardListing};
+use kv_view::actions::{kind_name, state_name};
+use kv_view::human;
+use kv_view::shards::{self, ShardView, leader_of, range, role, worst_lag};
+use maud::{Markup, html};
+
+use super::Shown;
+use super::form::{Form, button, chosen};
+use super::nodes;
+use super::parts::{Tone, ago, card, facts, filter, known, node_link, shard_link, state};
+use super::table::Table;
+use super::visit::Visit;
+use crate::problem::Problem;
+use crate::summary::Summary;
+
+const ACTIONS_SHOWN: usize = 8;
+
+pub(super) fn condition(listing: &ShardListing) -> (Tone, &'static str) {
+    match shards::state(listing) {
+        "serving" | "asleep" if listing.replicas.iter().any(|replica| replica.role == "down") => {
+            (Tone::Warn, "replica down")
+        }
+        "serving" => (Tone::Good, "serving"),
+        "asleep" => (Tone::Calm, "asleep"),
+        "creating" => (Tone::Warn, "creating"),
+        word => (Tone::Bad, word),
+    }
+}
+
+fn buttons(shard: &Shard) -> Markup {
+    let id = shard.shard_id;
+    html! {
+        @if id != SYSTEM_SHARD.0 { (button("Split", "shard/split", id)) }
+        (button("Move", "shard/move", id))
+        (button("Transfer", "shard/transfer", id))
+    }
+}
+
+fn replicas(listing: &ShardListing, shard: &Shard) -> Markup {
+    let mut replicas: Vec<_> = shard.replicas.iter().map(|replica| (replica.node_id, role(listing, replica))).collect();
+    replicas.sort_unstable();
+    html! { @for (node, role) in replicas { a.square.(role) href={ "nodes?node=" (node) } title=(role) { (node) } } }
+}
+
+pub(super) fn page(visit: &Visit) -> Shown {
+    let (summary, word) = (visit.summary()?, visit.text("q").trim());
+    let mut rows: Vec<_> =
+        summary.facts.shards.iter().filter_map(|listing| Some((listing, listing.shard.as_ref()?))).collect();
+    if let Some((listing, shard)) = rows.iter().find(|(_, shard)| Some(shard.shard_id) == visit.number("shard")) {
+        return Ok(one(listing, shard, summary, visit));
+    }
+    let title = human::count(rows.len(), "shard");
+    rows.retain(|(listing, shard)| {
+        listing.keyspace.contains(word) || condition(listing).1.contains(word) || word.parse() == Ok(shard.shard_id)
+    });
+    // A shard that falls asleep keeps its row.
+    rows.sort_by_cached_key(|(listing, shard)| (condition(listing).0.min(Tone::Good), &shard.start));
+    let table = Table::new("shards", rows)
+        .text("Shard", |(_, shard)| shard_link(shard.shard_id))
+        .text("State", |(listing, _)| state(condition(listing).0, condition(listing).1))
+        .text("Keyspace", |(listing, _)| listing.keyspace.clone())
+        .text("Range", |(_, shard)| range(shard, &summary.kinds))
+        .text("Nodes, leader filled", |(listing, shard)| replicas(listing, shard))
+        .number("Requests/s", human::grouped, |(listing, _)| {
+            Some(leader_of(listing)?.load.map_or(0, |load| human::whole(load.reads + load.writes)))
+        })
+        .number("Lag", human::grouped, |(listing, _)| worst_lag(listing))
+        .number("Size", human::size, |(listing, _)| Some(leader_of(listing)?.data_bytes))
+        .buttons(visit.may(Verb::Operate), |(_, shard)| buttons(shard));
+    Ok(html! {
+        (card(title, filter(visit, "Number, keyspace or state"), table.render(visit, "No shard matches.")))
+        (actions(summary.facts.actions.iter().collect(), visit))
+    })
+}
+
+fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, visit: &Visit) -> Markup {
+    let (view, (tone, word)) = (ShardView::of(listing, &summary.kinds), condition(listing));
+    let about = facts(&[
+        ("State", state(tone, word)),
+        ("Keyspace", html! { (view.keyspace) }),
+        ("Range", html! { (range(shard, &summary.kinds)) }),
+        ("Term", known(view.term)),
+        ("Epoch", html! { (view.epoch) }),
+    ]);
+    let replicas = Table::new("replicas", view.replicas)
+        .text("Node", |replica| node_link(replica.node))
+        .text("Role", |replica| state(if replica.role == "down" { Tone::Bad } else { Tone::Good }, &replica.role))
+        .number("Last index", human::grouped, |replica| replica.last_index)
+        .number("Applied index", human::grouped, |replica| replica.applied_index)
+        .number("Lag", human::grouped, |replica| replica.lag)
+        .number("Size", human::size, |replica| replica.data_bytes);
+    html! {
+        (card(format!("Shard {}", view.shard), html! { @if visit.may(Verb::Operate) { (buttons(shard)) } }, about))
+        (card("Replicas", html! {}, replicas.render(visit, "")))
+        (actions(summary.facts.actions.iter().filter(|action| action.shard_id == view.shard).collect(), visit))
+    }
+}
+
+fn actions(mut actions: Vec<&Action>, visit: &Visit) -> Markup {
+    let runs = |action: &Action| action.state() == ActionState::Running;
+    actions.sort_by_key(|action| std::cmp::Reverse((runs(action), action.action_id)));
+    let tone = |action: &Action| match action.state() {
+        ActionState::Done => Tone::Good,
+        ActionState::Failed => Tone::Bad,
+        ActionState::Running | ActionState::Cancelled | ActionState::Unspecified => Tone::Calm,
+    };
+    let table = Table::new("actions", actions)
+        .rows_max(ACTIONS_SHOWN)
+        .text("Shard", |action| shard_link(action.shard_id))
+        .text("State", |action| state(tone(action), state_name(action.state())))
+        .text("Action", |action| {
+            html! {
+                (kind_name(action.kind()))
+                @if action.from_node_id != 0 { " from node " (action.from_node_id) }
+                @if action.to_node_id != 0 { " to node " (action.to_node_id) }
+            }
+        })
+        .prose("Remark", |action| {
+            if action.state() == ActionState::Done {
+                action.reason.clone()
+            } else {
+                format!("{} %, {}", action.percent, action.progress)
+            }
+        })
+        .right("Begun", |action| ago(action.started_ms))
+        .buttons(
+            visit.may(Verb::Operate),
+            |action| html! { @if runs(action) { (button("Cancel", "shard/cancel", action.action_id)) } },
+        );
+    card("Recent actions", html! {}, table.render(visit, "Nothing was moved or cut lately."))
+}
+
+pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
+    let (summary, id) = (visit.summary()?, visit.number("id").unwrap_or(0));
+    if verb == "cancel" {
+        return Ok(Some(
+            Form::new(
+                format!("Cancel action {id}"),
+                format!("POST /v1/actions/{id}/cancel"),
+                "It ends before its next step.",
+            )
+            .dry_run(),
+        ));
+    }
+    let Some(listing @ ShardListing { shard: Some(shard), .. }) = summary.shard(id) else { return Ok(None) };
+    let (leader, size) = leader_of(listing).map_or((0, 0), |leader| (leader.node_id, leader.data_bytes));
+    let (named, holders) =
+        (|node: u64| (node, format!("node {node}")), || shard.replicas.iter().map(|replica| replica.node_id));
+    let refused =
+        |why: &str| Err(kv_proto::errors::ServiceError::Refused { why: why.to_owned(), force: String::new() }.into());
+    let form = match verb {
+        "move" => {
+            let answering =
+                nodes::rows(summary).into_iter().filter(|row| row.tone != Tone::Bad).map(|row| row.node.node_id);
+            let others: Vec<_> = answering.filter(|node| holders().all(|holder| holder != *node)).map(named).collect();
+            if others.is_empty() {
+                return refused("every node that answers holds this shard already: add a node first");
+            }
+            let says = html! {
+                "The shard's " (human::size(size)) " on disk and its log are copied to " (chosen("to_node")) ". Once that has caught up it votes, and "
+                (chosen("from_node")) " drops its replica. The shard serves all the while."
+            };
+            Form::new(format!("Move shard {id}"), format!("POST /v1/shards/{id}/move"), says)
+                .choice("From", "from_node", holders().map(named))
+                .choice("To", "to_node", others)
+                .dry_run()
+        }
+        "split" => Form::new(
+            format!("Split shard {id}"),
+            format!("POST /v1/shards/{id}/split"),
+            "It is cut in two. No data moves.",
+        )
+        .optional("First key of the new shard", "at", "the middle")
+        .dry_run(),
+        "transfer" => {
+            let voters = shard
+                .replicas
+                .iter()
+                .filter(|replica| replica.role() == ReplicaRole::Voter && replica.node_id != leader);
+            if voters.clone().next().is_none() {
+                return refused("this shard has no other voter");
+            }
+            let says = html! { "Leadership goes to " (chosen("to_node")) ". Writes wait until it is elected." };
+            Form::new(
+                format!("Transfer the leadership of shard {id}"),
+                format!("POST /v1/shards/{id}/transfer-leader"),
+                says,
+            )
+            .choice("To", "to_node", voters.map(|replica| named(replica.node_id)))
+        }
+        _ => return Ok(None),
+    };
+    // What was previewed is done only to the shard as it was then.
+    Ok(Some(form.fixed("epoch", shard.epoch)))
+}

@@ -1,0 +1,102 @@
+//! Slow requests and their explanations, hot keys, and the heat map.
+
+use kv_proto::pb::admin::v1::{
+    ExplainRequest, GetActivityRequest, ListLoadsRequest, ListRequestsRequest, RequestRecord, ShardLoad,
+};
+use kv_view::activity::ActivityView;
+use kv_view::human;
+use kv_view::text::{shorten, show};
+use maud::html;
+
+use super::Shown;
+use super::chart;
+use super::parts::{Tone, ago, card, empty, keyspace_choice, known, node_link, refusal, shard_link, state};
+use super::table::Table;
+use super::visit::Visit;
+
+const ROWS: u32 = 8;
+
+pub(super) async fn page(visit: &Visit) -> Shown {
+    visit.summary()?;
+    let id = visit.text("id").trim();
+    let content = if id.is_empty() { lists(visit).await } else { explanation(id, visit).await };
+    Ok(html! {
+        form.bar role="search" {
+            input type="search" name="id" value=(id) aria-label="Request id" placeholder="A request id: from X-Request-Id, kvctl --trace or a trace";
+            button.primary { "Explain" }
+        }
+        (content.unwrap_or_else(|problem| refusal(&problem)))
+    })
+}
+
+fn columns(table: Table<'_, RequestRecord>) -> Table<'_, RequestRecord> {
+    table
+        .text("Call", |one| one.call.clone())
+        .text(
+            "Outcome",
+            |one| if one.failure.is_empty() { state(Tone::Good, "ok") } else { state(Tone::Bad, &one.failure) },
+        )
+        .text("Keyspace", |one| one.keyspace.clone())
+        .right("Shard", |one| known((one.shard_id != 0).then(|| shard_link(one.shard_id))))
+        .right("Node", |one| node_link(one.node_id))
+        .right("Took", |one| human::micros(one.took_us))
+}
+
+async fn lists(visit: &Visit) -> Shown {
+    let (slowest, loads, activity) = tokio::try_join!(
+        visit.call.ask(ListRequestsRequest { limit: 5 * ROWS, ..Default::default() }),
+        visit.call.ask(ListLoadsRequest { limit: ROWS, ..Default::default() }),
+        visit.call.ask(GetActivityRequest { keyspace: visit.keyspace().to_owned(), ..Default::default() }),
+    )?;
+    let slowest = Table::new("requests", slowest.requests)
+        .rows_max(ROWS as usize)
+        .text("Request", |one| html! { a href={ "?id=" (one.id) } { code { (one.id) } } });
+    let slowest = columns(slowest).right("When", |one| ago(one.began_us / 1000));
+    let activity = ActivityView::of(&activity);
+    let heat = if activity.heat.is_empty() {
+        empty("Little or nothing was asked of this keyspace in the last ten minutes.")
+    } else {
+        chart::heat(&activity)
+    };
+    Ok(html! {
+        (card("Slowest of the last hour", html! {}, slowest.render(visit, "None took as long as the setting slow_request says.")))
+        (card("Busy shards and hot keys", html! {}, busiest(loads.shards).render(visit, "Nothing was read or written lately.")))
+        (card("Heat map", html! { form { (keyspace_choice(visit)) } }, heat))
+    })
+}
+
+fn busiest(shards: Vec<ShardLoad>) -> Table<'static, ShardLoad> {
+    let keys = |shard: &ShardLoad| {
+        html! {
+            @for key in shard.keys.iter().take(3) { span.pair { code { (shorten(&show(&key.key), 32)) } " " b { (human::percent(key.share)) } } " " }
+            @if !shard.advice.is_empty() { p { (state(Tone::Warn, &shard.advice)) } }
+        }
+    };
+    Table::new("loads", shards)
+        .text("Shard", |shard| shard_link(shard.shard_id))
+        .text("Keyspace", |shard| shard.keyspace.clone())
+        .prose("Hot keys", keys)
+        .right("Reads/s", |shard| human::rate(shard.load.unwrap_or_default().reads))
+        .right("Writes/s", |shard| human::rate(shard.load.unwrap_or_default().writes))
+        .right("Cores", |shard| format!("{:.2}", shard.load.unwrap_or_default().cores))
+}
+
+async fn explanation(id: &str, visit: &Visit) -> Shown {
+    let told = visit.call.ask(ExplainRequest { id: id.to_owned() }).await?;
+    let said = html! { div.padded {
+        p { (told.summary) }
+        @for cause in &told.causes { p { (state(Tone::Warn, &cause.what)) } }
+        @if !told.unreached_node_ids.is_empty() { p.dim { "What " (human::nodes(&told.unreached_node_ids)) " saw is missing." } }
+    } };
+    let first = told.requests.first().map_or(0, |one| one.began_us);
+    let attempts =
+        Table::new("attempts", told.requests).text("After", |one| human::micros(one.began_us.saturating_sub(first)));
+    let attempts = columns(attempts).prose("Stages", |one| {
+        html! {
+            @for stage in &one.stages { span.pair { (stage.name) " " b { (human::micros(stage.took_us)) } } " " }
+        }
+    });
+    Ok(
+        html! { (card("Explanation", html! {}, said)) (card("Attempts", html! {}, attempts.render(visit, "None is known."))) },
+    )
+}

@@ -1,0 +1,109 @@
+//! Tables that the node sorts and cuts into pages.
+
+use kv_view::human::grouped;
+use maud::{Markup, Render, html};
+
+use super::parts::empty;
+use super::visit::Visit;
+
+type Cell<'a, T, R> = Box<dyn Fn(&T) -> R + 'a>;
+
+struct Column<'a, T> {
+    name: &'static str,
+    class: Option<&'static str>,
+    cell: Cell<'a, T, Markup>,
+    order: Option<Cell<'a, T, u64>>,
+}
+
+pub(super) struct Table<'a, T> {
+    /// Tells it from others of its page.
+    name: &'static str,
+    rows: Vec<T>,
+    rows_max: usize,
+    columns: Vec<Column<'a, T>>,
+}
+
+impl<'a, T> Table<'a, T> {
+    pub(super) fn new(name: &'static str, rows: impl IntoIterator<Item = T>) -> Self {
+        Self { name, rows: rows.into_iter().collect(), rows_max: 50, columns: Vec::new() }
+    }
+
+    pub(super) fn rows_max(self, rows_max: usize) -> Self {
+        Self { rows_max, ..self }
+    }
+
+    fn column<R: Render>(
+        mut self,
+        name: &'static str,
+        class: Option<&'static str>,
+        cell: impl Fn(&T) -> R + 'a,
+    ) -> Self {
+        self.columns.push(Column { name, class, cell: Box::new(move |row| cell(row).render()), order: None });
+        self
+    }
+
+    pub(super) fn text<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
+        self.column(name, None, cell)
+    }
+
+    /// May take several lines.
+    pub(super) fn prose<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
+        self.column(name, Some("prose"), cell)
+    }
+
+    pub(super) fn right<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
+        self.column(name, Some("n"), cell)
+    }
+
+    /// One that the table can be sorted by.
+    pub(super) fn number<R: Render + 'a>(
+        self,
+        name: &'static str,
+        show: fn(u64) -> R,
+        number: impl Fn(&T) -> Option<u64> + Copy + 'a,
+    ) -> Self {
+        let mut table = self.right(name, move |row| super::parts::known(number(row).map(show)));
+        if let Some(column) = table.columns.last_mut() {
+            column.order = Some(Box::new(move |row| number(row).unwrap_or(0)));
+        }
+        table
+    }
+
+    pub(super) fn buttons(self, may: bool, cell: impl Fn(&T) -> Markup + 'a) -> Self {
+        if may { self.column("Actions", Some("act"), cell) } else { self }
+    }
+
+    /// `none` stands in its place without rows.
+    pub(super) fn render(mut self, visit: &Visit, none: &str) -> Markup {
+        let Some(last) = self.rows.len().checked_sub(1) else { return empty(none) };
+        let (by, at) = (format!("{}_by", self.name), format!("{}_page", self.name));
+        let sorted = visit.text(&by);
+        if let Some(order) =
+            self.columns.iter().find(|column| column.name == sorted).and_then(|column| column.order.as_ref())
+        {
+            self.rows.sort_by_key(|row| std::cmp::Reverse(order(row)));
+        }
+        let page = (visit.number(&at).unwrap_or(0) as usize).min(last / self.rows_max);
+        let (first, end) = (page * self.rows_max, self.rows.len().min((page + 1) * self.rows_max));
+        let turn = |page: usize| visit.with(&[(&at, &page.to_string())]);
+        html! {
+            div.scroll { table id=(self.name) {
+                thead { tr { @for Column { name, class, order, .. } in &self.columns {
+                    th class=[class] aria-sort=[(*name == sorted).then_some("descending")] {
+                        @if order.is_some() {
+                            a href=(visit.with(&[(&by, if *name == sorted { "" } else { name }), (&at, "0")])) { (name) }
+                        } @else { span { (name) } }
+                    }
+                } } }
+                tbody { @for row in self.rows.iter().take(end).skip(first) {
+                    tr { @for column in &self.columns { td class=[column.class] { ((column.cell)(row)) } } }
+                } }
+            } }
+            @if last >= self.rows_max { footer {
+                span { (first + 1) " to " (end) " of " (grouped(self.rows.len() as u64)) }
+                @if page > 0 { a href=(turn(page - 1)) { "Previous" } }
+                @if end <= last { a href=(turn(page + 1)) { "Next" } }
+            } }
+        }
+    }
+}

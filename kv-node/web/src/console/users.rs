@@ -1,0 +1,113 @@
+//! Users, roles and tenants.
+
+use kv_proto::pb::access::v1::{ListRolesRequest, ListTenantsRequest, ListUsersRequest, SecurityMode};
+use kv_view::access::{Names, QuotaView, TenantView, UserView, describe};
+use kv_view::human;
+use maud::{Markup, html};
+
+use super::Shown;
+use super::form::{Form, button, chosen};
+use super::parts::{Tone, card, known, state};
+use super::table::Table;
+use super::visit::Visit;
+use crate::url;
+
+const ADMIN: &str = "admin";
+const GRANT: &str = "read,write:orders:app/";
+
+fn buttons(noun: &str, name: &str) -> Markup {
+    html! { (button("Edit", &format!("{noun}/edit"), name)) (button("Delete", &format!("{noun}/delete"), name)) }
+}
+
+fn quota(quota: &QuotaView, show: fn(u64) -> String) -> Markup {
+    html! { (show(quota.used)) @if quota.limit > 0 { span.dim { " of " (show(quota.limit)) } } }
+}
+
+pub(super) async fn page(visit: &Visit) -> Shown {
+    let call = &visit.call;
+    let (users, roles, tenants) = (
+        call.ask(ListUsersRequest {}).await?,
+        call.ask(ListRolesRequest {}).await?,
+        call.ask(ListTenantsRequest {}).await?,
+    );
+    let keyspaces = visit.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
+    let names: Names = keyspaces.map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
+    let users = Table::new("users", users.users.iter().map(UserView::of))
+        .text("Name", |user| user.name.clone())
+        .prose("Roles", |user| user.roles.join(", "))
+        .text("Password", |user| known(user.has_password.then_some("set")))
+        .right("Keys of programs", |user| user.keys)
+        .buttons(true, |user| buttons("user", &user.name));
+    let roles = Table::new("roles", roles.roles)
+        .text("Name", |role| role.name.clone())
+        .prose("Allows", |role| html! { @for grant in &role.grants { p { (describe(grant, &names)) } } })
+        .buttons(true, |role| html! { @if role.name != ADMIN { (buttons("role", &role.name)) } });
+    let tenants = Table::new("tenants", tenants.tenants.iter().map(TenantView::of))
+        .text("Name", |tenant| tenant.name.clone())
+        .prose("Keyspaces", |tenant| tenant.keyspaces.join(", "))
+        .text("Values", |tenant| {
+            if tenant.erased {
+                "erased"
+            } else if tenant.sealed {
+                "sealed"
+            } else {
+                "plain"
+            }
+        })
+        .right("Operations/s", |tenant| quota(&tenant.operations_per_second, human::grouped))
+        .right("Data", |tenant| quota(&tenant.bytes, human::size))
+        .right("Connections", |tenant| quota(&tenant.connections, human::grouped))
+        .buttons(true, |tenant| buttons("tenant", &tenant.name));
+    Ok(html! {
+        @if visit.caller()?.mode() != SecurityMode::Required {
+            p.notice.warn { (state(Tone::Warn, "Open")) " Whoever reaches this cluster may do everything; see " code { "kvctl security" } "." }
+        }
+        (card("Users", button("New user", "user/new", ""), users.render(visit, "There are no users.")))
+        (card("Roles", button("New role", "role/new", ""), roles.render(visit, "There is only admin, which allows everything.")))
+        (card("Tenants", button("New tenant", "tenant/new", ""), tenants.render(visit, "There is none. A tenant is a group of keyspaces with limits.")))
+    })
+}
+
+pub(super) fn form(noun: &str, verb: &str, visit: &Visit) -> Option<Form> {
+    let name = visit.text("id");
+    let path = format!("/v1/{noun}s/{}", url::encode(name));
+    let new = || {
+        Form::new(
+            format!("New {noun}"),
+            format!("POST /v1/{noun}s"),
+            html! { "The " (noun) " " (chosen("name")) " is created." },
+        )
+        .needed("Name", "name")
+    };
+    let edit = || {
+        Form::new(format!("Edit {noun} {name}"), format!("PATCH {path}"), "It holds at once, also on open connections.")
+    };
+    let delete = |says| Form::new(format!("Delete {noun} {name}"), format!("DELETE {path}"), says).for_good();
+    let password =
+        |hint| html! { input type="password" name="password" autocomplete="new-password" placeholder=(hint); };
+    let limits = |form: Form, hint| {
+        form.number("Operations a second", "operations_per_second", hint).number("Bytes", "bytes", hint).number(
+            "Connections",
+            "connections",
+            hint,
+        )
+    };
+    Some(match (noun, verb) {
+        ("user", "new") => new().field("Password", password("none, for a program")).list("Roles", "roles", ""),
+        ("user", "edit") => edit().field("Password", password("as it is")).list("Add roles", "add_roles", "").list(
+            "Remove roles",
+            "remove_roles",
+            "",
+        ),
+        ("user", "delete") => delete("Its logins and the keys of its programs end."),
+        ("role", "new") => new().list("Grants", "grants", GRANT),
+        ("role", "edit") => edit().list("Grant", "grant", GRANT).list("Revoke", "revoke", ""),
+        ("role", "delete") => delete("All who have it lose what it allows."),
+        ("tenant", "new") => {
+            limits(new(), "no limit").choice("Values", "sealed", [(false, "plain"), (true, "sealed, for good")])
+        }
+        ("tenant", "edit") => limits(edit(), "as it is; 0 for no limit"),
+        ("tenant", "delete") => delete("It ends, if it has no keyspaces."),
+        _ => return None,
+    })
+}

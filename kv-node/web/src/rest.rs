@@ -1,0 +1,74 @@
+//! REST: finds the route of a request, gathers its fields, and has it answered.
+//!
+//! Not here: what a route does (the module of its noun).
+
+pub(crate) mod openapi;
+pub(crate) mod keys;
+mod batches;
+mod watch;
+mod keyspaces;
+mod nodes;
+mod shards;
+mod cluster;
+mod activity;
+mod users;
+mod tenants;
+mod input;
+mod route;
+mod fields;
+
+use std::sync::{Arc, LazyLock};
+
+use axum::body::Body;
+use axum::http::Method;
+use axum::http::header::ALLOW;
+use axum::response::{IntoResponse as _, Response};
+
+use self::route::{Kind, Route};
+use crate::call::Call;
+use crate::problem::{Problem, Reason};
+
+/// All routes, under the headings of the reference.
+static ROUTES: LazyLock<[(&str, Vec<Route>); 10]> = LazyLock::new(|| {
+    [
+        ("Keys", keys::routes()),
+        ("Batches", batches::routes()),
+        ("Watch", watch::routes()),
+        ("Keyspaces", keyspaces::routes()),
+        ("Nodes", nodes::routes()),
+        ("Shards", shards::routes()),
+        ("Cluster", cluster::routes()),
+        ("Activity", activity::routes()),
+        ("Users", users::routes()),
+        ("Tenants", tenants::routes()),
+    ]
+});
+
+fn routes() -> impl Iterator<Item = &'static Route> {
+    ROUTES.iter().flat_map(|(_, routes)| routes)
+}
+
+pub(crate) async fn answer(mut call: Call, body: Body) -> Result<Response, Problem> {
+    let (path, method) =
+        (call.head.uri.path(), if call.head.method == Method::HEAD { "GET" } else { call.head.method.as_str() });
+    let Some((route, named)) =
+        routes().filter(|route| route.method == method).find_map(|route| Some((route, route.matches(path)?)))
+    else {
+        let others: Vec<_> = routes().filter(|route| route.matches(path).is_some()).map(|route| route.method).collect();
+        return Ok(no_route(path, &others.join(", ")));
+    };
+    let (fields, _held) = input::gather(&mut call, route, named, body).await?;
+    let id = matches!(route.kind, Kind::Read | Kind::Write).then(|| [("x-request-id", call.trace.id())]);
+    Ok((id, (route.run)(Arc::new(call), fields).await).into_response())
+}
+
+/// Of a path that takes only these methods, if any.
+pub(crate) fn no_route(path: &str, methods: &str) -> Response {
+    if methods.is_empty() {
+        let detail = format!(
+            "there is nothing at {path}: a key is at /v1/keyspaces/default/keys/KEY, and /console/api lists all routes"
+        );
+        return Reason::NoRoute.with(detail).into_response();
+    }
+    ([(ALLOW, methods)], Reason::Method.with(format!("{path} takes {methods}"))).into_response()
+}

@@ -1,0 +1,120 @@
+//! What the cluster was asked: slow requests, busy shards and keys, and the audit log.
+
+use std::sync::Arc;
+
+use kv_proto::pb::access::v1::{QueryAuditRequest, VerifyAuditRequest};
+use kv_proto::pb::admin::v1 as pb;
+use kv_view::access::AuditView;
+use kv_view::activity::{ActivityView, ExplanationView, RequestView};
+use kv_view::loads::ShardLoadView;
+use serde_json::{Value, json};
+
+use super::fields;
+use super::route::{Answered, Nothing, Route, inputs, outputs, route};
+use crate::call::Call;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/requests", list_requests, "ListRequests", "List the slowest requests of the last hour"),
+        route("GET /v1/requests/{id}", explain, "Explain", "Say why a request took as long as it did"),
+        route("GET /v1/activity", get_activity, "GetActivity", "Show requests over time, and a heat map"),
+        route("GET /v1/loads", list_loads, "ListLoads", "List the busiest shards with their hot keys"),
+        route("GET /v1/audit", query_audit, "QueryAudit", "Show who did what"),
+        route("POST /v1/audit/verify", verify_audit, "VerifyAudit", "Check that the audit logs are as written"),
+    ]
+}
+
+inputs! {
+    struct Slowest {
+        /// 0 is 20; at most 1,000.
+        #[serde(default)]
+        limit: u32,
+        /// The latest instead, however fast.
+        #[serde(default)]
+        recent: bool,
+    }
+    struct Which {
+        /// As the header X-Request-Id or the list has it.
+        id: String,
+    }
+    struct Window {
+        /// 0 is ten minutes; at most a day.
+        #[serde(default)]
+        window_seconds: u32,
+        /// Whose heat map is asked for.
+        #[serde(default)]
+        keyspace: String,
+    }
+    struct Busiest {
+        #[serde(default)]
+        keyspace: String,
+        #[serde(default)]
+        limit: u32,
+    }
+    struct Query {
+        #[serde(default)]
+        since_ms: u64,
+        #[serde(default)]
+        until_ms: u64,
+        /// Part of who it was, of the call, or of what it was about.
+        #[serde(default)]
+        text: String,
+        #[serde(default)]
+        keyspace: String,
+        key: Option<String>,
+        key_base64: Option<String>,
+        #[serde(default)]
+        limit: u32,
+    }
+}
+
+outputs! {
+    struct Requests { requests: Vec<RequestView>, unreached_nodes: Vec<u64> }
+    struct Loads { shards: Vec<ShardLoadView> }
+    struct AuditEvents { events: Vec<Value>, unreached_nodes: Vec<u64> }
+    struct AuditVerdict { intact: bool, nodes: Vec<AuditView>, unreached_nodes: Vec<u64> }
+}
+
+async fn list_requests(call: Arc<Call>, Slowest { limit, recent }: Slowest) -> Answered<Requests> {
+    let listed = call.ask(pb::ListRequestsRequest { limit, recent, ..Default::default() }).await?;
+    Ok(Requests {
+        requests: listed.requests.iter().map(RequestView::of).collect(),
+        unreached_nodes: listed.unreached_node_ids,
+    })
+}
+
+async fn explain(call: Arc<Call>, Which { id }: Which) -> Answered<ExplanationView> {
+    Ok(ExplanationView::of(&call.ask(pb::ExplainRequest { id }).await?))
+}
+
+async fn get_activity(call: Arc<Call>, Window { window_seconds, keyspace }: Window) -> Answered<ActivityView> {
+    Ok(ActivityView::of(&call.ask(pb::GetActivityRequest { window_seconds, keyspace, own_until_ms: 0 }).await?))
+}
+
+async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> Answered<Loads> {
+    Ok(Loads {
+        shards: call
+            .ask(pb::ListLoadsRequest { keyspace, limit })
+            .await?
+            .shards
+            .iter()
+            .map(ShardLoadView::of)
+            .collect(),
+    })
+}
+
+async fn query_audit(call: Arc<Call>, input: Query) -> Answered<AuditEvents> {
+    let Query { since_ms, until_ms, text, keyspace, key, key_base64, limit } = input;
+    let key = fields::bytes("key", key, key_base64)?.unwrap_or_default();
+    let found = call.ask(QueryAuditRequest { since_ms, until_ms, text, keyspace, key, limit, only_own: false }).await?;
+    let events =
+        found.lines.iter().map(|line| serde_json::from_str(line).unwrap_or_else(|_| json!({ "changed": line })));
+    Ok(AuditEvents { events: events.collect(), unreached_nodes: found.unreached_node_ids })
+}
+
+async fn verify_audit(call: Arc<Call>, _: Nothing) -> Answered<AuditVerdict> {
+    let found = call.ask(VerifyAuditRequest::default()).await?;
+    let (intact, nodes) =
+        (found.nodes.iter().all(|node| node.wrong.is_empty()), found.nodes.iter().map(AuditView::of).collect());
+    Ok(AuditVerdict { intact, nodes, unreached_nodes: found.unreached_node_ids })
+}

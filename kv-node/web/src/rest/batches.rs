@@ -1,0 +1,238 @@
+//! Many keys at once: batches, transactions, snapshots.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _};
+use kv_proto::limits::BATCH_GET_BYTES_MAX;
+use kv_proto::pb::v1 as pb;
+use kv_proto::pb::v1::condition::Expected;
+use kv_proto::pb::v1::write_operation::Operation as Does;
+use kv_view::entries::EntryView;
+
+use super::fields;
+use super::keys::refused;
+use super::route::{Answered, Kind, Route, inputs, outputs, route};
+use crate::call::Call;
+use crate::problem::invalid;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route(
+            "POST /v1/keyspaces/{keyspace}/batch",
+            batch_write,
+            "BatchWrite",
+            "Write keys of any shards at one moment, if all conditions hold",
+        )
+        .is(Kind::Write),
+        route(
+            "POST /v1/keyspaces/{keyspace}/txn",
+            transact,
+            "Transact",
+            "Do one thing if all conditions hold, and another if not",
+        )
+        .is(Kind::Write),
+        route("POST /v1/keyspaces/{keyspace}/batch-get", batch_get, "BatchGet", "Read several keys").is(Kind::Read),
+        route(
+            "POST /v1/keyspaces/{keyspace}/snapshots",
+            take_snapshot,
+            "TakeSnapshot",
+            "Keep one moment of all shards readable",
+        )
+        .is(Kind::Write),
+    ]
+}
+
+inputs! {
+    struct Batch {
+        keyspace: String,
+        #[serde(default)]
+        conditions: Vec<Condition>,
+        operations: Vec<Operation>,
+    }
+    struct Transaction {
+        keyspace: String,
+        conditions: Vec<Condition>,
+        #[serde(default)]
+        operations: Vec<Operation>,
+        #[serde(default)]
+        otherwise: Vec<Operation>,
+    }
+    struct Condition {
+        key: Option<String>,
+        key_base64: Option<String>,
+        /// The key holds this value.
+        value: Option<String>,
+        value_base64: Option<String>,
+        /// Or it has this version.
+        version: Option<String>,
+        /// Or it exists, or does not.
+        exists: Option<bool>,
+    }
+    struct Operation {
+        /// put unless named; expire changes only when a key ends.
+        op: Option<Op>,
+        key: Option<String>,
+        key_base64: Option<String>,
+        value: Option<String>,
+        value_base64: Option<String>,
+        /// The key ends after this time, as in 30m.
+        ttl: Option<String>,
+        ttl_ms: Option<u64>,
+        /// The key ends at this moment since 1970.
+        expires_ms: Option<u64>,
+        /// The key ends with this lease.
+        lease: Option<String>,
+        /// The key is a lease: it ends unless an expire with this field renews it in time.
+        lease_ms: Option<u64>,
+    }
+    enum Op { Put, #[serde(alias = "delete")] Del, Expire }
+    struct Keys {
+        keyspace: String,
+        #[serde(default)]
+        keys: Vec<String>,
+        #[serde(default)]
+        keys_base64: Vec<String>,
+        /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
+        consistency: Option<String>,
+    }
+    struct Keep {
+        keyspace: String,
+        /// 10m unless named, at most 1h.
+        keep: Option<String>,
+    }
+}
+
+outputs! {
+    struct Applied {
+        applied: usize,
+        /// Deletes that found a key.
+        deleted: u32,
+        atomic: bool,
+        version: String,
+    }
+    struct Decided {
+        /// Whether all conditions held.
+        succeeded: bool,
+        deleted: u32,
+        /// Null if there was nothing to do.
+        version: Option<String>,
+    }
+    struct Entries {
+        /// Those that exist, in the order asked. Keys of several shards are of one moment only at a snapshot.
+        entries: Vec<EntryView>,
+    }
+    struct Snapshot {
+        /// For consistency=snapshot:VERSION.
+        snapshot: String,
+    }
+}
+
+/// Keys of several shards that are read at once; each may have a mebibyte.
+const READS_AT_ONCE: usize = 16;
+
+fn conditions(given: Vec<Condition>) -> Answered<Vec<pb::Condition>> {
+    let one = |(at, given): (usize, Condition)| {
+        let name = |field| format!("conditions[{at}]{field}");
+        let expected =
+            match (fields::bytes(&name(".value"), given.value, given.value_base64)?, given.version, given.exists) {
+                (Some(value), None, None) => Expected::Value(value),
+                (None, Some(version), None) => Expected::CommitTimestamp(fields::version(&name(".version"), &version)?),
+                (None, None, Some(exists)) => Expected::Exists(exists),
+                _ => return Err(invalid(name(""), "takes one of value, version and exists")),
+            };
+        Ok(pb::Condition { key: fields::needed(&name(".key"), given.key, given.key_base64)?, expected: Some(expected) })
+    };
+    given.into_iter().enumerate().map(one).collect()
+}
+
+fn operations(list: &str, given: Vec<Operation>) -> Answered<Vec<pb::WriteOperation>> {
+    let one = |(at, given): (usize, Operation)| {
+        let name = |field| format!("{list}[{at}].{field}");
+        let key = fields::needed(&name("key"), given.key, given.key_base64)?;
+        let expiry =
+            fields::expiry(&name(""), (given.ttl, given.ttl_ms), given.expires_ms, given.lease, given.lease_ms)?;
+        let does = match (given.op.unwrap_or(Op::Put), fields::bytes(&name("value"), given.value, given.value_base64)?)
+        {
+            (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry }),
+            (Op::Expire, None) => Does::Expire(pb::ExpireOperation { key, expiry }),
+            (Op::Del, None) if expiry.is_none() => Does::Delete(pb::DeleteOperation { key }),
+            (Op::Put, None) => return Err(invalid(name("value"), "is needed")),
+            (Op::Del | Op::Expire, _) => return Err(invalid(name("op"), "del takes only a key, and expire no value")),
+        };
+        Ok(pb::WriteOperation { operation: Some(does) })
+    };
+    given.into_iter().enumerate().map(one).collect()
+}
+
+async fn batch_write(call: Arc<Call>, input: Batch) -> Answered<Applied> {
+    let batch = pb::BatchWriteRequest {
+        header: None,
+        conditions: conditions(input.conditions)?,
+        operations: operations("operations", input.operations)?,
+    };
+    let done = call.write(&input.keyspace, |header| pb::BatchWriteRequest { header, ..batch.clone() }).await?;
+    if !done.succeeded {
+        let failed = batch.conditions.get(done.failed_condition as usize).cloned().unwrap_or_default();
+        return Err(refused(done.failed_condition, &failed.key, done.current));
+    }
+    Ok(Applied {
+        applied: batch.operations.len(),
+        deleted: done.deleted,
+        atomic: true,
+        version: done.commit_timestamp.to_string(),
+    })
+}
+
+async fn transact(call: Arc<Call>, input: Transaction) -> Answered<Decided> {
+    let either = pb::TransactRequest {
+        header: None,
+        conditions: conditions(input.conditions)?,
+        operations: operations("operations", input.operations)?,
+        otherwise: operations("otherwise", input.otherwise)?,
+    };
+    let done = call.write(&input.keyspace, |header| pb::TransactRequest { header, ..either.clone() }).await?;
+    Ok(Decided {
+        succeeded: done.succeeded,
+        deleted: done.deleted,
+        version: (done.commit_timestamp != 0).then(|| done.commit_timestamp.to_string()),
+    })
+}
+
+async fn batch_get(call: Arc<Call>, input: Keys) -> Answered<Entries> {
+    let encoded = input.keys_base64.into_iter().map(|key| fields::base64("keys_base64", key));
+    let keys = input.keys.into_iter().map(|key| Ok(key.into())).chain(encoded).collect::<Answered<Vec<Bytes>>>()?;
+    let read = fields::consistency(input.consistency)?;
+    let entries =
+        match call.read(&input.keyspace, |header| pb::BatchGetRequest { header, keys: keys.clone(), read }).await {
+            Err(problem) if problem.0.reason == "CROSS_SHARD" => one_by_one(&call, &input.keyspace, keys, read).await?,
+            found => found?.entries,
+        };
+    Ok(Entries { entries: entries.iter().map(|entry| EntryView::of(entry, true)).collect() })
+}
+
+async fn one_by_one(
+    call: &Call,
+    keyspace: &str,
+    keys: Vec<Bytes>,
+    read: Option<pb::ReadOptions>,
+) -> Answered<Vec<pb::KeyValue>> {
+    let get = |key: Bytes| call.read(keyspace, move |header| pb::GetRequest { header, key: key.clone(), read });
+    let (mut answers, mut entries, mut bytes) = (stream::iter(keys).map(get).buffered(READS_AT_ONCE), Vec::new(), 0);
+    while let Some(answer) = answers.next().await {
+        entries.extend(answer?.entry.inspect(|entry| bytes += entry.key.len() + entry.value.len()));
+        if bytes > BATCH_GET_BYTES_MAX {
+            return Err(invalid(
+                "keys",
+                format!("hold more than the {BATCH_GET_BYTES_MAX} bytes of one answer: ask for fewer"),
+            ));
+        }
+    }
+    Ok(entries)
+}
+
+async fn take_snapshot(call: Arc<Call>, input: Keep) -> Answered<Snapshot> {
+    let keep_ms = fields::millis("keep", input.keep.as_deref().unwrap_or("10m"))?;
+    let taken = call.write(&input.keyspace, |header| pb::TakeSnapshotRequest { header, keep_ms, since: 0 }).await?;
+    Ok(Snapshot { snapshot: taken.snapshot_timestamp.to_string() })
+}

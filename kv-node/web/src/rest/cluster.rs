@@ -1,0 +1,162 @@
+//! The cluster as a whole: health, settings, balance, backups, upgrades.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kv_proto::levels::of_catalog;
+use kv_proto::pb::admin::v1 as pb;
+use kv_view::access::mode_name;
+use kv_view::doctor::DiagnosisView;
+use kv_view::loads::BalanceView;
+use kv_view::schedules::ScheduleView;
+use kv_view::settings::{SettingChangeView, SettingView};
+
+use super::route::{Answered, Kind, Named, Nothing, Route, inputs, outputs, route};
+use crate::call::Call;
+use crate::summary::Summary;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/cluster", get_cluster, "GetCatalog", "Show the cluster's id and feature level"),
+        route("GET /v1/doctor", diagnose, "ListNodes ListShards", "Say what is wrong, and what helps"),
+        route("GET /v1/settings", list_settings, "ListSettings", "List the settings of the node that is asked"),
+        route("PATCH /v1/settings", update_settings, "UpdateSettings", "Change settings on all nodes")
+            .is(Kind::Previewed),
+        route("GET /v1/balance", get_balance, "GetBalance", "Show how the load is spread, and what comes next"),
+        route("PATCH /v1/balance", set_balance, "SetBalance", "Pause or resume balancing").is(Kind::Previewed),
+        route("GET /v1/backup-schedules", list_schedules, "ListBackupSchedules", "List schedules of backups"),
+        route("POST /v1/backup-schedules", create_schedule, "CreateBackupSchedule", "Have the cluster make backups")
+            .is(Kind::Previewed),
+        route(
+            "DELETE /v1/backup-schedules/{name}",
+            delete_schedule,
+            "DeleteBackupSchedule",
+            "End a schedule; its backups stay",
+        )
+        .is(Kind::Previewed),
+        route("POST /v1/upgrade/finish", finish_upgrade, "FinishUpgrade", "Raise the feature level, for good")
+            .is(Kind::Previewed),
+    ]
+}
+
+inputs! {
+    struct Update {
+        /// Values by name, as in {"slow_request": "20ms"}.
+        #[serde(default)]
+        set: BTreeMap<String, String>,
+        /// Names: each node goes by what it was started with again.
+        #[serde(default)]
+        reset: Vec<String>,
+    }
+    struct Pause { paused: bool }
+    struct Schedule {
+        name: String,
+        /// A folder below the setting backup_folder, or s3://BUCKET/PREFIX.
+        target: String,
+        every_seconds: u64,
+        /// None: all.
+        #[serde(default)]
+        keyspaces: Vec<String>,
+        /// 0: now.
+        #[serde(default)]
+        first_ms: u64,
+        /// Backups in between hold what changed; 0: each holds everything.
+        #[serde(default)]
+        full_every_seconds: u64,
+        /// 0: nothing is deleted.
+        #[serde(default)]
+        keep_seconds: u64,
+        #[serde(default)]
+        bytes_per_second: u64,
+        /// Also copy changes as they come.
+        #[serde(default)]
+        archive: bool,
+        /// Also users, roles and tenants.
+        #[serde(default)]
+        users: bool,
+    }
+}
+
+outputs! {
+    struct Cluster {
+        cluster_id: String,
+        catalog_version: String,
+        security: &'static str,
+        #[serde(flatten)]
+        levels: Levels,
+    }
+    struct Levels { feature_level: u32, next_feature_level: u32 }
+    struct Settings { node: u64, settings: Vec<SettingView> }
+    struct SettingChanges { changes: Vec<SettingChangeView> }
+    struct Paused { paused: bool }
+    struct Schedules { schedules: Vec<ScheduleView> }
+    struct DeletedSchedule { deleted: String }
+}
+
+async fn get_cluster(call: Arc<Call>, _: Nothing) -> Answered<Cluster> {
+    let catalog = call.ask(pb::GetCatalogRequest {}).await?.catalog.unwrap_or_default();
+    let (feature_level, next_feature_level) = of_catalog(catalog.feature_level, catalog.next_feature_level);
+    Ok(Cluster {
+        security: mode_name(catalog.security()),
+        catalog_version: catalog.version.to_string(),
+        cluster_id: catalog.cluster_id,
+        levels: Levels { feature_level, next_feature_level },
+    })
+}
+
+async fn diagnose(call: Arc<Call>, _: Nothing) -> Answered<DiagnosisView> {
+    Ok(DiagnosisView::of(&Summary::take(&call, None).await?.findings))
+}
+
+async fn list_settings(call: Arc<Call>, _: Nothing) -> Answered<Settings> {
+    let listed = call.ask(pb::ListSettingsRequest {}).await?;
+    Ok(Settings { node: listed.node_id, settings: listed.settings.iter().map(SettingView::of).collect() })
+}
+
+async fn update_settings(call: Arc<Call>, Update { set, reset }: Update) -> Answered<SettingChanges> {
+    let set = set.into_iter().map(|(name, value)| pb::Setting { name, value }).collect();
+    let done = call.change(pb::UpdateSettingsRequest { set, reset }).await?;
+    Ok(SettingChanges { changes: done.changes.iter().map(SettingChangeView::of).collect() })
+}
+
+async fn get_balance(call: Arc<Call>, _: Nothing) -> Answered<BalanceView> {
+    Ok(BalanceView::of(&call.ask(pb::GetBalanceRequest {}).await?))
+}
+
+async fn set_balance(call: Arc<Call>, Pause { paused }: Pause) -> Answered<Paused> {
+    Ok(Paused { paused: call.change(pb::SetBalanceRequest { paused }).await?.paused })
+}
+
+async fn list_schedules(call: Arc<Call>, _: Nothing) -> Answered<Schedules> {
+    Ok(Schedules {
+        schedules: call.ask(pb::ListBackupSchedulesRequest {}).await?.schedules.iter().map(ScheduleView::of).collect(),
+    })
+}
+
+async fn create_schedule(call: Arc<Call>, input: Schedule) -> Answered<ScheduleView> {
+    let schedule = Some(pb::BackupSchedule {
+        name: input.name,
+        target: input.target,
+        every_seconds: input.every_seconds,
+        keyspaces: input.keyspaces,
+        first_ms: input.first_ms,
+        full_every_seconds: input.full_every_seconds,
+        keep_seconds: input.keep_seconds,
+        bytes_per_second: input.bytes_per_second,
+        archive: input.archive,
+        users: input.users,
+        ..Default::default()
+    });
+    Ok(ScheduleView::of(&call.change(pb::CreateBackupScheduleRequest { schedule }).await?.schedule.unwrap_or_default()))
+}
+
+async fn delete_schedule(call: Arc<Call>, Named { name }: Named) -> Answered<DeletedSchedule> {
+    call.change(pb::DeleteBackupScheduleRequest { name: name.clone() }).await?;
+    Ok(DeletedSchedule { deleted: name })
+}
+
+async fn finish_upgrade(call: Arc<Call>, _: Nothing) -> Answered<Levels> {
+    let pb::FinishUpgradeResponse { feature_level, next_feature_level } =
+        call.change(pb::FinishUpgradeRequest {}).await?;
+    Ok(Levels { feature_level, next_feature_level })
+}

@@ -1,0 +1,89 @@
+//! Fields that many routes have: bytes, versions, durations, expiry, consistency. Pure.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use kv_proto::ids::LeaseId;
+use kv_proto::pb::v1::expiry::When;
+use kv_proto::pb::v1::{Consistency, Expiry, ReadOptions};
+
+use crate::problem::{Problem, invalid};
+
+/// Given as text under a name, or under that name with `_base64`.
+pub(super) fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Option<Bytes>, Problem> {
+    match (text, encoded) {
+        (Some(_), Some(_)) => Err(invalid(name, "is given as text and in base64: choose one")),
+        (None, Some(encoded)) => base64(&format!("{name}_base64"), encoded).map(Some),
+        (text, None) => Ok(text.map(Bytes::from)),
+    }
+}
+
+/// The same of a field that must be there.
+pub(super) fn needed(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Problem> {
+    bytes(name, text, encoded)?.ok_or_else(|| invalid(name, "is needed"))
+}
+
+/// The program `base64` breaks its lines.
+pub(super) fn base64(name: &str, mut encoded: String) -> Result<Bytes, Problem> {
+    encoded.retain(|letter| !matches!(letter, '\r' | '\n'));
+    STANDARD.decode(encoded).map(Bytes::from).map_err(|error| invalid(name, format!("is not base64: {error}")))
+}
+
+pub(super) fn version(name: &str, text: &str) -> Result<u64, Problem> {
+    text.trim_matches('"').parse().map_err(|_| invalid(name, "is not one version, as a read tells it"))
+}
+
+pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Problem> {
+    humantime::parse_duration(text.trim())
+        .map_err(|_| invalid(name, "is not a duration with a unit, as in 500ms, 30s or 2h"))
+}
+
+pub(super) fn millis(name: &str, text: &str) -> Result<u64, Problem> {
+    Ok(u64::try_from(duration(name, text)?.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// When a key ends; `at` is what the names of these fields begin with.
+pub(super) fn expiry(
+    at: &str,
+    (ttl, ttl_ms): (Option<String>, Option<u64>),
+    expires_ms: Option<u64>,
+    lease: Option<String>,
+    lease_ms: Option<u64>,
+) -> Result<Option<Expiry>, Problem> {
+    let ttl = ttl.map(|text| millis(&format!("{at}ttl"), &text)).transpose()?;
+    let lease =
+        lease.map(|text| text.parse::<LeaseId>().map_err(|why| invalid(format!("{at}lease"), why))).transpose()?;
+    let given = [
+        ttl.map(When::AfterMs),
+        ttl_ms.map(When::AfterMs),
+        expires_ms.map(When::AtMs),
+        lease.map(|id| When::LeaseId(id.0)),
+        lease_ms.map(When::LeaseMs),
+    ];
+    let mut given = given.into_iter().flatten();
+    match (given.next(), given.next()) {
+        (when, None) => Ok(when.map(|when| Expiry { when: Some(when) })),
+        _ => Err(invalid(format!("{at}ttl"), "a key ends in one way: by ttl, ttl_ms, expires_ms or a lease")),
+    }
+}
+
+pub(super) fn consistency(text: Option<String>) -> Result<Option<ReadOptions>, Problem> {
+    let Some(text) = text else { return Ok(None) };
+    let (kind, max_staleness_ms, snapshot_timestamp) = match text.split_once(':') {
+        None if text == "linearizable" => (Consistency::Linearizable, 0, 0),
+        None if text == "lease" => (Consistency::Lease, 0, 0),
+        None if text == "stale" => (Consistency::Stale, 0, 0),
+        // To the node 0 means however old.
+        Some(("stale", age)) => (Consistency::Stale, millis("consistency", age)?.max(1), 0),
+        Some(("snapshot", at)) => (Consistency::Snapshot, 0, version("consistency", at)?),
+        _ => {
+            return Err(invalid(
+                "consistency",
+                "is one of linearizable, lease, stale, stale:MAX_AGE, snapshot:VERSION",
+            ));
+        }
+    };
+    Ok(Some(ReadOptions { consistency: kind.into(), max_staleness_ms, snapshot_timestamp }))
+}

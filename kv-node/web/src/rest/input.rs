@@ -1,0 +1,179 @@
+//! The fields of a request, from its path, its query and its body, as one JSON object.
+//!
+//! Invariants: nothing that a request says is passed over: a misspelt `dry_run` must not make the change.
+
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use futures::StreamExt as _;
+use kv_proto::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX, TIMEOUT_MS_MAX};
+use kv_proto::pb::access::v1::GetCallerRequest;
+use kv_view::text::{binary, shorten};
+use serde_json::{Map, Value};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout};
+
+use super::fields::duration;
+use super::route::{Answered, Kind, Route};
+use crate::budget::SMALL_BYTES;
+use crate::call::Call;
+use crate::problem::{Reason, invalid};
+use crate::url;
+
+/// A largest body at 2 Mbit/s. The time of a request counts from its end.
+const BODY_WITHIN: Duration = Duration::from_secs(40);
+/// Of JSON, where each takes more memory than its text: a largest transaction has fewer.
+const ITEMS_MAX: usize = 24 * BATCH_OPERATIONS_MAX;
+/// They make a change safe, so a route that cannot heed one must not make the change.
+const SAFEGUARDS: [&str; 3] = ["If-Match", "If-None-Match", "Idempotency-Key"];
+
+/// The fields, and what the body holds of the budget.
+pub(super) async fn gather(
+    call: &mut Call,
+    route: &Route,
+    named: Vec<(String, Vec<u8>)>,
+    body: Body,
+) -> Answered<(Value, Option<OwnedSemaphorePermit>)> {
+    let began = Instant::now();
+    let late = |_| Reason::BodyLate.with(format!("the body did not come within {BODY_WITHIN:?}"));
+    let (body, held) = timeout(BODY_WITHIN, read(call, body)).await.map_err(late)??;
+    call.deadline += began.elapsed();
+    check_safeguards(call, route)?;
+    let mut fields = of_body(call, route, body)?;
+    for (name, bytes) in named.into_iter().chain(url::query(&call.head.uri)) {
+        add(&mut fields, route, name, &bytes)?;
+    }
+    if let Some(given) = fields.remove("timeout") {
+        let within = duration("timeout", given.as_str().unwrap_or_default())?;
+        if !(1..=u128::from(TIMEOUT_MS_MAX)).contains(&within.as_millis()) {
+            return Err(invalid("timeout", "must be between 1ms and 60s"));
+        }
+        call.deadline = Instant::now() + within;
+    }
+    call.is_dry = fields
+        .remove("dry_run")
+        .map_or(Some(false), |given| given.as_bool())
+        .ok_or_else(|| invalid("dry_run", "is true or false"))?;
+    if call.is_dry && route.kind != Kind::Previewed {
+        return Err(invalid("dry_run", "is not known to this route, which did nothing now: ask without it"));
+    }
+    Ok((fields.into(), held))
+}
+
+fn check_safeguards(call: &Call, route: &Route) -> Answered<()> {
+    for name in SAFEGUARDS.into_iter().filter(|_| route.method != "GET" && route.kind != Kind::Read) {
+        let is_heeded = route.headers.iter().any(|(own, _)| *own == name)
+            || (name == "Idempotency-Key" && route.kind == Kind::Write);
+        match call.head.headers.get_all(name).iter().count() {
+            0 => {}
+            1 if is_heeded => {}
+            1 => return Err(invalid(name, "is not heeded by this route, which did nothing now: ask without it")),
+            _ => return Err(invalid(name, "is given twice")),
+        }
+    }
+    Ok(())
+}
+
+async fn read(call: &Call, body: Body) -> Answered<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
+    let too_large = || {
+        Reason::TooLarge
+            .with(format!("the body has more than {MESSAGE_BYTES_MAX} bytes; a value has 1 MiB at most, a batch 4 MiB"))
+    };
+    if body.size_hint().lower() > MESSAGE_BYTES_MAX as u64 {
+        return Err(too_large());
+    }
+    let (mut chunks, mut bytes, mut held) = (body.into_data_stream(), Vec::new(), None::<OwnedSemaphorePermit>);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| invalid("body", format!("broke off: {error}")))?;
+        bytes.extend_from_slice(&chunk);
+        match &mut held {
+            _ if bytes.len() > MESSAGE_BYTES_MAX => return Err(too_large()),
+            Some(held) => held.merge(call.shared.bodies.take(chunk.len())?),
+            None if bytes.len() > SMALL_BYTES => {
+                // Strangers get none of the budget.
+                call.ask(GetCallerRequest {}).await?;
+                held = Some(call.shared.bodies.take(bytes.len())?);
+            }
+            None => {}
+        }
+    }
+    Ok((bytes, held))
+}
+
+/// Forms and plain text are refused: any page can have a browser send them unasked.
+fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> Answered<Map<String, Value>> {
+    if call.header("content-encoding").is_some_and(|coding| !coding.eq_ignore_ascii_case("identity")) {
+        return Err(Reason::MediaType.with("bodies are not unpacked: send it without Content-Encoding"));
+    }
+    let kind =
+        call.header("content-type").and_then(|text| text.split(';').next()).map(|kind| kind.trim().to_lowercase());
+    match kind.as_deref() {
+        Some("application/json") if !body.is_empty() => return object(&body),
+        Some("application/octet-stream") | None if route.takes_bare && (kind.is_some() || !body.is_empty()) => {
+            call.bare = Some(body.into())
+        }
+        Some("application/json") | None if body.is_empty() => {}
+        _ if body.is_empty() && !route.has_body() => {}
+        other => {
+            let bare = if route.takes_bare { ", or application/octet-stream for the bare value" } else { "" };
+            let given = shorten(other.unwrap_or("missing"), 80);
+            return Err(
+                Reason::MediaType.with(format!("Content-Type is {given}: send application/json (curl --json){bare}"))
+            );
+        }
+    }
+    Ok(Map::new())
+}
+
+fn object(body: &[u8]) -> Answered<Map<String, Value>> {
+    if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
+        return Err(invalid("body", "is UTF-16: save it as UTF-8"));
+    }
+    let text = std::str::from_utf8(body).map_err(|error| {
+        invalid("body", format!("is not UTF-8 from byte {} on: save it as UTF-8", error.valid_up_to()))
+    })?;
+    if body.len() > ITEMS_MAX && items(body) > ITEMS_MAX {
+        return Err(Reason::TooLarge.with(format!(
+            "the body has more than {ITEMS_MAX} items; a batch has {BATCH_OPERATIONS_MAX} operations at most"
+        )));
+    }
+    serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        .map_err(|error| invalid("body", format!("is no JSON object: {}", shorten(&error.to_string(), 200))))
+}
+
+/// About how many values JSON holds.
+fn items(json: &[u8]) -> usize {
+    let (mut bytes, mut is_string, mut items) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_string = !is_string,
+            b',' | b'[' | b'{' if !is_string => items += 1,
+            _ => {}
+        }
+    }
+    items
+}
+
+/// Adds a part of the URL as what the route's schema says it is. What does not fit stays text, and is refused as such.
+fn add(fields: &mut Map<String, Value>, route: &Route, mut name: String, bytes: &[u8]) -> Answered<()> {
+    let schema = |name: &str| route.input.get("properties")?.get(name);
+    let kind = schema(&name).and_then(|field| field.get("type")).and_then(|kind| kind.get(0).unwrap_or(kind).as_str());
+    let value = match (std::str::from_utf8(bytes), if name == "dry_run" { Some("boolean") } else { kind }) {
+        (Err(_), _) if schema(&format!("{name}_base64")).is_some() => {
+            name += "_base64";
+            binary(bytes).into()
+        }
+        (Err(_), _) => return Err(invalid(shorten(&name, 80), "is not UTF-8")),
+        (Ok("" | "1" | "true" | "True"), Some("boolean")) => true.into(),
+        (Ok("0" | "false" | "False"), Some("boolean")) => false.into(),
+        (Ok(text), Some("integer" | "number")) => text.parse().map_or_else(|_| text.into(), Value::Number),
+        (Ok(text), Some("array")) => text.split(',').filter(|item| !item.is_empty()).collect(),
+        (Ok(text), _) => text.into(),
+    };
+    if fields.get(&name).is_some_and(|before| *before != value) {
+        return Err(invalid(shorten(&name, 80), "is given twice"));
+    }
+    fields.insert(name, value);
+    Ok(())
+}

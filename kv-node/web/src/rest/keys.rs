@@ -1,0 +1,295 @@
+//! One key, and pages of keys.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use kv_proto::errors::ServiceError;
+use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::pb::v1 as pb;
+use kv_proto::pb::v1::condition::Expected;
+use kv_view::entries::{EntryView, KeyView};
+use kv_view::text::show;
+use schemars::SchemaGenerator;
+use serde_json::{Value, json};
+
+use super::fields;
+use super::route::{Answer, Answered, Kind, Route, inputs, outputs, route};
+use crate::call::Call;
+use crate::problem::{Problem, Reason, invalid};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/keyspaces/{keyspace}/keys/{key}", get_key, "Get", "Read a key")
+            .is(Kind::Read)
+            .heeds(&[("If-None-Match", "A version: 304 while the key has it.")]),
+        Route {
+            takes_bare: true,
+            ..route("PUT /v1/keyspaces/{keyspace}/keys/{key}", put_key, "Put CompareAndSet", "Write a key")
+                .is(Kind::Write)
+                .heeds(CONDITIONS)
+        },
+        route("DELETE /v1/keyspaces/{keyspace}/keys/{key}", delete_key, "Delete CompareAndSet", "Delete a key")
+            .is(Kind::Write)
+            .heeds(CONDITIONS),
+        route("GET /v1/keyspaces/{keyspace}/keys", scan_keys, "Scan", "Read a page of keys").is(Kind::Read),
+    ]
+}
+
+inputs! {
+    struct Get {
+        keyspace: String,
+        key: Option<String>,
+        key_base64: Option<String>,
+        /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
+        consistency: Option<String>,
+        /// The bare value, as with Accept: application/octet-stream.
+        #[serde(default)]
+        raw: bool,
+    }
+    struct Put {
+        keyspace: String,
+        key: Option<String>,
+        key_base64: Option<String>,
+        value: Option<String>,
+        value_base64: Option<String>,
+        /// The key ends after this time, as in 30m.
+        ttl: Option<String>,
+        ttl_ms: Option<u64>,
+        /// The key ends at this moment since 1970.
+        expires_ms: Option<u64>,
+        /// The key ends with this lease.
+        lease: Option<String>,
+    }
+    struct Delete { keyspace: String, key: Option<String>, key_base64: Option<String> }
+    struct Scan {
+        keyspace: String,
+        prefix: Option<String>,
+        prefix_base64: Option<String>,
+        /// The first key.
+        start: Option<String>,
+        start_base64: Option<String>,
+        /// The key after the last.
+        end: Option<String>,
+        end_base64: Option<String>,
+        /// Only keys that match, as in user:*:name.
+        #[serde(default)]
+        pattern: String,
+        /// 100 unless named, at most 10,000.
+        limit: Option<u32>,
+        /// Of the page before.
+        #[serde(default)]
+        cursor: String,
+        #[serde(default)]
+        keys_only: bool,
+        /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
+        consistency: Option<String>,
+    }
+}
+
+outputs! {
+    struct Written {
+        #[serde(flatten)]
+        key: KeyView,
+        version: String,
+    }
+    struct Deletions { deleted: Vec<Deletion> }
+    struct Deletion {
+        #[serde(flatten)]
+        key: KeyView,
+        existed: bool,
+        version: String,
+    }
+    struct Page {
+        entries: Vec<EntryView>,
+        /// Null at the end. A page may be short, or empty, and go on.
+        cursor: Option<String>,
+    }
+}
+
+const BARE: &str = "application/octet-stream";
+const CONDITIONS: &[(&str, &str)] = &[
+    ("If-Match", "Only if the key has this version; * if it exists."),
+    ("If-None-Match", "*: only if the key does not exist."),
+];
+/// A call reads a bounded part of one shard. So many make a page at most, however few keys they find.
+const SCANS_MAX: usize = 16;
+
+/// An answer with the version of its key as ETag.
+struct Tagged<T>(u64, T);
+
+impl<T: Answer> Answer for Tagged<T> {
+    fn describe(schemas: &mut SchemaGenerator) -> Value {
+        let mut responses = T::describe(schemas);
+        if let Some(Value::Object(done)) = responses.get_mut("200") {
+            done.insert("headers".to_owned(), json!({ "ETag": { "required": true, "schema": { "type": "string" } } }));
+        }
+        responses
+    }
+
+    fn respond(self, call: &Call) -> Answered<Response> {
+        Ok(([(ETAG, format!("\"{}\"", self.0))], self.1.respond(call)?).into_response())
+    }
+}
+
+enum Found {
+    Entry(pb::KeyValue),
+    Bare(Bytes),
+    Unchanged,
+}
+
+impl Answer for Found {
+    fn describe(schemas: &mut SchemaGenerator) -> Value {
+        let content = json!({ "application/json": { "schema": schemas.subschema_for::<EntryView>() }, BARE: {} });
+        json!({ "200": { "description": "The key.", "content": content }, "304": { "description": "It has that version." } })
+    }
+
+    fn respond(self, call: &Call) -> Answered<Response> {
+        match self {
+            Self::Entry(entry) => EntryView::of(&entry, true).respond(call),
+            Self::Bare(value) => Ok(([(CONTENT_TYPE, BARE)], call.shared.answers.hold(value)?).into_response()),
+            Self::Unchanged => Ok(StatusCode::NOT_MODIFIED.into_response()),
+        }
+    }
+}
+
+/// A key that must exist.
+pub(crate) async fn entry(
+    call: &Call,
+    keyspace: &str,
+    key: &Bytes,
+    read: Option<pb::ReadOptions>,
+) -> Result<pb::KeyValue, Problem> {
+    let found = call.read(keyspace, |header| pb::GetRequest { header, key: key.clone(), read }).await?;
+    found.entry.ok_or_else(|| Reason::KeyNotFound.with(format!("key {} not found", show(key))))
+}
+
+async fn get_key(call: Arc<Call>, input: Get) -> Answered<Tagged<Found>> {
+    let (key, read) = (fields::needed("key", input.key, input.key_base64)?, fields::consistency(input.consistency)?);
+    let entry = entry(&call, &input.keyspace, &key, read).await?;
+    let version = entry.commit_timestamp;
+    let is_known = |tag: &str| tag == "*" || tag.trim_start_matches("W/").trim_matches('"').parse() == Ok(version);
+    let found = if call.header("if-none-match").is_some_and(|tags| tags.split(',').map(str::trim).any(is_known)) {
+        Found::Unchanged
+    } else if input.raw || call.header("accept").is_some_and(|kinds| kinds.starts_with(BARE)) {
+        Found::Bare(entry.value)
+    } else {
+        Found::Entry(entry)
+    };
+    Ok(Tagged(version, found))
+}
+
+fn condition(call: &Call, key: &Bytes) -> Answered<Option<pb::Condition>> {
+    let expected = match (call.header("if-match"), call.header("if-none-match")) {
+        (None, None) => return Ok(None),
+        (Some("*"), None) => Expected::Exists(true),
+        (Some(tag), None) => Expected::CommitTimestamp(fields::version("If-Match", tag)?),
+        (None, Some("*")) => Expected::Exists(false),
+        (_, Some(_)) => return Err(invalid("If-None-Match", "of a write is *, and stands without If-Match")),
+    };
+    Ok(Some(pb::Condition { key: key.clone(), expected: Some(expected) }))
+}
+
+/// The answer to a write whose condition at this position does not hold.
+pub(super) fn refused(position: u32, key: &[u8], current: Option<pb::KeyValue>) -> Problem {
+    let now = current
+        .as_ref()
+        .map_or_else(|| "does not exist".to_owned(), |entry| format!("has version {}", entry.commit_timestamp));
+    let mut problem = Reason::ConditionFailed.with(format!("key {} is not as expected: it {now}", show(key)));
+    problem.0.failed_condition = Some(position);
+    // Errors are sent whatever the budget says, so they stay small.
+    problem.0.current =
+        Some(current.map(|entry| EntryView::of(&entry, entry.value.len() <= crate::budget::SMALL_BYTES)));
+    problem
+}
+
+async fn swap(
+    call: &Call,
+    keyspace: &str,
+    condition: pb::Condition,
+    value: Option<Bytes>,
+    expiry: Option<pb::Expiry>,
+) -> Answered<u64> {
+    let request = |header| pb::CompareAndSetRequest {
+        header,
+        condition: Some(condition.clone()),
+        new_value: value.clone(),
+        expiry,
+    };
+    let done = call.write(keyspace, request).await?;
+    if done.succeeded { Ok(done.commit_timestamp) } else { Err(refused(0, &condition.key, done.current)) }
+}
+
+async fn put_key(call: Arc<Call>, input: Put) -> Answered<Tagged<Written>> {
+    let key = fields::needed("key", input.key, input.key_base64)?;
+    let value = fields::bytes("value", input.value, input.value_base64)?.xor(call.bare.clone());
+    let value = value
+        .ok_or_else(|| invalid("value", format!("is needed, once: as a field of JSON, or as a body of type {BARE}")))?;
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(Reason::TooLarge.with(format!("the value is {} bytes; at most {VALUE_BYTES_MAX}", value.len())));
+    }
+    let expiry = fields::expiry("", (input.ttl, input.ttl_ms), input.expires_ms, input.lease, None)?;
+    let version = match condition(&call, &key)? {
+        Some(condition) => swap(&call, &input.keyspace, condition, Some(value), expiry).await?,
+        None => {
+            let request = |header| pb::PutRequest { header, key: key.clone(), value: value.clone(), expiry };
+            call.write(&input.keyspace, request).await?.commit_timestamp
+        }
+    };
+    Ok(Tagged(version, Written { key: KeyView::of(&key), version: version.to_string() }))
+}
+
+async fn delete_key(call: Arc<Call>, input: Delete) -> Answered<Deletions> {
+    let key = fields::needed("key", input.key, input.key_base64)?;
+    let (existed, version) = match condition(&call, &key)? {
+        Some(condition) => (
+            condition.expected != Some(Expected::Exists(false)),
+            swap(&call, &input.keyspace, condition, None, None).await?,
+        ),
+        None => {
+            let done = call.write(&input.keyspace, |header| pb::DeleteRequest { header, key: key.clone() }).await?;
+            (done.deleted, done.commit_timestamp)
+        }
+    };
+    Ok(Deletions { deleted: vec![Deletion { key: KeyView::of(&key), existed, version: version.to_string() }] })
+}
+
+/// The entries after a cursor, over the borders of shards, and the cursor after them.
+pub(crate) async fn page(
+    call: &Call,
+    keyspace: &str,
+    mut scan: pb::ScanRequest,
+    cursor: &str,
+) -> Result<(Vec<pb::KeyValue>, Option<String>), Problem> {
+    scan.cursor = URL_SAFE_NO_PAD.decode(cursor).map_err(|_| ServiceError::CursorMismatch)?.into();
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    for _ in 0..SCANS_MAX {
+        let page = call.read(keyspace, |header| pb::ScanRequest { header, ..scan.clone() }).await?;
+        bytes += page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum::<usize>();
+        (scan.cursor, scan.page_size) = (page.cursor, scan.page_size - page.entries.len() as i32);
+        entries.extend(page.entries);
+        if scan.cursor.is_empty() || scan.page_size <= 0 || bytes >= VALUE_BYTES_MAX {
+            break;
+        }
+    }
+    Ok((entries, (!scan.cursor.is_empty()).then(|| URL_SAFE_NO_PAD.encode(scan.cursor))))
+}
+
+async fn scan_keys(call: Arc<Call>, input: Scan) -> Answered<Page> {
+    let scan = pb::ScanRequest {
+        prefix: fields::bytes("prefix", input.prefix, input.prefix_base64)?.unwrap_or_default(),
+        start: fields::bytes("start", input.start, input.start_base64)?.unwrap_or_default(),
+        end: fields::bytes("end", input.end, input.end_base64)?.unwrap_or_default(),
+        pattern: input.pattern.into(),
+        page_size: input.limit.unwrap_or(100).try_into().unwrap_or(i32::MAX),
+        keys_only: input.keys_only,
+        read: fields::consistency(input.consistency)?,
+        ..Default::default()
+    };
+    let (entries, cursor) = page(&call, &input.keyspace, scan, &input.cursor).await?;
+    Ok(Page { entries: entries.iter().map(|entry| EntryView::of(entry, !input.keys_only)).collect(), cursor })
+}

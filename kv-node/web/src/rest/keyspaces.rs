@@ -1,0 +1,157 @@
+//! Keyspaces.
+
+use std::sync::Arc;
+
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::access::v1::AuditLevel;
+use kv_proto::pb::admin::v1 as pb;
+use kv_view::keyspaces::KeyspaceView;
+
+use super::route::{Answered, Kind, Named, Nothing, Route, inputs, outputs, route};
+use crate::call::Call;
+use crate::problem::invalid;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/keyspaces", list_keyspaces, "ListKeyspaces", "List keyspaces"),
+        route("POST /v1/keyspaces", create_keyspace, "CreateKeyspace", "Create a keyspace").is(Kind::Previewed),
+        route("GET /v1/keyspaces/{name}", get_keyspace, "ListKeyspaces", "Show a keyspace"),
+        route("PATCH /v1/keyspaces/{name}", update_keyspace, "UpdateKeyspace", "Change a keyspace while it is used")
+            .is(Kind::Previewed),
+        route("DELETE /v1/keyspaces/{name}", delete_keyspace, "DeleteKeyspace", "Delete a keyspace with all its data")
+            .is(Kind::Previewed),
+    ]
+}
+
+inputs! {
+    struct Create {
+        name: String,
+        /// hash, the default, spreads keys evenly; range keeps them in order.
+        kind: Option<Layout>,
+        /// 1, 3, 5 or 7; 0 takes the cluster's default.
+        #[serde(default)]
+        replicas: u32,
+        #[serde(default)]
+        shards: u32,
+        /// Of a range keyspace: the first keys of the second and later shards.
+        #[serde(default)]
+        split_keys: Vec<String>,
+        /// How long overwritten versions are kept.
+        #[serde(default)]
+        retention_seconds: u64,
+        /// Keys end so long after they were written; 0: never.
+        #[serde(default)]
+        max_age_seconds: u64,
+        #[serde(default)]
+        tenant: String,
+        audit: Option<Audit>,
+    }
+    struct Update {
+        name: String,
+        retention_seconds: Option<u64>,
+        max_age_seconds: Option<u64>,
+        audit: Option<Audit>,
+        split: Option<Split>,
+        split_bytes: Option<u64>,
+        leader_zones: Option<Vec<String>>,
+    }
+    struct Delete {
+        name: String,
+        /// Its name again: this cannot be taken back.
+        #[serde(default)]
+        confirm: String,
+    }
+    enum Layout { Hash, Range }
+    enum Audit { Off, Writes, All }
+    enum Split { Auto, Off }
+}
+
+outputs! {
+    struct Keyspaces { keyspaces: Vec<KeyspaceView> }
+    struct OneKeyspace { keyspace: KeyspaceView }
+}
+
+fn level(audit: Option<Audit>) -> AuditLevel {
+    match audit {
+        None => AuditLevel::Unspecified,
+        Some(Audit::Off) => AuditLevel::Off,
+        Some(Audit::Writes) => AuditLevel::Writes,
+        Some(Audit::All) => AuditLevel::All,
+    }
+}
+
+/// As far as the caller may see them; for answers that are whole without.
+pub(super) async fn known(call: &Call) -> Vec<pb::KeyspaceListing> {
+    call.ask(pb::ListKeyspacesRequest {}).await.unwrap_or_default().keyspaces
+}
+
+async fn one(call: &Call, keyspace: Option<pb::Keyspace>) -> Answered<OneKeyspace> {
+    let id = |keyspace: &Option<pb::Keyspace>| keyspace.as_ref().map(|keyspace| keyspace.keyspace_id);
+    let shards = known(call)
+        .await
+        .iter()
+        .find(|listing| id(&listing.keyspace) == id(&keyspace))
+        .map_or(0, |listing| listing.shards);
+    Ok(OneKeyspace { keyspace: KeyspaceView::of(&pb::KeyspaceListing { keyspace, shards }) })
+}
+
+async fn list_keyspaces(call: Arc<Call>, _: Nothing) -> Answered<Keyspaces> {
+    Ok(Keyspaces {
+        keyspaces: call.ask(pb::ListKeyspacesRequest {}).await?.keyspaces.iter().map(KeyspaceView::of).collect(),
+    })
+}
+
+async fn get_keyspace(call: Arc<Call>, Named { name }: Named) -> Answered<OneKeyspace> {
+    let found = list_keyspaces(call, Nothing {}).await?.keyspaces.into_iter().find(|keyspace| keyspace.name == name);
+    Ok(OneKeyspace { keyspace: found.ok_or(ServiceError::KeyspaceNotFound { name })? })
+}
+
+async fn create_keyspace(call: Arc<Call>, input: Create) -> Answered<OneKeyspace> {
+    let Create { name, kind, replicas, shards, mut split_keys, retention_seconds, max_age_seconds, tenant, audit } =
+        input;
+    split_keys.sort();
+    let request = pb::CreateKeyspaceRequest {
+        kind: if matches!(kind, Some(Layout::Range)) { pb::KeyspaceKind::Range } else { pb::KeyspaceKind::Hash }.into(),
+        shards: if shards == 0 && !split_keys.is_empty() { split_keys.len() as u32 + 1 } else { shards },
+        split_keys: split_keys.into_iter().map(Into::into).collect(),
+        audit: level(audit).into(),
+        name,
+        replicas,
+        retention_seconds,
+        max_age_seconds,
+        tenant,
+    };
+    one(&call, call.change(request).await?.keyspace).await
+}
+
+async fn update_keyspace(call: Arc<Call>, input: Update) -> Answered<OneKeyspace> {
+    let Update { name, retention_seconds, max_age_seconds, audit, split, split_bytes, leader_zones } = input;
+    let split = match split {
+        None => pb::SplitMode::Unspecified,
+        Some(Split::Auto) => pb::SplitMode::Auto,
+        Some(Split::Off) => pb::SplitMode::Off,
+    };
+    let (audit, split, leader_zones) =
+        (level(audit).into(), split.into(), leader_zones.map(|zones| pb::LeaderZones { zones }));
+    let request = pb::UpdateKeyspaceRequest {
+        name,
+        retention_seconds,
+        max_age_seconds,
+        audit,
+        split,
+        split_bytes,
+        leader_zones,
+        link: None,
+    };
+    one(&call, call.change(request).await?.keyspace).await
+}
+
+async fn delete_keyspace(call: Arc<Call>, Delete { name, confirm }: Delete) -> Answered<OneKeyspace> {
+    if confirm != name {
+        return Err(invalid(
+            "confirm",
+            "must be the keyspace's name, as in ?confirm=NAME: all its data is deleted for good",
+        ));
+    }
+    one(&call, call.change(pb::DeleteKeyspaceRequest { name }).await?.keyspace).await
+}

@@ -1,0 +1,104 @@
+//! Nodes.
+
+use std::sync::Arc;
+
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::access::v1::CreateNodeTokenRequest;
+use kv_proto::pb::admin::v1 as pb;
+use kv_view::nodes::{NodeRecordView, NodeStatusView, NodeView};
+
+use super::route::{Answered, Kind, Nothing, Route, inputs, outputs, route};
+use crate::call::Call;
+use crate::problem::invalid;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/node", get_own_node, "GetNodeStatus", "Show the node that is asked"),
+        route("GET /v1/nodes", list_nodes, "ListNodes", "List nodes"),
+        route("GET /v1/nodes/{node}", get_node, "ListNodes", "Show a node with its replicas"),
+        route("PATCH /v1/nodes/{node}", update_node, "UpdateNode", "Say where a node stands and how much it takes")
+            .is(Kind::Previewed),
+        route("DELETE /v1/nodes/{node}", remove_node, "RemoveNode", "Remove a drained or dead node")
+            .is(Kind::Previewed),
+        route("POST /v1/nodes/{node}/drain", drain_node, "DrainNode", "Begin to move everything off a node")
+            .is(Kind::Previewed),
+        route("POST /v1/nodes/{node}/undrain", undrain_node, "UndrainNode", "Take a drain back").is(Kind::Previewed),
+        route("POST /v1/node-tokens", create_node_token, "CreateNodeToken", "Make a token by which one new node joins"),
+    ]
+}
+
+inputs! {
+    struct Which { node: u64 }
+    struct Forced {
+        node: u64,
+        /// Checks to switch off, as a refusal names them.
+        #[serde(default)]
+        force: Vec<String>,
+    }
+    struct Update {
+        node: u64,
+        zone: Option<String>,
+        /// Beside a node of weight 1; between 0.01 and 100.
+        weight: Option<f64>,
+    }
+    struct Validity {
+        /// 0: an hour.
+        #[serde(default)]
+        valid_seconds: u64,
+    }
+}
+
+outputs! {
+    struct OwnNode { cluster_id: String, node: u64, status: NodeStatusView }
+    struct Nodes { nodes: Vec<NodeView> }
+    struct OneNode { node: NodeRecordView }
+    struct NodeToken { token: String, expires_ms: u64 }
+}
+
+fn one(node: Option<pb::Node>) -> OneNode {
+    OneNode { node: NodeRecordView::of(&node.unwrap_or_default()) }
+}
+
+async fn get_own_node(call: Arc<Call>, _: Nothing) -> Answered<OwnNode> {
+    let told = call.ask(pb::GetNodeStatusRequest::default()).await?;
+    let status = told.status.unwrap_or_default();
+    Ok(OwnNode { cluster_id: told.cluster_id, node: status.node_id, status: NodeStatusView::of(&status) })
+}
+
+async fn list_nodes(call: Arc<Call>, _: Nothing) -> Answered<Nodes> {
+    Ok(Nodes {
+        nodes: call.ask(pb::ListNodesRequest {}).await?.nodes.iter().map(|node| NodeView::of(node, false)).collect(),
+    })
+}
+
+async fn get_node(call: Arc<Call>, Which { node }: Which) -> Answered<Nodes> {
+    let nodes = call.ask(pb::ListNodesRequest {}).await?.nodes;
+    let found = nodes.iter().find(|listing| listing.node.as_ref().is_some_and(|record| record.node_id == node));
+    let found = found.ok_or_else(|| ServiceError::NotFound { what: "node".to_owned(), name: node.to_string() })?;
+    Ok(Nodes { nodes: vec![NodeView::of(found, true)] })
+}
+
+async fn update_node(call: Arc<Call>, Update { node, zone, weight }: Update) -> Answered<OneNode> {
+    if weight.is_some_and(|weight| !(0.01..=100.0).contains(&weight)) {
+        return Err(invalid("weight", "must be between 0.01 and 100"));
+    }
+    let weight = weight.map(|weight| (weight * 100.0).round() as u32);
+    Ok(one(call.change(pb::UpdateNodeRequest { node_id: node, zone, weight }).await?.node))
+}
+
+async fn remove_node(call: Arc<Call>, Forced { node, force }: Forced) -> Answered<OneNode> {
+    Ok(one(call.change(pb::RemoveNodeRequest { node_id: node, force }).await?.node))
+}
+
+async fn drain_node(call: Arc<Call>, Forced { node, force }: Forced) -> Answered<OneNode> {
+    Ok(one(call.change(pb::DrainNodeRequest { node_id: node, force }).await?.node))
+}
+
+async fn undrain_node(call: Arc<Call>, Which { node }: Which) -> Answered<OneNode> {
+    Ok(one(call.change(pb::UndrainNodeRequest { node_id: node }).await?.node))
+}
+
+async fn create_node_token(call: Arc<Call>, Validity { valid_seconds }: Validity) -> Answered<NodeToken> {
+    let made = call.change(CreateNodeTokenRequest { valid_seconds }).await?;
+    Ok(NodeToken { token: made.token, expires_ms: made.expires_ms })
+}

@@ -1,0 +1,204 @@
+//! OpenAPI 3.1, made from the routes themselves. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use schemars::SchemaGenerator;
+use schemars::generate::SchemaSettings;
+use serde_json::{Map, Value, json};
+
+use super::ROUTES;
+use super::route::{Kind, Route};
+use crate::problem::Details;
+
+const ABOUT: &str = "Any node answers every route. Answers are the documents of kvctl -o json, with a field format that is 1. Keys and \
+    values are text; what is not UTF-8 stands in a field of the same name with _base64, and is percent-encoded in URLs. Versions are strings.";
+
+/// What any route may answer.
+const ERRORS: [(&str, &str); 12] = [
+    ("400", "A field is at fault."),
+    ("401", "The cluster asks who calls: send a token or a key as Authorization: Bearer."),
+    ("403", "The caller may not do this, or is another web page."),
+    ("404", "What is named does not exist."),
+    ("408", "The body did not come in time."),
+    ("409", "It cannot be done as things are."),
+    ("413", "The body is too large."),
+    ("415", "The body has another Content-Type."),
+    ("429", "A limit is reached: wait as Retry-After says."),
+    ("500", "A fault of the node, whose log says more."),
+    ("503", "Not served in time, and nothing was changed: send it again."),
+    ("504", "It may or may not have been done: send a write again only under the same Idempotency-Key."),
+];
+
+/// And those about keys.
+const ERRORS_OF_KEYS: [(&str, &str); 3] = [
+    ("410", "That snapshot or position is not kept."),
+    ("412", "A condition does not hold."),
+    ("507", "The disks are full."),
+];
+
+/// Made when it is first asked for.
+pub(crate) static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
+
+fn document() -> Value {
+    let settings = SchemaSettings::draft2020_12()
+        .for_serialize()
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
+    let (mut schemas, mut paths) = (settings.into_generator(), BTreeMap::<_, Map<_, _>>::new());
+    for (tag, route) in ROUTES.iter().flat_map(|(tag, routes)| routes.iter().map(move |route| (tag, route))) {
+        paths.entry(route.path).or_default().insert(route.method.to_lowercase(), operation(tag, route, &mut schemas));
+    }
+    let content = json!({ "application/problem+json": { "schema": schemas.subschema_for::<Details>() } });
+    let errors = ERRORS
+        .iter()
+        .chain(&ERRORS_OF_KEYS)
+        .map(|(code, about)| (format!("Error{code}"), json!({ "description": about, "content": content })));
+    json!({
+        "openapi": "3.1.0",
+        "info": { "title": "kv", "version": env!("CARGO_PKG_VERSION"), "description": ABOUT },
+        "security": [{ "bearer": [] }, {}],
+        "tags": ROUTES.iter().map(|(tag, _)| json!({ "name": tag })).collect::<Value>(),
+        "paths": paths,
+        "components": {
+            "securitySchemes": { "bearer": { "type": "http", "scheme": "bearer" } },
+            "responses": errors.collect::<Value>(),
+            "schemas": schemas.take_definitions(true),
+        },
+    })
+}
+
+fn operation(tag: &str, route: &Route, schemas: &mut SchemaGenerator) -> Value {
+    let mut responses = (route.describe)(schemas).as_object().cloned().unwrap_or_default();
+    let of_keys = ERRORS_OF_KEYS.iter().filter(|_| route.path.contains("{keyspace}"));
+    for (code, _) in ERRORS.iter().chain(of_keys) {
+        responses.insert((*code).to_owned(), json!({ "$ref": format!("#/components/responses/Error{code}") }));
+    }
+    let (parameters, body) = fields(route);
+    let always = [
+        ("operationId", json!(route.name.rsplit("::").next())),
+        ("summary", json!(route.summary)),
+        ("tags", json!([tag])),
+        ("x-rpcs", route.rpcs.split_whitespace().collect()),
+        ("parameters", parameters.into_iter().chain(common(route)).collect()),
+        ("responses", responses.into()),
+    ];
+    always.into_iter().chain(body.map(|body| ("requestBody", body))).collect()
+}
+
+/// Those of the path and of the query, and the body with the rest.
+fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
+    let is_in_path = |name: &str| route.path.contains(&format!("{{{name}}}"));
+    let is_needed = |name: &str| {
+        route.input.get("required").and_then(Value::as_array).is_some_and(|names| names.contains(&json!(name)))
+    };
+    let (mut parameters, mut body) = (Vec::new(), Map::new());
+    for (name, schema) in route.input.get("properties").and_then(Value::as_object).into_iter().flatten() {
+        if is_in_path(name) {
+            parameters.push(parameter(name, "path", true, schema));
+        } else if name.strip_suffix("_base64").is_some_and(is_in_path) {
+            // A path holds any bytes.
+        } else if !route.has_body() || (route.takes_bare && name == "ttl") {
+            parameters.push(parameter(name, "query", is_needed(name), schema));
+        } else {
+            body.insert(name.clone(), schema.clone());
+        }
+    }
+    let needed: Vec<_> = body.keys().filter(|name| is_needed(name)).collect();
+    let schema = json!({ "schema": { "type": "object", "properties": body, "required": needed, "additionalProperties": false } });
+    let bare = route
+        .takes_bare
+        .then(|| ("application/octet-stream", json!({ "schema": { "type": "string", "format": "binary" } })));
+    let content: Value = [("application/json", schema)].into_iter().chain(bare).collect();
+    (
+        parameters,
+        (!body.is_empty()).then(|| json!({ "required": route.takes_bare || !needed.is_empty(), "content": content })),
+    )
+}
+
+/// A URL knows no null.
+fn parameter(name: &str, place: &str, is_needed: bool, schema: &Value) -> Value {
+    let mut schema = schema.as_object().cloned().unwrap_or_default();
+    if let Some(kind) = schema.get("type").and_then(|kinds| kinds.get(0)).cloned() {
+        schema.insert("type".to_owned(), kind);
+    }
+    if let Some(Value::Array(words)) = schema.get_mut("enum") {
+        words.retain(|word| !word.is_null());
+    }
+    let about = schema.remove("description").unwrap_or_else(|| "".into());
+    json!({ "name": name, "in": place, "required": is_needed, "description": about, "explode": false, "schema": schema })
+}
+
+fn common(route: &Route) -> Vec<Value> {
+    let one = |name, place, kind, about| parameter(name, place, false, &json!({ "type": kind, "description": about }));
+    let mut all: Vec<_> = route.headers.iter().map(|&(name, about)| one(name, "header", "string", about)).collect();
+    if route.kind == Kind::Previewed {
+        all.push(one(
+            "dry_run",
+            "query",
+            "boolean",
+            "Answer what would be done, or why it is refused, and change nothing.",
+        ));
+    }
+    if route.kind == Kind::Write {
+        all.push(one(
+            "Idempotency-Key",
+            "header",
+            "string",
+            "CLIENT-SEQUENCE: the same request under the same key is applied once.",
+        ));
+    }
+    if matches!(route.kind, Kind::Read | Kind::Write) {
+        all.push(one("traceparent", "header", "string", "W3C trace context; its trace id becomes X-Request-Id."));
+    }
+    all.push(one("timeout", "query", "string", "5s unless named, at most 60s."));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use prost::Message as _;
+
+    use crate::rest::routes;
+
+    const MANUAL: &str = include_str!("../../../../docs/rest.md");
+
+    #[test]
+    fn every_rpc_has_a_route_or_a_reason_in_the_manual() {
+        let files = prost_types::FileDescriptorSet::decode(kv_proto::FILE_DESCRIPTOR_SET).unwrap().file;
+        let (_, reasons) = MANUAL.split_once("## Calls without a route").unwrap();
+        let is_excused = |name: &str| reasons.contains(&format!("`{name}`"));
+        let services = files.iter().filter(|file| !is_excused(file.package())).flat_map(|file| &file.service);
+        let wanted: BTreeSet<_> =
+            services.flat_map(|service| &service.method).map(|rpc| rpc.name()).filter(|rpc| !is_excused(rpc)).collect();
+        assert_eq!(routes().flat_map(|route| route.rpcs.split_whitespace()).collect::<BTreeSet<_>>(), wanted);
+    }
+
+    #[test]
+    fn the_manual_has_every_error() {
+        let missing: Vec<_> =
+            kv_proto::errors::REASONS.iter().filter(|reason| !MANUAL.contains(&format!("`{reason}`"))).collect();
+        assert!(missing.is_empty(), "{missing:?}");
+    }
+
+    /// Generated clients have a function for each operation, so a change of this list breaks programs.
+    #[test]
+    fn routes_keep_their_names_and_fields() {
+        let line = |route: &super::Route| {
+            let fields = route.input["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+            format!(
+                "{} {} {}({})\n",
+                route.method,
+                route.path,
+                route.name.rsplit("::").next().unwrap(),
+                Vec::from_iter(fields).join(", ")
+            )
+        };
+        let (file, now) = (concat!(env!("CARGO_MANIFEST_DIR"), "/routes.txt"), routes().map(line).collect::<String>());
+        if std::env::var_os("WRITE_DOCS").is_some() {
+            std::fs::write(file, &now).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(file).unwrap(), now, "after an addition run this test with WRITE_DOCS=1");
+    }
+}

@@ -1,0 +1,192 @@
+//! A route: a function from one struct to another, which are also its schemas.
+
+use std::sync::Arc;
+
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse as _, Response};
+use futures::future::{BoxFuture, FutureExt as _};
+use kv_view::document::FORMAT;
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::call::Call;
+use crate::problem::{Problem, invalid};
+use crate::url;
+
+/// Declares what routes are given, by path, query and body together.
+macro_rules! inputs {
+    ($($item:item)+) => {$(
+        #[derive(serde::Deserialize, schemars::JsonSchema)]
+        #[serde(deny_unknown_fields, rename_all = "snake_case")]
+        $item
+    )+};
+}
+
+/// Declares what they answer.
+macro_rules! outputs {
+    ($($item:item)+) => {$(
+        #[derive(serde::Serialize, schemars::JsonSchema)]
+        $item
+    )+};
+}
+
+pub(super) use {inputs, outputs};
+
+inputs! {
+    pub(super) struct Nothing {}
+    pub(super) struct Named { pub(super) name: String }
+}
+
+pub(super) type Answered<T> = Result<T, Problem>;
+
+/// What a route answers if it succeeds.
+pub(super) trait Answer {
+    /// The responses of OpenAPI.
+    fn describe(schemas: &mut SchemaGenerator) -> Value;
+
+    fn respond(self, call: &Call) -> Answered<Response>;
+}
+
+impl<T: Serialize + JsonSchema> Answer for T {
+    fn describe(schemas: &mut SchemaGenerator) -> Value {
+        json!({ "200": { "description": "Done.", "content": { "application/json": { "schema": schemas.subschema_for::<T>() } } } })
+    }
+
+    fn respond(self, call: &Call) -> Answered<Response> {
+        let body = call.shared.answers.hold(document(&self, call.is_dry).into())?;
+        Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+    }
+}
+
+/// On one line, as kvctl prints it.
+pub(super) fn document(fields: &impl Serialize, dry_run: bool) -> String {
+    #[derive(Serialize)]
+    struct Document<T> {
+        format: u32,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        dry_run: bool,
+        #[serde(flatten)]
+        fields: T,
+    }
+    serde_json::to_string(&Document { format: FORMAT, dry_run, fields }).expect("documents are structs") + "\n"
+}
+
+/// What a route takes beside its fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Plain,
+    /// `dry_run`.
+    Previewed,
+    /// `traceparent`.
+    Read,
+    /// That, and `Idempotency-Key`.
+    Write,
+}
+
+type Run = dyn Fn(Arc<Call>, Value) -> BoxFuture<'static, Answered<Response>> + Send + Sync;
+
+pub(super) struct Route {
+    pub(super) method: &'static str,
+    pub(super) path: &'static str,
+    pub(super) summary: &'static str,
+    /// The gRPC calls that it stands for, by blanks.
+    pub(super) rpcs: &'static str,
+    /// That of its function, with the module.
+    pub(super) name: &'static str,
+    pub(super) kind: Kind,
+    /// That it heeds beside those of its kind, with what they mean.
+    pub(super) headers: &'static [(&'static str, &'static str)],
+    /// Whether its body may be a bare value.
+    pub(super) takes_bare: bool,
+    /// The schema of its fields.
+    pub(super) input: Value,
+    pub(super) describe: fn(&mut SchemaGenerator) -> Value,
+    pub(super) run: Box<Run>,
+}
+
+/// `line` is the method and the path.
+pub(super) fn route<I, O, F, H>(line: &'static str, handler: H, rpcs: &'static str, summary: &'static str) -> Route
+where
+    I: DeserializeOwned + JsonSchema + Send,
+    O: Answer,
+    F: Future<Output = Answered<O>> + Send,
+    H: Fn(Arc<Call>, I) -> F + Copy + Send + Sync + 'static,
+{
+    let (method, path) = line.split_once(' ').expect("a method stands before the path");
+    let run = Box::new(move |call: Arc<Call>, fields: Value| {
+        async move {
+            let input = serde_path_to_error::deserialize(fields).map_err(misread)?;
+            handler(Arc::clone(&call), input).await?.respond(&call)
+        }
+        .boxed()
+    });
+    let input = I::json_schema(
+        &mut SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true).into_generator(),
+    )
+    .to_value();
+    let name = std::any::type_name::<H>();
+    Route {
+        method,
+        path,
+        summary,
+        rpcs,
+        name,
+        kind: Kind::Plain,
+        headers: &[],
+        takes_bare: false,
+        input,
+        describe: O::describe,
+        run,
+    }
+}
+
+/// What serde says, without the names of Rust's types.
+fn misread(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
+    let (path, why) = (error.path().to_string(), kv_view::text::shorten(&error.inner().to_string(), 400));
+    if let Some(name) = why.strip_prefix("missing field `") {
+        return invalid(format!("{path}.{name}").trim_matches(['.', '`']), "is needed");
+    }
+    let words = [
+        ("u64", "a whole number from 0"),
+        ("u32", "a whole number from 0 to 4294967295"),
+        ("f64", "a number"),
+        ("a sequence", "a list"),
+    ];
+    let why = words
+        .iter()
+        .fold(why, |why, (theirs, ours)| why.replace(&format!("expected {theirs}"), &format!("expected {ours}")));
+    invalid(kv_view::text::shorten(&path, 80), why)
+}
+
+impl Route {
+    pub(super) fn is(self, kind: Kind) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub(super) fn heeds(self, headers: &'static [(&'static str, &'static str)]) -> Self {
+        Self { headers, ..self }
+    }
+
+    pub(super) fn has_body(&self) -> bool {
+        !matches!(self.method, "GET" | "DELETE")
+    }
+
+    /// The fields that a path names, if it is this route's. A key is all that is left of it, with its slashes.
+    pub(super) fn matches(&self, path: &str) -> Option<Vec<(String, Vec<u8>)>> {
+        let most = if self.path.ends_with("{key}") { self.path.split('/').count() } else { usize::MAX };
+        let (mut given, mut named) = (path.splitn(most, '/'), Vec::new());
+        for own in self.path.split('/') {
+            match (own.strip_prefix('{'), given.next()?) {
+                (Some(name), part) if !part.is_empty() => {
+                    named.push((name.trim_end_matches('}').to_owned(), url::decode(part)))
+                }
+                (None, part) if part == own => {}
+                _ => return None,
+            }
+        }
+        given.next().is_none().then_some(named)
+    }
+}

@@ -1,0 +1,211 @@
+//! Shards, and the long actions that change them.
+
+use std::sync::Arc;
+
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
+use kv_proto::pb::admin::v1 as pb;
+use kv_view::actions::ActionView;
+use kv_view::shards::{CheckView, Kinds, ShardView};
+
+use super::fields;
+use super::keyspaces::known;
+use super::route::{Answered, Kind, Route, inputs, outputs, route};
+use crate::call::Call;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/shards", list_shards, "ListShards", "List shards"),
+        route("GET /v1/shards/{shard}", get_shard, "ListShards", "Show a shard"),
+        route("POST /v1/shards/{shard}/move", move_replica, "MoveReplica", "Move a replica to another node")
+            .is(Kind::Previewed),
+        route("POST /v1/shards/{shard}/split", split_shard, "SplitShard", "Cut a shard in two").is(Kind::Previewed),
+        route("POST /v1/shards/{shard}/merge", merge_shards, "MergeShards", "Join a shard with the one after it")
+            .is(Kind::Previewed),
+        route(
+            "POST /v1/shards/{shard}/transfer-leader",
+            transfer_leader,
+            "TransferLeader",
+            "Hand leadership to another replica",
+        ),
+        route("POST /v1/shards/{shard}/check", check_shard, "CheckShard", "Compare the content of all replicas"),
+        route("POST /v1/shards/{shard}/add-learner", add_learner, "AddLearner", "Add a replica that does not vote")
+            .is(Kind::Previewed),
+        route("POST /v1/shards/{shard}/promote", promote_learner, "PromoteLearner", "Make a learner a voter")
+            .is(Kind::Previewed),
+        route("POST /v1/shards/{shard}/change-voters", change_voters, "ChangeVoters", "Set the voters")
+            .is(Kind::Previewed),
+        route(
+            "POST /v1/shards/{shard}/remove-replica",
+            remove_replica,
+            "RemoveReplica",
+            "Remove the replica on a node",
+        )
+        .is(Kind::Previewed),
+        route("GET /v1/actions", list_actions, "ListActions", "List long actions, newest first"),
+        route("GET /v1/actions/{action}", get_action, "ListActions", "Show how far an action is"),
+        route("POST /v1/actions/{action}/cancel", cancel_action, "CancelAction", "End an action before its next step")
+            .is(Kind::Previewed),
+    ]
+}
+
+inputs! {
+    struct Filter {
+        #[serde(default)]
+        keyspace: String,
+    }
+    struct Which { shard: u64 }
+    struct Move {
+        shard: u64,
+        from_node: u64,
+        to_node: u64,
+        /// Only if the shard is still at this epoch; 0 does not check.
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Split {
+        shard: u64,
+        /// The first key of the new shard; without it both halves are equally large.
+        at: Option<String>,
+        at_base64: Option<String>,
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Merge {
+        shard: u64,
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Transfer {
+        shard: u64,
+        /// 0: the replica that is most caught up.
+        #[serde(default)]
+        to_node: u64,
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Replica {
+        shard: u64,
+        node: u64,
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Voters {
+        shard: u64,
+        nodes: Vec<u64>,
+        #[serde(default)]
+        force: Vec<String>,
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Removal {
+        shard: u64,
+        node: u64,
+        #[serde(default)]
+        force: Vec<String>,
+        #[serde(default)]
+        epoch: u64,
+    }
+    struct Running {
+        #[serde(default)]
+        running: bool,
+    }
+    struct WhichAction { action: u64 }
+}
+
+outputs! {
+    struct Shards { shards: Vec<ShardView> }
+    struct OneShard { shard: ShardView }
+    struct Leader { shard: u64, leader_node: u64 }
+    struct Actions { actions: Vec<ActionView> }
+    struct OneAction { action: ActionView }
+}
+
+async fn kinds(call: &Call) -> Kinds {
+    kv_view::shards::kinds(known(call).await.iter().filter_map(|listing| listing.keyspace.as_ref()))
+}
+
+async fn begun(call: &Call, action: Option<pb::Action>) -> Answered<OneAction> {
+    Ok(OneAction { action: ActionView::of(&action.unwrap_or_default(), &kinds(call).await) })
+}
+
+async fn listing(call: &Call, shard_id: u64) -> Answered<pb::ShardListing> {
+    let found = call.ask(pb::ListShardsRequest { shard_id, ..Default::default() }).await?.shards.pop();
+    // To the node 0 means all.
+    Ok(found.filter(|_| shard_id != 0).ok_or(ServiceError::ShardNotFound { shard: ShardId(shard_id) })?)
+}
+
+async fn list_shards(call: Arc<Call>, Filter { keyspace }: Filter) -> Answered<Shards> {
+    let (mut shards, kinds) =
+        (call.ask(pb::ListShardsRequest { keyspace, shard_id: 0 }).await?.shards, kinds(&call).await);
+    shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| shard.start.clone()));
+    Ok(Shards { shards: shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect() })
+}
+
+async fn get_shard(call: Arc<Call>, Which { shard }: Which) -> Answered<OneShard> {
+    Ok(OneShard { shard: ShardView::of(&listing(&call, shard).await?, &kinds(&call).await) })
+}
+
+async fn check_shard(call: Arc<Call>, Which { shard }: Which) -> Answered<CheckView> {
+    let record = listing(&call, shard).await?.shard.unwrap_or_default();
+    Ok(CheckView::of(&record, &call.ask(pb::CheckShardRequest { shard_id: shard }).await?))
+}
+
+async fn transfer_leader(call: Arc<Call>, Transfer { shard, to_node, epoch }: Transfer) -> Answered<Leader> {
+    let done = call.change(pb::TransferLeaderRequest { shard_id: shard, to_node_id: to_node, epoch }).await?;
+    Ok(Leader { shard, leader_node: done.leader_node_id })
+}
+
+async fn move_replica(call: Arc<Call>, Move { shard, from_node, to_node, epoch }: Move) -> Answered<OneAction> {
+    let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from_node, to_node_id: to_node, epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn split_shard(call: Arc<Call>, Split { shard, at, at_base64, epoch }: Split) -> Answered<OneAction> {
+    let request =
+        pb::SplitShardRequest { shard_id: shard, at: fields::bytes("at", at, at_base64)?.unwrap_or_default(), epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn merge_shards(call: Arc<Call>, Merge { shard, epoch }: Merge) -> Answered<OneAction> {
+    let request = pb::MergeShardsRequest { shard_id: shard, epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn add_learner(call: Arc<Call>, Replica { shard, node, epoch }: Replica) -> Answered<OneAction> {
+    let request = pb::AddLearnerRequest { shard_id: shard, node_id: node, epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn promote_learner(call: Arc<Call>, Replica { shard, node, epoch }: Replica) -> Answered<OneAction> {
+    let request = pb::PromoteLearnerRequest { shard_id: shard, node_id: node, epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn change_voters(call: Arc<Call>, Voters { shard, nodes, force, epoch }: Voters) -> Answered<OneAction> {
+    let request = pb::ChangeVotersRequest { shard_id: shard, node_ids: nodes, force, epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn remove_replica(call: Arc<Call>, Removal { shard, node, force, epoch }: Removal) -> Answered<OneAction> {
+    let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: node, force, epoch };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn cancel_action(call: Arc<Call>, WhichAction { action }: WhichAction) -> Answered<OneAction> {
+    let request = pb::CancelActionRequest { action_id: action };
+    begun(&call, call.change(request).await?.action).await
+}
+
+async fn list_actions(call: Arc<Call>, Running { running }: Running) -> Answered<Actions> {
+    let (actions, kinds) = (call.ask(pb::ListActionsRequest { running }).await?.actions, kinds(&call).await);
+    Ok(Actions { actions: actions.iter().rev().map(|action| ActionView::of(action, &kinds)).collect() })
+}
+
+async fn get_action(call: Arc<Call>, WhichAction { action }: WhichAction) -> Answered<OneAction> {
+    let found =
+        list_actions(call, Running { running: false }).await?.actions.into_iter().find(|one| one.action == action);
+    Ok(OneAction {
+        action: found.ok_or_else(|| ServiceError::NotFound { what: "action".to_owned(), name: action.to_string() })?,
+    })
+}

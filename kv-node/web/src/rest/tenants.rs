@@ -1,0 +1,108 @@
+//! Tenants: their limits and their keys.
+
+use std::sync::Arc;
+
+use kv_proto::pb::access::v1 as pb;
+use kv_view::access::{ErasureView, TenantView};
+
+use super::route::{Answered, Named, Nothing, Route, inputs, outputs, route};
+use crate::call::Call;
+use crate::problem::invalid;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/tenants", list_tenants, "ListTenants", "List tenants with what they use"),
+        route("POST /v1/tenants", create_tenant, "SaveTenant", "Create a tenant"),
+        route("PATCH /v1/tenants/{name}", update_tenant, "SaveTenant", "Change a tenant's limits"),
+        route("DELETE /v1/tenants/{name}", delete_tenant, "DeleteTenant", "Delete a tenant without keyspaces"),
+        route("POST /v1/tenants/{name}/rotate", rotate_tenant_key, "RotateTenantKey", "Seal by a new key from now on"),
+        route("POST /v1/tenants/{name}/erase", erase_tenant, "EraseTenant", "Destroy the keys of a sealed tenant"),
+        route(
+            "POST /v1/tenants/{name}/export-keys",
+            export_tenant_keys,
+            "ExportTenantKeys",
+            "Get its keys under a passphrase",
+        ),
+        route("POST /v1/tenant-keys", import_tenant_keys, "ImportTenantKeys", "Take keys that were exported"),
+    ]
+}
+
+inputs! {
+    struct Create {
+        name: String,
+        /// Its values are sealed by keys of its own, for good.
+        #[serde(default)]
+        sealed: bool,
+        /// Over all nodes, as the other limits; 0: none.
+        operations_per_second: Option<u64>,
+        bytes: Option<u64>,
+        connections: Option<u64>,
+    }
+    struct Update {
+        name: String,
+        /// Over all nodes, as the other limits; 0: none.
+        operations_per_second: Option<u64>,
+        bytes: Option<u64>,
+        connections: Option<u64>,
+    }
+    struct Erase {
+        name: String,
+        /// Its name again: nobody can read its values any more.
+        confirm: String,
+    }
+    struct Export { name: String, passphrase: String }
+    struct Import { keys: String, passphrase: String }
+}
+
+outputs! {
+    struct Tenants { tenants: Vec<TenantView> }
+    struct ChangedTenant { tenant: String, unreached_nodes: Vec<u64> }
+    struct TenantKeys { tenant: String, keys: String }
+}
+
+fn changed(tenant: Option<pb::Tenant>, unreached_nodes: Vec<u64>) -> ChangedTenant {
+    ChangedTenant { tenant: tenant.unwrap_or_default().name, unreached_nodes }
+}
+
+async fn list_tenants(call: Arc<Call>, _: Nothing) -> Answered<Tenants> {
+    Ok(Tenants { tenants: call.ask(pb::ListTenantsRequest {}).await?.tenants.iter().map(TenantView::of).collect() })
+}
+
+async fn create_tenant(call: Arc<Call>, input: Create) -> Answered<ChangedTenant> {
+    let Create { name, sealed, operations_per_second, bytes, connections } = input;
+    let request = pb::SaveTenantRequest { name, create: true, sealed, operations_per_second, bytes, connections };
+    call.change(request).await.map(|saved| changed(saved.tenant, saved.unreached_node_ids))
+}
+
+async fn update_tenant(call: Arc<Call>, input: Update) -> Answered<ChangedTenant> {
+    let Update { name, operations_per_second, bytes, connections } = input;
+    let request = pb::SaveTenantRequest { name, operations_per_second, bytes, connections, ..Default::default() };
+    call.change(request).await.map(|saved| changed(saved.tenant, saved.unreached_node_ids))
+}
+
+async fn delete_tenant(call: Arc<Call>, Named { name }: Named) -> Answered<ChangedTenant> {
+    let gone = call.change(pb::DeleteTenantRequest { name: name.clone() }).await?;
+    Ok(ChangedTenant { tenant: name, unreached_nodes: gone.unreached_node_ids })
+}
+
+async fn rotate_tenant_key(call: Arc<Call>, Named { name }: Named) -> Answered<ChangedTenant> {
+    let saved = call.change(pb::RotateTenantKeyRequest { name, ..Default::default() }).await?;
+    Ok(changed(saved.tenant, saved.unreached_node_ids))
+}
+
+async fn erase_tenant(call: Arc<Call>, Erase { name, confirm }: Erase) -> Answered<ErasureView> {
+    if confirm != name {
+        return Err(invalid("confirm", "must be the tenant's name: nothing was erased"));
+    }
+    Ok(ErasureView::of(&name, &call.change(pb::EraseTenantRequest { name: confirm }).await?))
+}
+
+async fn export_tenant_keys(call: Arc<Call>, Export { name, passphrase }: Export) -> Answered<TenantKeys> {
+    let keys = call.ask(pb::ExportTenantKeysRequest { name: name.clone(), passphrase }).await?.keys;
+    Ok(TenantKeys { tenant: name, keys })
+}
+
+async fn import_tenant_keys(call: Arc<Call>, Import { keys, passphrase }: Import) -> Answered<ChangedTenant> {
+    let taken = call.change(pb::ImportTenantKeysRequest { keys, passphrase }).await?;
+    Ok(changed(taken.tenant, taken.unreached_node_ids))
+}

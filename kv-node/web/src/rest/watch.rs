@@ -1,0 +1,197 @@
+//! Changes of keys as server-sent events.
+//!
+//! Invariants: an event is one commit, whole; its id is the position after it, from which any node goes on.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_proto::errors::{Explained, Outcome, ServiceError};
+use kv_proto::key_range::KeyRange;
+use kv_proto::pb::v1 as pb;
+use kv_proto::pb::v1::start_watch::Keys;
+use kv_proto::pb::v1::watch_response::Response as Told;
+use kv_proto::positions::Positions;
+use kv_proto::timestamp::Timestamp;
+use kv_view::entries::ChangeView;
+use prost::Message as _;
+use schemars::SchemaGenerator;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::fields;
+use super::route::{Answer, Answered, Route, document, inputs, outputs, route};
+use crate::call::Call;
+use crate::call::decode;
+use crate::problem::{Problem, invalid};
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        route("GET /v1/keyspaces/{keyspace}/watch", watch_keys, "Watch", "Follow changes, as server-sent events")
+            .heeds(&[("Last-Event-ID", "In place of from, as EventSource sends it.")]),
+    ]
+}
+
+inputs! {
+    struct Watch {
+        keyspace: String,
+        key: Option<String>,
+        key_base64: Option<String>,
+        /// Without it and without a key: all keys.
+        prefix: Option<String>,
+        prefix_base64: Option<String>,
+        /// Go on after this position; without it begin now.
+        from: Option<String>,
+        /// End after the commit that makes so many changes.
+        limit: Option<u64>,
+        #[serde(default)]
+        keys_only: bool,
+        /// Tell what each key held before; needs a keyspace with retention.
+        #[serde(default)]
+        previous: bool,
+        only: Option<Only>,
+    }
+    enum Only { Put, Delete }
+}
+
+outputs! {
+    struct Commit {
+        /// None in the first event, which says that the watch has begun.
+        changes: Vec<ChangeView>,
+        position: String,
+    }
+}
+
+/// A quiet watch tells its position so often: that stays one to go on from, and no proxy takes the connection for dead.
+const QUIET: Duration = Duration::from_secs(10);
+
+type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
+/// A watch that has begun.
+struct Events {
+    messages: Messages,
+    positions: Positions,
+    /// Changes that were not told yet, and where they lead once all of them have come.
+    changes: VecDeque<pb::KeyChange>,
+    reached: Option<(KeyRange, Timestamp)>,
+    left: u64,
+    keys_only: bool,
+    previous: bool,
+}
+
+async fn watch_keys(call: Arc<Call>, input: Watch) -> Answered<Events> {
+    let keys = match (
+        fields::bytes("key", input.key, input.key_base64)?,
+        fields::bytes("prefix", input.prefix, input.prefix_base64)?,
+    ) {
+        (Some(_), Some(_)) => return Err(invalid("prefix", "cannot stand together with key")),
+        (key, prefix) => key.map(Keys::Key).or(prefix.map(Keys::Prefix)),
+    };
+    let Watch { keys_only, previous, .. } = input;
+    let start = pb::StartWatch {
+        header: Some(pb::RequestHeader { keyspace: input.keyspace, ..Default::default() }),
+        after: call.header("last-event-id").or(input.from.as_deref()).map(position).transpose()?.unwrap_or_default(),
+        without_puts: matches!(input.only, Some(Only::Delete)),
+        without_deletes: matches!(input.only, Some(Only::Put)),
+        keys,
+        keys_only,
+        previous,
+        slots: None,
+    };
+    let mut messages =
+        call.stream(pb::WatchRequest { watch_id: 1, request: Some(pb::watch_request::Request::Start(start)) }).await?;
+    let Some(Told::Started(started)) = timeout_at(call.deadline, next(&mut messages)).await.unwrap_or(Ok(None))? else {
+        return Err(ServiceError::DeadlineExceeded { stage: "read".to_owned(), outcome: Outcome::NotApplied }.into());
+    };
+    let (positions, left) =
+        (Positions::from_pb(&started.positions).unwrap_or_default(), input.limit.unwrap_or(u64::MAX));
+    Ok(Events { messages, positions, changes: VecDeque::new(), reached: None, left, keys_only, previous })
+}
+
+/// In the form that kvctl prints.
+fn position(text: &str) -> Answered<Vec<pb::WatchPosition>> {
+    let read = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| pb::WatchStarted::decode(bytes.as_slice()).ok());
+    read.map(|read| read.positions)
+        .filter(|positions| !positions.is_empty())
+        .ok_or_else(|| invalid("from", "is damaged: copy it as the last event told it"))
+}
+
+/// None if the node ended the stream: whoever asks again goes on.
+async fn next(messages: &mut Messages) -> Answered<Option<Told>> {
+    let Some(Ok(message)) = messages.next().await else { return Ok(None) };
+    match decode::<pb::WatchResponse>(message)?.response {
+        Some(Told::Ended(failure)) => Err(Problem::of(Explained::from_failure(failure), Outcome::NotApplied)),
+        told => Ok(told),
+    }
+}
+
+impl Events {
+    fn position(&self) -> String {
+        URL_SAFE_NO_PAD.encode(pb::WatchStarted { positions: self.positions.to_pb() }.encode_to_vec())
+    }
+
+    fn event(&self, changes: Vec<ChangeView>) -> String {
+        let commit = Commit { changes, position: self.position() };
+        format!("id: {}\ndata: {}\n", commit.position, document(&commit, false))
+    }
+
+    /// The next commit among what has come whole.
+    fn commit(&mut self) -> Option<String> {
+        let (range, end) = self.reached.take()?;
+        let first = self.changes.front().map(|change| change.place);
+        self.positions.reach(&range, first.map_or(end, Timestamp));
+        let place = first?;
+        self.reached = Some((range, end));
+        let count = self.changes.iter().take_while(|change| change.place == place).count();
+        self.left = self.left.saturating_sub(count as u64);
+        let changes =
+            self.changes.drain(..count).map(|change| ChangeView::of(&change, !self.keys_only, self.previous)).collect();
+        Some(self.event(changes))
+    }
+
+    async fn next(&mut self) -> Option<String> {
+        let until = Instant::now() + QUIET;
+        while self.left > 0 {
+            if let Some(event) = self.commit() {
+                return Some(event);
+            }
+            match timeout_at(until, next(&mut self.messages)).await {
+                Err(_) => return Some(format!("id: {}\n\n", self.position())),
+                Ok(Ok(Some(Told::Changes(told)))) => {
+                    self.changes.extend(told.changes);
+                    let reached = told.position.filter(|_| !told.goes_on);
+                    self.reached = reached.and_then(|at| Some((KeyRange::new(at.start, at.end)?, Timestamp(at.place))));
+                }
+                Ok(Ok(other)) => _ = other?,
+                Ok(Err(problem)) => {
+                    self.left = 0;
+                    return Some(format!("event: error\ndata: {}\n\n", json!(problem.0)));
+                }
+            }
+        }
+        None
+    }
+}
+
+impl Answer for Events {
+    fn describe(schemas: &mut SchemaGenerator) -> Value {
+        let about = "An event for each commit. One of type error holds a problem, and is the last.";
+        let data = json!({ "x-data": schemas.subschema_for::<Commit>() });
+        json!({ "200": { "description": about, "content": { "text/event-stream": data } } })
+    }
+
+    fn respond(self, _: &Call) -> Answered<Response> {
+        let first = stream::iter([self.event(Vec::new())]);
+        let events = first.chain(stream::unfold(self, async |mut events| Some((events.next().await?, events))));
+        let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
+        Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
+    }
+}

@@ -1,0 +1,107 @@
+//! The cluster at one moment, with what doctor finds in it.
+//!
+//! Invariants: however many look at a console, its node asks the others once a second at most, and never while nobody looks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kv_proto::pb::admin::v1::{
+    GetBalanceRequest, GetCatalogRequest, ListKeyspacesRequest, ListNodesRequest, ListShardsRequest, NodeListing,
+    NodeState, ShardListing,
+};
+use kv_view::doctor::{Facts, Finding, diagnose};
+use kv_view::human::now_ms;
+use kv_view::shards::{Kinds, kinds};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::call::Call;
+use crate::problem::Problem;
+
+const FRESH: Duration = Duration::from_secs(1);
+/// After a longer time between two looks a finding may have ended and come again.
+const WATCHED: Duration = Duration::from_secs(120);
+/// Only this takes a leader of shard 1, and a cluster without one is the one that people look at.
+const BALANCE: Duration = Duration::from_millis(300);
+
+pub(crate) struct Summary {
+    pub(crate) cluster_id: String,
+    pub(crate) facts: Facts,
+    pub(crate) kinds: Kinds,
+    pub(crate) findings: Vec<Finding>,
+    since_ms: BTreeMap<(&'static str, String), u64>,
+    taken: Instant,
+    changes: u64,
+}
+
+impl Summary {
+    /// Asks all nodes.
+    pub(crate) async fn take(call: &Call, before: Option<&Self>) -> Result<Self, Problem> {
+        let changes = call.shared.changes.load(Ordering::Relaxed);
+        let catalog = call.ask(GetCatalogRequest {}).await?.catalog.unwrap_or_default();
+        let (nodes, shards, balance) = tokio::join!(
+            call.ask(ListNodesRequest {}),
+            call.ask(ListShardsRequest::default()),
+            timeout(BALANCE, call.ask(GetBalanceRequest {}))
+        );
+        let earlier = before.filter(|before| before.taken.elapsed() >= FRESH);
+        let mut facts = Facts {
+            nodes: nodes?.nodes,
+            shards: shards?.shards,
+            earlier: earlier.map(|before| before.facts.shards.clone()).unwrap_or_default(),
+            keyspaces: catalog.keyspaces,
+            actions: catalog.actions,
+            schedules: catalog.backup_schedules,
+            balance: balance.ok().and_then(Result::ok),
+            now_ms: now_ms(),
+            ..Facts::default()
+        };
+        let findings = diagnose(&facts);
+        facts.earlier = Vec::new();
+        let since = |finding: &Finding| {
+            (
+                (finding.problem, finding.subject.clone()),
+                before.and_then(|before| before.since_ms(finding)).unwrap_or(facts.now_ms),
+            )
+        };
+        let (since_ms, kinds) = (findings.iter().map(since).collect(), kinds(&facts.keyspaces));
+        Ok(Self { cluster_id: catalog.cluster_id, facts, kinds, findings, since_ms, taken: Instant::now(), changes })
+    }
+
+    /// Since when it was in every look.
+    pub(crate) fn since_ms(&self, finding: &Finding) -> Option<u64> {
+        self.since_ms.get(&(finding.problem, finding.subject.clone())).copied()
+    }
+
+    /// All nodes but those that were removed.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &NodeListing> {
+        self.facts
+            .nodes
+            .iter()
+            .filter(|listing| listing.node.as_ref().is_some_and(|node| node.state() != NodeState::Removed))
+    }
+
+    pub(crate) fn shard(&self, id: u64) -> Option<&ShardListing> {
+        self.facts.shards.iter().find(|listing| listing.shard.as_ref().is_some_and(|shard| shard.shard_id == id))
+    }
+}
+
+/// The last summary.
+#[derive(Default)]
+pub(crate) struct Cache(Mutex<Option<Arc<Summary>>>);
+
+impl Cache {
+    pub(crate) async fn get(&self, call: &Call) -> Result<Arc<Summary>, Problem> {
+        // It may have been taken for somebody else: the node says whether this caller may observe it.
+        call.ask(ListKeyspacesRequest {}).await?;
+        let mut last = self.0.lock().await;
+        let changes = call.shared.changes.load(Ordering::Relaxed);
+        if let Some(fresh) = last.as_ref().filter(|last| last.taken.elapsed() < FRESH && last.changes == changes) {
+            return Ok(Arc::clone(fresh));
+        }
+        let summary = Summary::take(call, last.as_deref().filter(|last| last.taken.elapsed() < WATCHED)).await?;
+        Ok(Arc::clone(last.insert(Arc::new(summary))))
+    }
+}

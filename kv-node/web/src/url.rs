@@ -1,0 +1,24 @@
+//! Bytes in URLs: keys need not be text.
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// A part of a path.
+pub(crate) fn decode(part: &str) -> Vec<u8> {
+    percent_decode_str(part).collect()
+}
+
+/// For a path or a query.
+pub(crate) fn encode(bytes: impl AsRef<[u8]>) -> String {
+    percent_encode(bytes.as_ref(), RESERVED).to_string()
+}
+
+/// The names of a query with their values.
+pub(crate) fn query(uri: &axum::http::Uri) -> Vec<(String, Vec<u8>)> {
+    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+    let pair = |(name, value): (&str, &str)| {
+        (String::from_utf8_lossy(&decode(name)).into_owned(), decode(&value.replace('+', " ")))
+    };
+    pairs.map(|text| pair(text.split_once('=').unwrap_or((text, "")))).collect()
+}

@@ -1,0 +1,48 @@
+//! One HTTP request, from its arrival to its response.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderName, HeaderValue};
+use axum::response::{IntoResponse as _, Response};
+
+use crate::call::{Call, Node, Shared};
+use crate::{console, guard, rest};
+
+/// Pages run what this node serves and nothing else, and in nobody's frame.
+const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+const ALWAYS: [(HeaderName, &str); 3] =
+    [(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff"), (CONTENT_SECURITY_POLICY, POLICY)];
+
+/// REST and the console of one node.
+pub struct Web {
+    shared: Arc<Shared>,
+    summaries: crate::summary::Cache,
+}
+
+impl Web {
+    /// Bodies of requests may take so many bytes at once, and unread answers as many.
+    #[must_use]
+    pub fn new(node: Arc<dyn Node>, budget: u64) -> Self {
+        Self { shared: Arc::new(Shared::new(node, budget)), summaries: Default::default() }
+    }
+
+    /// Answers a request. Its extensions go with each call to the node.
+    pub fn answer(&self, request: Request) -> futures::future::BoxFuture<'_, Response> {
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let is_rest = head.uri.path().starts_with("/v1/");
+            let guarded = guard::check(&head, is_rest, |host| self.shared.node.answers_to(host));
+            let call = Call::new(Arc::clone(&self.shared), head);
+            let answered = match guarded {
+                Ok(()) if is_rest => rest::answer(call, body).await,
+                Ok(()) => console::answer(call, &self.summaries).await,
+                Err(problem) => Err(problem),
+            };
+            let mut response = answered.into_response();
+            response.headers_mut().extend(ALWAYS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            response
+        })
+    }
+}

@@ -1,0 +1,27 @@
+//! What all responses on a pipelined stream have in common.
+
+use crate::pb::v1::ResponseHeader;
+use crate::pb::v1::pipeline_reply::Response;
+
+impl Response {
+    /// Its header; a failure has none.
+    #[inline]
+    #[must_use]
+    pub fn header(&self) -> Option<&ResponseHeader> {
+        match self {
+            Self::Get(response) => &response.header,
+            Self::Put(response) => &response.header,
+            Self::Delete(response) => &response.header,
+            Self::CompareAndSet(response) => &response.header,
+            Self::BatchGet(response) => &response.header,
+            Self::BatchWrite(response) => &response.header,
+            Self::Scan(response) => &response.header,
+            Self::Participate(response) => &response.header,
+            Self::TakeSnapshot(response) => &response.header,
+            Self::TakeTurn(response) => &response.header,
+            Self::Transact(response) => &response.header,
+            Self::Failure(_) => &None,
+        }
+        .as_ref()
+    }
+}

@@ -1,0 +1,70 @@
+"""Clusters, and requests to their HTTP ports."""
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPMessage
+from pathlib import Path
+from typing import Any
+
+from containers import BINARIES, NET, Node, cluster_of, plain, run
+
+KEYS = "/v1/keyspaces/default/keys"
+Json = dict[str, Any]
+
+
+def cluster(count: int, *arguments: str, closed: bool = False) -> AbstractContextManager[list[Node]]:
+    def make(folder: Path) -> list[Node]:
+        hosts = [f"{NET}.2{number}" for number in range(count)]
+        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
+        join = ",".join(f"{host}:7001" for host in hosts)
+        return [
+            plain(host, folder, ["--bootstrap", f"--join={join}", "--default-shards=4", *arguments], env)
+            for host in hosts
+        ]
+
+    return cluster_of(make)
+
+
+@dataclass
+class Answer:
+    """What a node answered."""
+
+    status: int
+    headers: HTTPMessage
+    body: bytes
+
+    @property
+    def json(self) -> Json:
+        return dict(json.loads(self.body))
+
+
+def ask(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping[str, str] | None = None) -> Answer:
+    """`line` is the method and the path."""
+    method, path = line.split()
+    kind = "application/octet-stream" if isinstance(body, bytes) else "application/json"
+    with closing(HTTPConnection(node.host, 7101, timeout=70)) as connection:
+        sent = json.dumps(body) if isinstance(body, dict) else body
+        connection.request(method, path, sent, {**({} if body is None else {"Content-Type": kind}), **(headers or {})})
+        response = connection.getresponse()
+        return Answer(response.status, response.headers, response.read())
+
+
+def ok(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping[str, str] | None = None) -> Json:
+    answer = ask(node, line, body, headers)
+    assert answer.status == 200, f"{line}: {answer.body!r}"
+    return answer.json
+
+
+@contextmanager
+def watch(node: Node, query: str, headers: Mapping[str, str] | None = None) -> Iterator[Iterator[Json]]:
+    """The events of a watch that has begun."""
+    with closing(HTTPConnection(node.host, 7101, timeout=30)) as connection:
+        connection.request("GET", f"/v1/keyspaces/default/watch?{query}", headers=headers or {})
+        with connection.getresponse() as response:
+            assert response.status == 200, response.read()
+            events = (json.loads(line[6:]) for line in response if line.startswith(b"data: "))
+            assert next(events)["changes"] == []
+            yield events

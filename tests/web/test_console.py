@@ -1,0 +1,255 @@
+"""The console in a headless Chromium. With PICTURES=FOLDER each page is kept there, light, dark and narrow."""
+
+import os
+import shutil
+import subprocess
+import time
+import unittest
+from pathlib import Path
+
+from playwright.sync_api import Browser, Locator, expect, sync_playwright
+
+from containers import BINARIES, NET, WITHIN_SECONDS, Node, get, kvctl, until
+from served import KEYS, Json, ask, cluster, ok
+
+PAGES = [
+    "overview",
+    "alerts",
+    "map",
+    "nodes",
+    "shards",
+    "keys?prefix=",
+    "keyspaces",
+    "slow",
+    "backups",
+    "settings",
+    "users",
+    "nodes?node=1",
+    "shards?shard=2",
+]
+PASSWORD = "correct horse"
+expect.set_options(timeout=WITHIN_SECONDS * 1000)
+
+
+@unittest.skipUnless(shutil.which("chromium"), "needs Chromium")
+class InBrowser(unittest.TestCase):
+    """No test may cause an error of the script, or a request to anybody else."""
+
+    browser: Browser
+    origin: str
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.browser = cls.enterClassContext(sync_playwright()).chromium.launch(
+            executable_path=shutil.which("chromium"), args=["--disable-gpu", "--no-proxy-server"]
+        )
+
+    def setUp(self) -> None:
+        self.page = self.enterContext(
+            self.browser.new_page(viewport={"width": 1360, "height": 820}, ignore_https_errors=True)
+        )
+        faults: list[str] = []
+        self.page.on("pageerror", lambda error: faults.append(str(error)))
+        self.page.on("console", lambda line: faults.extend([line.text] * ("Content Security" in line.text)))
+        self.page.on("request", lambda one: faults.extend([one.url] * (not one.url.startswith(self.origin))))
+        self.addCleanup(self.assertEqual, faults, [])
+
+    def open(self, name: str) -> None:
+        self.page.goto(f"{self.origin}/console/{name}")
+        expect(self.page.locator("h1")).to_be_visible()
+
+    def press(self, name: str, within: Locator | None = None) -> None:
+        (within or self.page).get_by_role("button", name=name, exact=True).click()
+
+    def shows(self, place: str, text: str) -> None:
+        expect(self.page.locator(place)).to_contain_text(text, use_inner_text=True)
+
+    def look(self, name: str) -> None:
+        """Nothing may be wider than a narrow screen."""
+        for kind, width in {"narrow": 380, "dark": 1360, "light": 1360}.items():
+            self.page.set_viewport_size({"width": width, "height": 820})
+            if folder := os.environ.get("PICTURES"):
+                self.page.emulate_media(color_scheme="dark" if kind == "dark" else "light")
+                self.page.screenshot(path=Path(folder, f"{name.replace('?', '-')}-{kind}.png"), full_page=True)
+            self.assertLessEqual(self.page.evaluate("document.documentElement.scrollWidth"), width, name)
+
+
+class Console(InBrowser):
+    """Of a closed cluster of four, over TLS."""
+
+    nodes: list[Node]
+    key: dict[str, str]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        super().setUpClass()
+        cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=5ms", closed=True))
+        cls.origin = f"https://{cls.nodes[0].host}:7101"
+        kvctl(cls.nodes, "balance", "pause")
+        kvctl(cls.nodes, "user", "create", "deploy", "--admin", "--no-password")
+        cls.key = {"Authorization": "Bearer " + kvctl(cls.nodes, "key", "create", "deploy").strip()}
+        cls.rest("POST /v1/roles", {"name": "viewer", "grants": ["observe", "read:default"]})
+        cls.rest("POST /v1/roles", {"name": "app", "grants": ["read,write:default:app/"]})
+        for name, role in {"ann": "admin", "vic": "viewer", "app": "app"}.items():
+            cls.rest("POST /v1/users", {"name": name, "password": PASSWORD, "roles": [role]})
+
+    @classmethod
+    def rest(cls, line: str, body: Json | bytes | None = None) -> Json:
+        return ok(cls.nodes[0], line, body, cls.key)
+
+    def log_in(self, user: str, page: str) -> None:
+        self.open(page)
+        self.page.get_by_label("User").fill(user)
+        self.page.get_by_label("Password").fill(PASSWORD)
+        self.page.keyboard.press("Enter")
+        self.shows("aside", f"Log out {user}")
+
+    def apply(self) -> None:
+        self.press("Apply")
+        expect(self.page.locator("dialog")).to_be_hidden()
+
+    def test_a_killed_node_is_named(self) -> None:
+        self.log_in("ann", "overview")
+        self.shows(".totals", "4 of 4")
+        self.nodes[2].kill()
+        began = time.monotonic()
+        self.shows("main", f"({self.nodes[2].host}:7001)")
+        print(f"named after {time.monotonic() - began:.1f} s")
+        for name in ("overview", "alerts", "map", "shards"):
+            self.open(name)
+            self.look(f"killed-{name}")
+        self.nodes[2].start()
+        until(lambda: kvctl(self.nodes, "doctor"))
+
+    def test_a_shard_moves_after_its_preview_and_not_before(self) -> None:
+        def holders() -> set[int]:
+            return {one["node"] for one in self.rest("GET /v1/shards/2")["shard"]["replicas"]}
+
+        before, actions = holders(), self.rest("GET /v1/actions")
+        self.log_in("ann", "shards?shard=2")
+        self.press("Move")
+        self.page.get_by_label("From").select_option(str(max(before)))
+        self.press("Preview")
+        self.shows(".preview", f"node {max(before)} drops its replica")
+        self.look("move")
+        self.assertEqual(self.rest("GET /v1/actions"), actions)
+        self.apply()
+        until(lambda: self.assertEqual(holders(), {1, 2, 3, 4} - {max(before)}))
+        self.shows("#actions", f"move replica from node {max(before)}")
+
+    def test_a_key_is_found_changed_and_deleted_while_a_watch_follows(self) -> None:
+        path = f"{KEYS}/app/%3Cb%3E%22%26"
+        self.rest(f"PUT {path}?ttl=1h", b"\n<img src=x>")
+        self.log_in("app", "keys")
+        self.page.keyboard.type("/app/\n")
+        self.shows("#keys", 'app/<b>"&')
+        self.press("Watch")
+        self.shows("#watching", "Watching")
+        self.press("Edit")
+        expect(self.page.locator("textarea")).to_have_value("\n<img src=x>")
+        self.page.locator("textarea").fill("<i>new</i>")
+        self.press("Preview")
+        self.shows("ins", "<i>new</i>")
+        self.look("edit")
+        self.apply()
+        self.shows("#changes", "<i>new</i>")
+        self.assertIn("ttl_ms", self.rest(f"GET {path}"))
+        self.press("Delete")
+        self.shows(".preview", "cannot be taken back")
+        self.rest(f"PUT {path}", b"by somebody else")
+        self.press("Apply")
+        self.shows("dialog .notice", "not as expected")
+        self.page.keyboard.press("Escape")
+        self.press("Delete")
+        self.apply()
+        self.shows("#changes", "delete")
+        self.shows("main", "No key begins so")
+        self.look("watch")
+
+    def test_a_setting_is_changed_after_its_diff(self) -> None:
+        self.log_in("ann", "settings")
+        self.press("Change", self.page.get_by_role("row", name="merge_after"))
+        for value, place, said in [
+            ("soon", "dialog .notice", "not a duration"),
+            ("90m", ".diff", "= 2h + merge_after = 1h 30m"),
+        ]:
+            self.page.get_by_label("Value").fill(value)
+            self.press("Preview")
+            self.shows(place, said)
+        self.look("diff")
+        self.assertEqual(kvctl(self.nodes, "settings", "get", "merge_after"), "2h\n")
+        self.apply()
+        self.assertEqual(kvctl(self.nodes[:1], "settings", "get", "merge_after"), "1h 30m\n")
+
+    def test_a_user_without_rights_sees_no_button_and_is_refused(self) -> None:
+        self.open("overview")
+        self.look("login")
+        self.log_in("vic", "overview")
+        for name in PAGES:
+            self.open(name)
+            self.assertEqual(self.page.locator("[data-form]").count(), 0, name)
+        self.open("users")
+        self.shows("main", 'user "vic" may not')
+        self.look("refused")
+        node = self.nodes[0]
+        for user, line in [
+            ("vic", "POST /v1/nodes/1/drain"),
+            ("vic", f"DELETE {KEYS}/greeting"),
+            ("app", "GET /console/map"),
+        ]:
+            token = ok(node, "POST /v1/login", {"user": user, "password": PASSWORD})["token"]
+            self.assertEqual(ask(node, line, headers={"Authorization": f"Bearer {token}"}).status, 403)
+            self.assertEqual(ask(node, line).status, 401)
+
+    def test_every_page_shows_what_its_forms_made(self) -> None:
+        self.log_in("ann", "overview")
+        for page, noun, fields in [
+            ("keyspaces", "keyspace", {"Name": "orders"}),
+            ("keys?prefix=", "key", {"Key": "user:7", "Value": '{"name": "Ada"}', "Expires": "30m"}),
+            ("users", "role", {"Name": "billing", "Grants": "observe\nread,write:orders"}),
+            ("users", "user", {"Name": "bea", "Roles": "billing"}),
+            ("users", "tenant", {"Name": "acme", "Operations": "5000"}),
+            ("backups", "schedule", {"Name": "nightly", "Target": str(self.nodes[0].folder / "backups")}),
+        ]:
+            self.open(page)
+            self.press(f"New {noun}")
+            for label, value in fields.items():
+                self.page.locator("dialog fieldset").get_by_label(label).fill(value)
+            self.press("Preview")
+            self.apply()
+            self.shows("main", next(iter(fields.values())))
+        seconds = 40 if "PICTURES" in os.environ else 2
+        kvctl(
+            self.nodes,
+            *f"-k default bench mixed --keys 12 --warm-up 0s --duration {seconds}s --overwrite --keep".split(),
+        )
+        self.open("slow")
+        self.shows(".heat", "slots")
+        self.page.locator("#requests a").first.click()
+        self.shows("main", "Explanation")
+        self.look("explain")
+        for name in [*PAGES, "keys?key=user:7", "api"]:
+            self.open(name)
+            self.assertEqual(self.page.locator("main .notice").all_inner_texts(), [])
+            self.look(name)
+
+
+class Large(InBrowser):
+    """Of a cluster that is made up."""
+
+    def test_no_page_of_300_nodes_has_100_kilobytes(self) -> None:
+        self.origin = f"http://{NET}.30:7101"
+        server = self.enterContext(subprocess.Popen([BINARIES / "examples/generated_cluster", f"{NET}.30:7101", "300"]))
+        self.addCleanup(server.kill)
+        until(lambda: get(f"{self.origin}/console/icon.svg"))
+        for name in PAGES:
+            began = time.monotonic()
+            self.open(name)
+            took, size = time.monotonic() - began, len(get(f"{self.origin}/console/{name}").encode())
+            print(f"{name}: {took:.2f} s, {size} bytes")
+            self.assertLess(size, 100_000)
+            self.look(f"large-{name}")
+        self.open("map")
+        expect(self.page.locator(".tiles a")).to_have_count(300)
+        self.open("nodes")
+        self.shows("#nodes tbody tr:first-child", "kv-131.")

@@ -1,0 +1,189 @@
+"""REST against real nodes."""
+
+import json
+import os
+import subprocess
+import sys
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from containers import Node, kvctl, until
+from served import KEYS, Json, ask, cluster, ok, watch
+
+SPACE = "/v1/keyspaces/default"
+
+
+class Rest(unittest.TestCase):
+    """On an open cluster of three."""
+
+    nodes: list[Node]
+    node: Node
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.nodes = cls.enterClassContext(cluster(3, "--http-hosts=kv.test", "--connections-max=300"))
+        cls.node = cls.nodes[0]
+
+    def test_answers_are_what_kvctl_prints(self) -> None:
+        ok(self.node, f"PUT {KEYS}/same", b"\xff")
+        ok(self.node, "POST /v1/roles", {"name": "app", "grants": ["read,write:default:app/"]})
+        for path, command in {
+            f"{KEYS}/same": "get same",
+            f"{KEYS}?prefix=same": "scan --prefix same",
+            "/v1/keyspaces": "keyspace list",
+            "/v1/roles": "role list",
+            "/v1/whoami": "whoami",
+        }.items():
+            self.assertEqual(
+                ok(self.node, f"GET {path}"), json.loads(kvctl(self.nodes, "-o", "json", *command.split()))
+            )
+
+    def test_any_bytes_are_keys_and_values(self) -> None:
+        for key, value in {"a/b+c%20d/": b"", "%FF%00": bytes(range(256)) * 4096, "%C3%A4": b"\r\n"}.items():
+            ok(self.node, f"PUT {KEYS}/{key}?ttl=1h", value)
+            self.assertEqual(ask(self.nodes[1], f"GET {KEYS}/{key}?raw").body, value)
+            self.assertIn(ok(self.node, f"GET {KEYS}/{key}")["ttl_ms"] // 600_000, (5, 6))
+        self.assertEqual(ok(self.node, f"GET {KEYS}?prefix=%FF&keys_only")["entries"][0]["key_base64"], "/wA=")
+        self.assertEqual(ok(self.node, f"DELETE {KEYS}/a%2Fb%2Bc%20d%2F")["deleted"][0]["existed"], True)
+
+    def test_a_write_goes_by_its_etag(self) -> None:
+        put, new = f"PUT {KEYS}/tagged", {"If-None-Match": "*"}
+        tag = ask(self.node, put, b"1", new).headers["ETag"]
+        self.assertEqual(ask(self.node, f"GET {KEYS}/tagged", headers={"If-None-Match": tag}).status, 304)
+        ok(self.node, put, {"value": "2"}, {"If-Match": tag})
+        for line, body, headers in [
+            (put, b"3", new),
+            (put, b"3", {"If-Match": tag}),
+            (f"DELETE {KEYS}/tagged", None, {"If-Match": tag}),
+        ]:
+            refused = ask(self.node, line, body, headers)
+            self.assertEqual((refused.status, refused.json["current"]["value"]), (412, "2"))
+
+    def test_a_repeat_is_applied_once_by_any_node_and_another_write_is_not_taken_for_one(self) -> None:
+        writes: dict[str, Json] = {
+            f"PUT {KEYS}/once0": {"value": "first"},
+            f"POST {SPACE}/batch": {"operations": [{"key": f"once{n}", "value": "first"} for n in range(9)]},
+        }
+        key = {"Idempotency-Key": "test-1"}
+        for line, body in writes.items():
+            first = ok(self.node, line, body, key)
+            self.assertEqual(ok(self.node, f"GET {KEYS}/once0")["value"], "first")
+            ok(self.node, f"PUT {KEYS}/once0", b"later")
+            self.assertEqual(ok(self.nodes[2], line, body, key), first)
+            self.assertEqual(ok(self.node, f"GET {KEYS}/once0")["value"], "later")
+
+    def test_batches_pages_and_snapshots_span_shards(self) -> None:
+        keys = [f"page{n:02}" for n in range(50)]
+        ok(self.node, f"POST {SPACE}/batch", {"operations": [{"key": key, "value": "old"} for key in keys]})
+        then = "snapshot:" + ok(self.node, f"POST {SPACE}/snapshots")["snapshot"]
+        either = {"conditions": [{"key": keys[0], "exists": False}], "otherwise": [{"op": "del", "key": keys[1]}]}
+        self.assertEqual(ok(self.node, f"POST {SPACE}/txn", either)["deleted"], 1)
+        read = ok(self.node, f"POST {SPACE}/batch-get", {"keys": keys, "consistency": then})
+        self.assertEqual([entry["key"] for entry in read["entries"]], keys)
+        found, cursor = [], ""
+        while cursor is not None:
+            page = ok(self.node, f"GET {KEYS}?prefix=page&limit=7&cursor={cursor}")
+            found += [entry["key"] for entry in page["entries"]]
+            cursor = page["cursor"]
+        self.assertEqual(sorted(found), keys[:1] + keys[2:])
+
+    def test_a_watch_goes_on_at_another_node_after_any_event(self) -> None:
+        keys = [f"seen{n:02}" for n in range(20)]
+        with watch(self.node, "prefix=seen&limit=1") as events:
+            for key in keys:
+                ok(self.node, f"PUT {KEYS}/{key}", b"")
+            told = list(events)
+        for turn in range(19):
+            with watch(self.nodes[turn % 3], "prefix=seen&limit=1", {"Last-Event-ID": told[-1]["position"]}) as events:
+                told += events
+        self.assertEqual(sorted(change["key"] for event in told for change in event["changes"]), keys)
+
+    def test_callers_that_take_all_places_keep_no_probe_out(self) -> None:
+        with ExitStack() as watches:
+            with self.assertRaisesRegex(AssertionError, "connections_max"):
+                for _ in range(301):
+                    watches.enter_context(watch(self.node, "key=idle"))
+            self.assertEqual(ask(self.node, "GET /livez").status, 200)
+        until(lambda: self.assertIn(b"\nkv_watches 0\n", ask(self.node, "GET /metrics").body))
+
+    def test_bad_requests_and_other_pages_are_told_why_and_change_nothing(self) -> None:
+        put, as_json = f"PUT {KEYS}/greeting", {"Content-Type": "application/json"}
+        cases: list[tuple[str, Json | bytes | None, dict[str, str], int, str]] = [
+            (put, b"x", {"Origin": "http://other.test"}, 403, "other origins"),
+            (put, b"x", {"Host": "other.test:7101"}, 403, "http_hosts"),
+            ("GET /console/keys?prefix=", None, {"Host": "other.test"}, 403, "http_hosts"),
+            (put, b"x", {"Content-Type": "text/plain"}, 415, "octet-stream"),
+            (put, None, {}, 400, "value: is needed"),
+            (put, {"value": "x", "tll": "1s"}, {}, 400, "unknown field `tll`"),
+            (put, '{"value": "x"}'.encode("utf-16"), as_json, 400, "UTF-16"),
+            (put, b'{"value": [' + b"0," * 200_000 + b"0]}", as_json, 413, "items"),
+            (put, bytes(2**20 + 1), {}, 413, "at most 1048576"),
+            (put, b"x", {"If-Match": ""}, 400, "If-Match"),
+            (put, b"x", {"Idempotency-Key": "abc"}, 400, "CLIENT-SEQUENCE"),
+            (f"{put}?ttl=5", b"x", {}, 400, "with a unit"),
+            (f"{put}?dry_run", b"x", {}, 400, "did nothing"),
+            (
+                f"POST {SPACE}/batch",
+                {"operations": [{"op": "del", "key": "greeting"}]},
+                {"If-Match": "1"},
+                400,
+                "not heeded",
+            ),
+            (f"DELETE {SPACE}", None, {}, 400, "confirm"),
+            (f"DELETE {SPACE}?confirm=default&dryrun", None, {}, 400, "dryrun"),
+            (f"POST {KEYS}/greeting", None, {}, 405, "GET, PUT, DELETE"),
+        ]
+        for line, body, headers, status, said in cases:
+            answer = ask(self.node, line, body, headers)
+            self.assertEqual((answer.status, answer.json["outcome"]), (status, "NOT_APPLIED"), answer.body)
+            self.assertIn(said, answer.json["detail"])
+        self.assertTrue(ok(self.node, f"DELETE {SPACE}?confirm=default&dry_run")["dry_run"])
+        self.assertEqual(ok(self.node, f"GET {KEYS}/greeting", headers={"Host": "kv.test"})["value"], "hello")
+
+    def test_counters_lose_and_double_nothing_while_leaders_die(self) -> None:
+        def kill_in_turn() -> None:
+            for node in self.nodes[1:]:
+                node.kill()
+                ok(self.node, f"POST {SPACE}/snapshots?timeout=60s")
+                node.start()
+                node.await_probes()
+
+        def count(number: int) -> None:
+            # Applied twice, a write would be refused by its own first result.
+            keys, value = [f"count{number}-{n}" for n in range(1 + number % 2 * 3)], 0
+            while not killing.done():
+                conditions = [{"key": key, "value": str(value)} for key in keys if value]
+                value += 1
+                operations = [{"key": key, "value": str(value)} for key in keys]
+                ok(self.node, f"POST {SPACE}/batch?timeout=60s", {"conditions": conditions, "operations": operations})
+            self.assertGreater(value, 1)
+
+        with ThreadPoolExecutor(9) as threads:
+            killing = threads.submit(kill_in_turn)
+            list(threads.map(count, range(8)))
+            killing.result()
+
+
+class Schema(unittest.TestCase):
+    """On a cluster of its own, which is left in any state."""
+
+    def test_schemathesis_finds_no_undocumented_answer(self) -> None:
+        with cluster(3) as nodes:
+            config, url = Path(__file__).with_name("schemathesis.toml"), f"http://{nodes[0].host}:7101/openapi.json"
+            examples = os.environ.get("SCHEMATHESIS_EXAMPLES", "8")
+            command = [
+                str(Path(sys.executable).with_name("schemathesis")),
+                f"--config-file={config}",
+                "run",
+                url,
+                f"--max-examples={examples}",
+            ]
+            ran = subprocess.run(
+                command, cwd=nodes[0].folder, env={}, capture_output=True, text=True, timeout=1800, check=False
+            )
+            self.assertEqual(ran.returncode, 0, ran.stdout[-12000:] + ran.stderr)
+            print(ran.stdout[ran.stdout.find("SUMMARY") :])
+            for node in nodes:
+                self.assertEqual(ask(node, "GET /livez").status, 200)

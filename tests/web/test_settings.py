@@ -1,0 +1,107 @@
+"""Settings that change while nodes run, and the traces and records that they switch on."""
+
+import json
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
+
+from containers import NET, Node, kvctl, load, until
+from served import KEYS, ask, cluster, ok
+
+
+class Settings(unittest.TestCase):
+    """On four nodes."""
+
+    nodes: list[Node]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=1m"))
+
+    def change(self, name: str, value: str) -> None:
+        kvctl(self.nodes, "settings", "set", f"{name}={value}")
+        self.addCleanup(until, lambda: kvctl(self.nodes, "settings", "reset", name))
+
+    def test_a_setting_reaches_every_node_also_one_that_was_away_and_is_taken_back(self) -> None:
+        def values() -> set[str]:
+            return {kvctl([node], "settings", "get", "slow_request").strip() for node in self.nodes}
+
+        self.assertIn("1m -> 0s", kvctl(self.nodes, "settings", "set", "slow_request", "0s", "--dry-run"))
+        self.assertEqual((values(), ok(self.nodes[0], "GET /v1/requests")["requests"]), ({"1m"}, []))
+        self.nodes[3].stop()
+        until(lambda: self.change("slow_request", "0s"))
+        self.nodes[3].start()
+        until(lambda: self.assertEqual(values(), {"0s"}))
+        name = ask(self.nodes[3], f"GET {KEYS}/greeting").headers["X-Request-Id"]
+        self.assertIn(name, kvctl(self.nodes, "slow"))
+        self.doCleanups()
+        until(lambda: self.assertEqual(values(), {"1m"}))
+
+    def test_log_lines_and_admission_follow(self) -> None:
+        node = self.nodes[0]
+        log = node.folder / f"{node.host}.log"
+        self.assertNotIn("DEBUG", log.read_text())
+        self.change("log", "debug")
+        until(lambda: self.assertIn("DEBUG", log.read_text()))
+        self.doCleanups()
+        self.change("requests_max", "1")
+        with ThreadPoolExecutor(16) as threads:
+            until(
+                lambda: self.assertIn(
+                    429, list(threads.map(lambda _: ask(node, f"PUT {KEYS}/k", b"").status, range(64)))
+                )
+            )
+
+    def test_the_controller_follows(self) -> None:
+        self.change("node_silence_max", "2s")
+        gone = ok(self.nodes[1], "GET /v1/node")["node"]
+
+        def holders() -> set[int]:
+            return {one["node"] for shard in ok(self.nodes[0], "GET /v1/shards")["shards"] for one in shard["replicas"]}
+
+        self.assertIn(gone, holders())
+        self.nodes[1].stop()
+        until(lambda: self.assertNotIn(gone, holders()))
+        self.nodes[1].start()
+        self.nodes[1].await_probes()
+
+    def test_spans_lead_from_the_callers_to_apply(self) -> None:
+        spans: list[Span] = []
+
+        def export(request: bytes, _: grpc.ServicerContext) -> bytes:
+            for one in ExportTraceServiceRequest.FromString(request).resource_spans:
+                assert one.resource.attributes[0].value.string_value == "kv-node"
+                spans.extend([span for scope in one.scope_spans for span in scope.spans])
+            return b""
+
+        service = "opentelemetry.proto.collector.trace.v1.TraceService"
+        handler = grpc.method_handlers_generic_handler(service, {"Export": grpc.unary_unary_rpc_method_handler(export)})
+        collector = grpc.server(ThreadPoolExecutor(2), [handler])
+        port = collector.add_insecure_port(f"{NET}.9:0")
+        collector.start()
+        self.addCleanup(collector.stop, 0)
+        self.change("otlp_endpoint", f"{NET}.9:{port}")
+        began, trace, parent = time.time_ns(), "4b" * 15 + "01", "0102030405060708"
+
+        def write() -> None:
+            ok(self.nodes[0], f"PUT {KEYS}/k", b"", {"traceparent": f"00-{'77' * 16}-{parent}-00"})
+            ok(self.nodes[0], f"PUT {KEYS}/k", b"", {"traceparent": f"00-{trace}-{parent}-01"})
+            self.assertIn("apply", [span.name for span in spans])
+
+        until(write)
+        self.assertEqual({span.trace_id.hex() for span in spans}, {trace})
+        applied = next(span for span in spans if span.name == "apply")
+        (put,) = [span for span in spans if span.span_id == applied.parent_span_id]
+        stages = [span for span in spans if span.parent_span_id == put.span_id]
+        self.assertEqual((put.name, put.parent_span_id.hex(), put.kind), ("put", parent, Span.SPAN_KIND_SERVER))
+        self.assertEqual([span.name for span in stages], ["queue", "commit", "apply", "answer"])
+        self.assertTrue(began < put.start_time_unix_nano < stages[-1].end_time_unix_nano == put.end_time_unix_nano)
+        self.change("trace_one_in", "10")
+        load(self.nodes)
+        until(lambda: self.assertGreater(len({span.trace_id for span in spans}), 10))
+        latest = json.loads(kvctl(self.nodes, "-o", "json", "slow", "--recent"))["requests"][0]
+        self.assertIn(f"This {latest['call']} took", kvctl(self.nodes, "explain", latest["id"]))
