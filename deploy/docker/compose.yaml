@@ -1,4 +1,4 @@
-# Three nodes on one machine, to develop against. The cluster is open, and so no port is published: docs/deployment.md.
+# Three nodes on one machine, to develop against. The cluster is open, and so its one port is published on loopback alone: docs/deployment.md.
 name: kv
 
 x-node: &node
@@ -19,6 +19,7 @@ services:
     <<: *node
     command: ["--advertise=kv-1:7001", "--http-advertise=kv-1:7101"]
     volumes: ["kv-1:/var/lib/kv"]
+    ports: ["127.0.0.1:7101:7101"]
   kv-2:
     <<: *node
     command: ["--advertise=kv-2:7001", "--http-advertise=kv-2:7101"]

@@ -36,6 +36,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} found replicas of a shard that differ"
           runbook: docs/monitoring.md#kvreplicadiffers
+      - alert: KvDiskFilling
+        expr: kv_disk_full_in_seconds <= 14 * 24 * 3600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "the disk of {{ $labels.instance }} may be full within two weeks"
+          runbook: docs/monitoring.md#kvdiskfilling
       - alert: KvDiskLow
         expr: kv_disk_free_bytes < kv_disk_total_bytes / 10 or kv_disk_free_bytes < 2 * kv_disk_free_min_bytes
         for: 5m

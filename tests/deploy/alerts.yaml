@@ -49,6 +49,15 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvReplicaDiffers"}', value: 1 }]
+  - name: KvDiskFilling
+    interval: 1m
+    input_series:
+      - { series: 'kv_disk_full_in_seconds{job="kv",instance="a"}', values: 5000000x9 1000000x80 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 75m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvDiskFilling"}', value: 1 }]
   - name: KvDiskLow
     interval: 1m
     input_series:

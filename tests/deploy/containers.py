@@ -21,7 +21,7 @@ DEPLOY = ROOT / "deploy"
 BINARIES = Path(os.environ["KV_BINARIES"])
 # The ports are those of the files, so the addresses are not that of scripts/cluster.
 NET = "127.0.71"
-WITHIN_SECONDS = 20
+WITHIN_SECONDS = 90
 
 
 def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:

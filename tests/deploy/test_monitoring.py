@@ -43,8 +43,8 @@ def expressions() -> set[str]:
     panels = json.loads((DEPLOY / "grafana/kv.json").read_text())["panels"]
     shown = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     metrics = {name for rule in RULES for name in re.findall(r"\bkv_\w+", rule["expr"])}
-    # Only a node that was given a certificate tells this one.
-    metrics.remove("kv_certificate_expiry_seconds")
+    # Only a node that was given a certificate tells the one, and the other takes a day of a disk that fills.
+    metrics -= {"kv_certificate_expiry_seconds", "kv_disk_full_in_seconds"}
     return metrics | {one.replace("$cluster", "local").replace("$__rate_interval", "1m") for one in shown}
 
 

@@ -1,12 +1,15 @@
 """Clusters, and requests to their HTTP ports."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPMessage
 from pathlib import Path
 from typing import Any
+
+import grpc
 
 from containers import BINARIES, NET, Node, cluster_of, plain, run
 
@@ -68,3 +71,22 @@ def watch(node: Node, query: str, headers: Mapping[str, str] | None = None) -> I
             events = (json.loads(line[6:]) for line in response if line.startswith(b"data: "))
             assert next(events)["changes"] == []
             yield events
+
+
+@contextmanager
+def collector(take: Callable[[bytes], None]) -> Iterator[str]:
+    """The address of one that is sent spans by OTLP."""
+
+    def export(request: bytes, _: grpc.ServicerContext) -> bytes:
+        take(request)
+        return b""
+
+    service = "opentelemetry.proto.collector.trace.v1.TraceService"
+    handler = grpc.method_handlers_generic_handler(service, {"Export": grpc.unary_unary_rpc_method_handler(export)})
+    server = grpc.server(ThreadPoolExecutor(2), [handler])
+    port = server.add_insecure_port(f"{NET}.9:0")
+    server.start()
+    try:
+        yield f"{NET}.9:{port}"
+    finally:
+        server.stop(0)

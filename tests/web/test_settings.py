@@ -5,12 +5,11 @@ import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-import grpc
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from containers import NET, Node, kvctl, load, until
-from served import KEYS, ask, cluster, ok
+from containers import Node, kvctl, load, until
+from served import KEYS, ask, cluster, collector, ok
 
 
 class Settings(unittest.TestCase):
@@ -72,19 +71,12 @@ class Settings(unittest.TestCase):
     def test_spans_lead_from_the_callers_to_apply(self) -> None:
         spans: list[Span] = []
 
-        def export(request: bytes, _: grpc.ServicerContext) -> bytes:
+        def take(request: bytes) -> None:
             for one in ExportTraceServiceRequest.FromString(request).resource_spans:
                 assert one.resource.attributes[0].value.string_value == "kv-node"
                 spans.extend([span for scope in one.scope_spans for span in scope.spans])
-            return b""
 
-        service = "opentelemetry.proto.collector.trace.v1.TraceService"
-        handler = grpc.method_handlers_generic_handler(service, {"Export": grpc.unary_unary_rpc_method_handler(export)})
-        collector = grpc.server(ThreadPoolExecutor(2), [handler])
-        port = collector.add_insecure_port(f"{NET}.9:0")
-        collector.start()
-        self.addCleanup(collector.stop, 0)
-        self.change("otlp_endpoint", f"{NET}.9:{port}")
+        self.change("otlp_endpoint", self.enterContext(collector(take)))
         began, trace, parent = time.time_ns(), "4b" * 15 + "01", "0102030405060708"
 
         def write() -> None:

@@ -112,15 +112,13 @@ fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
         event.kind() == EventKind::Election && records.iter().any(|record| record.shard_id == event.subject)
     };
     let cause = |(node_id, event): (u64, &Event)| {
-        let when = format!(
-            "{} {}",
-            time(event.ended_us.abs_diff(began)),
-            if event.ended_us < began { "before" } else { "after" }
-        );
-        let what = format!(
-            "shard {} held an election, which node {node_id} won {when} the request first reached a node",
-            event.subject
-        );
+        let when = if event.ended_us < began {
+            "before the request first reached a node: its caller may have waited for the former leader until then"
+        } else {
+            "after the request first reached a node"
+        };
+        let (shard, apart) = (event.subject, time(event.ended_us.abs_diff(began)));
+        let what = format!("shard {shard} held an election, which node {node_id} won {apart} {when}");
         Cause { kind: "election".to_owned(), node_id, what }
     };
     seen(witnesses).filter(|(_, event)| is_ours(event)).map(cause).collect()

@@ -117,7 +117,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         open_to_the_network,
         plain,
         "BOOL",
-        "Begin or join a cluster without a secret though others can reach `listen`: whoever does may do everything"
+        "Begin or join a cluster without a secret though others can reach it, and serve them REST and the console: they may do everything"
     ),
     setting!(log, plain, "FILTER", "Which log lines, as in info,kv_raft=debug"),
     setting!(log_format, log_format, "FORMAT", "text or json"),

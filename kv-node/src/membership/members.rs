@@ -60,6 +60,8 @@ pub struct Asked {
     refusal: Option<(NodeId, Refusal)>,
     /// Who answered.
     answered: BTreeSet<NodeId>,
+    /// The addresses at which a member did.
+    taken: BTreeMap<String, NodeId>,
     /// Whether nobody was silent, who may be starting as well.
     is_complete: bool,
 }
@@ -120,16 +122,23 @@ impl Members<'_> {
 
     /// Looks for members that are not reached, until cancelled.
     pub async fn follow(&self, cancel: &CancellationToken) {
+        // Members that advertise names answer at the list's addresses too: while one is away, each would call all others every second.
+        let (mut taken, mut were_connected) = (BTreeSet::new(), BTreeSet::new());
         while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
             let connected: BTreeSet<NodeId> =
                 self.transport.peers().into_iter().filter(|peer| peer.connected).map(|peer| peer.node).collect();
             let is_missing = |node: NodeId| node != self.identity.node() && !connected.contains(&node);
             let view = self.current.load();
+            if connected != were_connected {
+                taken.clear();
+            }
             if view.members().any(|node| is_missing(NodeId(node.node_id))) {
                 // What it says of this process its links hear as well.
-                let asked = self.ask(self.addresses(is_missing).await);
-                let _ = cancel.run_until_cancelled(asked).await;
+                let asked = cancel.run_until_cancelled(self.ask(&self.addresses(is_missing).await - &taken)).await;
+                let answers = asked.into_iter().flat_map(|asked| asked.taken);
+                taken.extend(answers.filter(|(_, node)| connected.contains(node)).map(|(address, _)| address));
             }
+            were_connected = connected;
         }
     }
 
@@ -153,12 +162,16 @@ impl Members<'_> {
         for (node, address) in whereabouts(&self.current.load(), self.identity, &answers) {
             self.current.found(node, &address);
         }
+        let by = |(address, answer): &(String, IntroduceResponse)| {
+            Some((address.clone(), NodeId(answer.hello.as_ref()?.from_node_id)))
+        };
+        let taken = answers.iter().filter_map(by).collect();
         let hellos: Vec<_> = answers.into_iter().filter_map(|(_, answer)| answer.hello).collect();
         let answered = hellos.iter().map(|hello| NodeId(hello.from_node_id)).collect();
         let refusals = hellos.into_iter().filter_map(|hello| Some((NodeId(hello.from_node_id), hello.refusal?)));
         // Others know better than another process of this node; then what stays so is said first.
         let refusal = refusals.max_by_key(|(by, refusal)| (*by != self.identity.node(), refusal.outdated));
-        Asked { refusal, answered, is_complete }
+        Asked { refusal, answered, taken, is_complete }
     }
 }
 

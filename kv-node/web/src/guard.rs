@@ -9,7 +9,7 @@ use axum::http::uri::Authority;
 
 use crate::problem::{Problem, Reason};
 
-/// Refuses a name that another page may have pointed at this node, and calls that a browser makes for another origin. Links to the
+/// Refuses a name that another page may have pointed at this node, and what a browser asks for another origin. Only links to the
 /// console may stand anywhere.
 pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bool) -> Result<(), Problem> {
     let header = |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
@@ -27,7 +27,8 @@ pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bo
         (None, Some(origin)) => origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(named)),
         (None, None) => true,
     };
-    if is_call && !is_ours {
+    let is_link = !is_call && header("sec-fetch-dest") == Some("document");
+    if !is_ours && !is_link {
         return Err(
             Reason::CrossOrigin.with("pages of other origins may not call this node: call it from their server")
         );
@@ -54,6 +55,16 @@ mod tests {
                 .iter()
                 .any(|host| passes(host, ("a", "")))
         );
+    }
+
+    #[test]
+    fn another_page_may_link_to_the_console_and_not_load_it() {
+        let passes = |shown_as| {
+            let request = axum::http::Request::builder().header("sec-fetch-site", "cross-site");
+            check(&request.header("sec-fetch-dest", shown_as).body(()).unwrap().into_parts().0, false, |_| false)
+                .is_ok()
+        };
+        assert_eq!(["document", "image", "iframe", "empty"].map(passes), [true, false, false, false]);
     }
 
     #[test]

@@ -63,6 +63,10 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
     }
     let help = "Free space below which the node takes no writes";
     gauge(now, "kv_disk_free_min_bytes", help, node.config.disk_free_min);
+    if let Some(days) = node.forecast.lock().and_then(|forecast| forecast.days_min) {
+        let help = "Until the disk is full if it fills at the faster rate that was seen; absent while it does not fill";
+        gauge(now, "kv_disk_full_in_seconds", help, u64::from(days) * 24 * 3600);
+    }
     if let Ok(space) = disk::space(&node.config.data_dir) {
         gauge(now, "kv_disk_free_bytes", "Free space under the data folder", space.free);
         gauge(now, "kv_disk_total_bytes", "All space under the data folder", space.total);

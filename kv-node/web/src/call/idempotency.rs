@@ -14,8 +14,6 @@ use crate::problem::{Problem, invalid};
 
 /// So many sequences below a client's highest can be sent again. Each costs its shard a little with every write.
 const WINDOW: u64 = 256;
-/// A session's sequence is the key's (31 bits), a hash of the request (28), and how often a transaction has begun anew (4).
-const TRIES: u64 = 0xf;
 
 pub(super) enum Numbers {
     Own(Write),
@@ -41,7 +39,7 @@ impl Numbers {
         let sequence = u64::from(sequence.unsigned_abs());
         Ok(Self::OfKey(Session {
             client_id: Bytes::copy_from_slice(digest(&SHA256, client.as_bytes()).as_ref()).slice(..16),
-            sequence: sequence << 32 | hash & !TRIES,
+            sequence: sequence << 32 | hash,
             lowest_unfinished: sequence.saturating_sub(WINDOW) << 32,
         }))
     }
@@ -53,13 +51,11 @@ impl Numbers {
         }
     }
 
-    /// After a transaction was given up for good under its number; false if there is no other. A repeat goes through the same numbers.
+    /// After a transaction was given up for good under its number; false if there is no other. A key has only one: a repeat would ask
+    /// under the first, and be refused by what a later one wrote.
     pub(super) fn begin_anew(&mut self, lane: &Lane) -> bool {
-        match self {
-            Self::Own(write) => *write = lane.begin(),
-            Self::OfKey(session) if session.sequence & TRIES == TRIES => return false,
-            Self::OfKey(session) => session.sequence += 1,
-        }
+        let Self::Own(write) = self else { return false };
+        *write = lane.begin();
         true
     }
 }
@@ -71,10 +67,17 @@ mod tests {
     #[test]
     fn a_key_makes_the_same_session_in_every_build_and_a_uuid_makes_none() {
         let session = Numbers::of_key("\"abc-300\"", &[b"a", b"bc"]).unwrap().session();
-        assert_eq!((session.sequence, session.lowest_unfinished), (300 << 32 | 0xba78_16b0, 44 << 32));
+        assert_eq!((session.sequence, session.lowest_unfinished), (300 << 32 | 0xba78_16bf, 44 << 32));
         assert_eq!(session.client_id[..2], [0xba, 0x78]);
         for key in ["8e03978e-40d5-43e8-bc93-000000000012", "abc", "abc-0", "-1", ""] {
             assert!(Numbers::of_key(key, &[]).is_err(), "{key}");
         }
+    }
+
+    #[test]
+    fn a_write_with_a_key_is_never_tried_under_a_second_number() {
+        let lane = Lane::new();
+        assert!(!Numbers::of_key("abc-1", &[]).unwrap().begin_anew(&lane));
+        assert!(Numbers::Own(lane.begin()).begin_anew(&lane));
     }
 }

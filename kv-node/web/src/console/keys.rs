@@ -21,7 +21,7 @@ use super::form::{Form, chosen};
 use super::parts::{card, empty, facts, keyspace_choice, refusal};
 use super::table::Table;
 use super::visit::Visit;
-use crate::problem::Problem;
+use crate::problem::{Problem, invalid};
 use crate::rest::keys;
 use crate::url;
 
@@ -163,6 +163,9 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
     };
     Ok(match verb {
         "delete" => Some(form("Delete", "deleted").fixed("operations.0.op", "del").for_good()),
+        "edit" if LeaseId::of_key(key).is_some() => {
+            return Err(invalid("key", "is a lease, which only its holder writes: delete it to end it"));
+        }
         "edit" if entry.lease_id != 0 => Some(
             value(form("Edit", "written"), &entry.value)
                 .fixed("operations.0.lease", LeaseId(entry.lease_id).to_string()),

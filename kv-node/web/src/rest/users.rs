@@ -112,7 +112,10 @@ async fn login(call: Arc<Call>, Login { user, password }: Login) -> Answered<Tok
 }
 
 async fn whoami(call: Arc<Call>, _: Nothing) -> Answered<CallerView> {
-    Ok(CallerView::of(&call.ask(pb::GetCallerRequest {}).await?, &names(&call).await))
+    let caller = call.ask(pb::GetCallerRequest {}).await?;
+    // Asking without the right would put a refusal into the audit log with every login.
+    let observes = caller.grants.iter().any(|grant| grant.verbs.contains(&pb::Verb::Observe.into()));
+    Ok(CallerView::of(&caller, &if observes { names(&call).await } else { Names::default() }))
 }
 
 async fn list_users(call: Arc<Call>, _: Nothing) -> Answered<Users> {

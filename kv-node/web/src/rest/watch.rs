@@ -24,13 +24,14 @@ use kv_view::entries::ChangeView;
 use prost::Message as _;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::fields;
 use super::route::{Answer, Answered, Route, document, inputs, outputs, route};
-use crate::call::Call;
-use crate::call::decode;
+use crate::budget::SMALL_BYTES;
+use crate::call::{Call, Shared, decode};
 use crate::problem::{Problem, invalid};
 
 pub(super) fn routes() -> Vec<Route> {
@@ -77,11 +78,14 @@ type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// A watch that has begun.
 struct Events {
+    shared: Arc<Shared>,
     messages: Messages,
     positions: Positions,
     /// Changes that were not told yet, and where they lead once all of them have come.
     changes: VecDeque<pb::KeyChange>,
     reached: Option<(KeyRange, Timestamp)>,
+    /// What they take of the budget of answers.
+    held: Vec<OwnedSemaphorePermit>,
     left: u64,
     keys_only: bool,
     previous: bool,
@@ -113,7 +117,8 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> Answered<Events> {
     };
     let (positions, left) =
         (Positions::from_pb(&started.positions).unwrap_or_default(), input.limit.unwrap_or(u64::MAX));
-    Ok(Events { messages, positions, changes: VecDeque::new(), reached: None, left, keys_only, previous })
+    let (shared, changes) = (Arc::clone(&call.shared), VecDeque::new());
+    Ok(Events { shared, messages, positions, changes, reached: None, held: Vec::new(), left, keys_only, previous })
 }
 
 /// In the form that kvctl prints.
@@ -157,27 +162,46 @@ impl Events {
         Some(self.event(changes))
     }
 
-    async fn next(&mut self) -> Option<String> {
+    /// The next event; a problem is the last one.
+    async fn next(&mut self) -> Option<Bytes> {
+        let event = self.await_event().await.transpose()?;
+        Some(event.and_then(|event| self.shared.answers.hold(event.into())).unwrap_or_else(|problem| {
+            (self.left, self.changes, self.held) = Default::default();
+            format!("event: error\ndata: {}\n\n", json!(problem.0)).into()
+        }))
+    }
+
+    async fn await_event(&mut self) -> Answered<Option<String>> {
         let until = Instant::now() + QUIET;
         while self.left > 0 {
-            if let Some(event) = self.commit() {
-                return Some(event);
+            let event = self.commit();
+            if self.changes.is_empty() {
+                self.held.clear();
             }
-            match timeout_at(until, next(&mut self.messages)).await {
-                Err(_) => return Some(format!("id: {}\n\n", self.position())),
-                Ok(Ok(Some(Told::Changes(told)))) => {
-                    self.changes.extend(told.changes);
-                    let reached = told.position.filter(|_| !told.goes_on);
-                    self.reached = reached.and_then(|at| Some((KeyRange::new(at.start, at.end)?, Timestamp(at.place))));
-                }
-                Ok(Ok(other)) => _ = other?,
-                Ok(Err(problem)) => {
-                    self.left = 0;
-                    return Some(format!("event: error\ndata: {}\n\n", json!(problem.0)));
-                }
+            if event.is_some() {
+                return Ok(event);
+            }
+            let Ok(told) = timeout_at(until, next(&mut self.messages)).await else {
+                return Ok(Some(format!("id: {}\n\n", self.position())));
+            };
+            match told? {
+                Some(Told::Changes(told)) => self.gather(told)?,
+                Some(Told::Started(_) | Told::Ended(_)) => {}
+                None => break,
             }
         }
-        None
+        Ok(None)
+    }
+
+    fn gather(&mut self, told: pb::WatchChanges) -> Answered<()> {
+        let bytes = told.encoded_len();
+        if bytes > SMALL_BYTES {
+            self.held.push(self.shared.answers.take(bytes)?);
+        }
+        self.changes.extend(told.changes);
+        let reached = told.position.filter(|_| !told.goes_on);
+        self.reached = reached.and_then(|at| Some((KeyRange::new(at.start, at.end)?, Timestamp(at.place))));
+        Ok(())
     }
 }
 
@@ -189,7 +213,7 @@ impl Answer for Events {
     }
 
     fn respond(self, _: &Call) -> Answered<Response> {
-        let first = stream::iter([self.event(Vec::new())]);
+        let first = stream::iter([Bytes::from(self.event(Vec::new()))]);
         let events = first.chain(stream::unfold(self, async |mut events| Some((events.next().await?, events))));
         let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
         Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
