@@ -2,12 +2,13 @@
 
 use prost::Message as _;
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "kv/v1/kv.proto",
     "kv/access/v1/access.proto",
     "kv/admin/v1/admin.proto",
     "kv/admin/v1/activity.proto",
     "kv/admin/v1/settings.proto",
+    "kv/redis/v1/redis.proto",
     "kv/raft/v1/raft.proto",
 ];
 

@@ -44,6 +44,13 @@ pub mod pb {
             tonic::include_proto!("kv.admin.v1");
         }
     }
+    /// `kv.redis.v1`: the commands and types of Redis.
+    pub mod redis {
+        /// Version 1.
+        pub mod v1 {
+            tonic::include_proto!("kv.redis.v1");
+        }
+    }
     /// `kv.raft.v1`: between nodes.
     pub mod raft {
         /// Version 1.

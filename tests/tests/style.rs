@@ -9,12 +9,15 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
 /// The folders with code of ours.
-const CRATES: [&str; 16] = [
+const CRATES: [&str; 19] = [
     "kv-proto",
+    "kv-proto/resp",
     "kv-net",
     "kv-raft",
+    "kv-raft/values",
     "kv-node",
     "kv-node/web",
+    "kv-node/redis",
     "kv-client",
     "kv-client/dumps",
     "kv-client/load",

@@ -1,0 +1,109 @@
+//! The commands that are about keys, a file for each type, and running one.
+//!
+//! Invariants: a command looks at all of its arguments and keys before it changes any, in the order in which Redis does, so that it gives
+//! the same error.
+
+mod scripts;
+mod streams;
+mod geo;
+mod sort;
+mod sorted_sets;
+mod sets;
+mod hashes;
+mod lists;
+mod hyperloglog;
+mod bits;
+mod strings;
+mod expiry;
+mod keys;
+mod server;
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use crate::args::Args;
+use crate::db::{Db, denied};
+use crate::fault::{Fault, Result};
+use crate::spec::{Spec, Table};
+
+/// Runs a command, given the words after its name.
+type Run = fn(&mut Db, Args<'_>) -> Result<Reply>;
+
+/// A line of a table of commands.
+type Command = (Spec, Run);
+
+/// `name arity effect keys => function, syntax, summary;`
+macro_rules! commands {
+    ($($name:literal $arity:literal $effect:ident $keys:expr => $run:expr, $syntax:literal, $summary:literal;)+) => {
+        pub(super) const COMMANDS: &[$crate::commands::Command] = &[$((
+            $crate::spec::Spec {
+                name: $name,
+                arity: $arity,
+                effect: $crate::spec::Effect::$effect,
+                keys: $keys,
+                syntax: $syntax,
+                summary: $summary,
+            },
+            $run,
+        ),)+];
+    };
+}
+pub(crate) use commands;
+
+/// By the groups that COMMAND DOCS names.
+const GROUPS: [(&str, &[Command]); 14] = [
+    ("string", strings::COMMANDS),
+    ("bitmap", bits::COMMANDS),
+    ("hyperloglog", hyperloglog::COMMANDS),
+    ("generic", keys::COMMANDS),
+    ("generic", expiry::COMMANDS),
+    ("generic", sort::COMMANDS),
+    ("hash", hashes::COMMANDS),
+    ("list", lists::COMMANDS),
+    ("set", sets::COMMANDS),
+    ("sorted-set", sorted_sets::COMMANDS),
+    ("geo", geo::COMMANDS),
+    ("stream", streams::COMMANDS),
+    ("scripting", scripts::COMMANDS),
+    ("server", server::COMMANDS),
+];
+
+static TABLE: LazyLock<Table<Run>> = LazyLock::new(|| GROUPS.iter().flat_map(|(_, group)| *group).copied().collect());
+
+/// All of them, each with its group.
+pub fn specs() -> impl Iterator<Item = (&'static str, &'static Spec)> {
+    GROUPS.into_iter().flat_map(|(group, commands)| commands.iter().map(move |(spec, _)| (group, spec)))
+}
+
+/// The command that these words are.
+pub fn find(words: &[Bytes]) -> Result<&'static Spec> {
+    TABLE.find(words).map(|(spec, _)| spec)
+}
+
+/// Runs one. What ends the job is noted in `db`, and answered as an error here.
+pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
+    let ended = || Reply::error("ERR the transaction has ended");
+    if db.has_failed() {
+        return ended();
+    }
+    let ran = TABLE.find(words).and_then(|(spec, run)| {
+        // Most who may not are found before they change anything, which would cost others their round.
+        if spec.effect.writes()
+            && let Some(key) = spec.keys.first(words).filter(|key| !db.may_write(key))
+            && !spec.keys.of(words).iter().any(|key| db.may_write(key))
+        {
+            return Err(denied(key));
+        }
+        run(db, Args::new(spec.name, words.get(spec.name_words()..).unwrap_or_default()))
+    });
+    match db.settle().and(ran) {
+        Ok(reply) => reply,
+        Err(Fault::Error(text)) => Reply::Error(text),
+        Err(fault) => {
+            db.fail(fault);
+            ended()
+        }
+    }
+}

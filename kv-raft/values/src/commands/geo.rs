@@ -1,0 +1,3 @@
+//! To come.
+
+pub(super) const COMMANDS: &[super::Command] = &[];

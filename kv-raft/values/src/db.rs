@@ -1,0 +1,329 @@
+//! A database as the commands of one round see it: rows, and above them what earlier commands did.
+//!
+//! Invariants: a key is read once in a round, and that reading is one of the batch's conditions; a caller's rights are asked for every key
+//! that is touched, named or not; a command that fails has changed nothing, or ends its job.
+//!
+//! Not here: the commands (commands); what becomes of a job that ends so (round).
+
+mod effects;
+mod flush;
+mod scan;
+mod scripts;
+
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use kv_proto::limits::{EXPIRES_MS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::pb::redis::v1::Rights;
+use kv_proto::pb::v1::UserRange;
+
+pub use self::effects::Effects;
+use crate::args::quoted;
+use crate::fault::{Fault, Result, TOO_LONG, WRONG_TYPE, damaged};
+use crate::rows::{Edit, Rows, Sort, head_key};
+use crate::value::pages::Source;
+use crate::value::{Collection, Kind, Value};
+
+/// As much as a row holds.
+pub const STRING_BYTES_MAX: usize = VALUE_BYTES_MAX;
+
+/// What a round is told beside rows and jobs.
+#[derive(Clone, Debug, Default)]
+pub struct Context {
+    /// As SELECT names it.
+    pub database: u32,
+    /// In milliseconds since 1970; the same for all its commands.
+    pub now: u64,
+    /// As `notify-keyspace-events` has it.
+    pub notifications: String,
+    /// A value whose pages do not fit its head is taken for damaged, since it was read often enough.
+    pub is_last_try: bool,
+}
+
+/// What becomes of a key's time to live when it is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiry {
+    /// It stays as it is.
+    Keep,
+    /// It has none.
+    Never,
+    /// It ends at so many milliseconds since 1970.
+    At(u64),
+}
+
+/// One key.
+#[derive(Default)]
+struct Head {
+    /// The version that was read, 0 if there was none; None if it was written without a look.
+    read: Option<u64>,
+    value: Option<Value>,
+    expires: Option<u64>,
+    is_changed: bool,
+    /// It is in `Db::lent`.
+    is_lent: bool,
+    /// It was made for a command that has not ended yet.
+    is_new: bool,
+    /// Its pages are known to be another key's.
+    is_renamed: bool,
+}
+
+/// See the module.
+pub struct Db {
+    context: Context,
+    source: Rc<Source>,
+    heads: Vec<(Bytes, Head)>,
+    places: HashMap<Bytes, usize, foldhash::fast::RandomState>,
+    /// Collections that the running command may have changed.
+    lent: Vec<usize>,
+    /// Of rows that are neither heads nor pages.
+    edits: Vec<Edit>,
+    /// A row was left out that only the clock says has expired.
+    saw_expired: bool,
+    rights: Option<Rights>,
+    effects: Effects,
+}
+
+impl Db {
+    pub(crate) fn new(rows: Rc<dyn Rows>, context: Context) -> Self {
+        let (heads, places, lent, edits, effects) = Default::default();
+        Self {
+            context,
+            source: Source::new(rows),
+            heads,
+            places,
+            lent,
+            edits,
+            saw_expired: false,
+            rights: None,
+            effects,
+        }
+    }
+
+    /// In milliseconds since 1970.
+    #[must_use]
+    pub fn now(&self) -> u64 {
+        self.context.now
+    }
+
+    /// As SELECT names it.
+    #[must_use]
+    pub fn database(&self) -> u32 {
+        self.context.database
+    }
+
+    /// Counts bytes that a command makes out of few, as SRANDMEMBER with a negative count does; ends the job if they are too many.
+    pub fn hold(&self, bytes: usize) -> Result<()> {
+        self.source.hold(bytes)
+    }
+
+    /// What a key holds.
+    pub fn kind(&mut self, key: &Bytes) -> Result<Option<Kind>> {
+        Ok(self.head(key)?.value.as_ref().map(Value::kind))
+    }
+
+    /// The string of a key.
+    pub fn string(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        match &self.head(key)?.value {
+            None => Ok(None),
+            Some(Value::String(string)) => Ok(Some(string.clone())),
+            Some(Value::Collection(_)) => Err(WRONG_TYPE),
+        }
+    }
+
+    /// Has a key hold a string, whatever it held. Unless its expiry is kept, the key is not read for that.
+    pub fn set_string(&mut self, key: &Bytes, string: Bytes, expiry: Expiry) -> Result<()> {
+        if string.len() + crate::value::marking_bytes(&string) > STRING_BYTES_MAX {
+            return Err(TOO_LONG);
+        }
+        let expires = match expiry {
+            Expiry::Keep => self.expiry(key)?,
+            Expiry::Never => None,
+            Expiry::At(at) => Some(at),
+        };
+        self.hold(string.len())?;
+        self.replace(key, Some(Value::String(string)), expires)
+    }
+
+    /// The collection of a key, to be read or changed. A change is noticed when the command ends, and so is that it became empty.
+    pub fn collection(&mut self, key: &Bytes, kind: Kind) -> Result<Option<&mut Collection>> {
+        let place = self.load(key)?;
+        let (_, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
+        match &mut head.value {
+            None => Ok(None),
+            Some(value) if value.kind() != kind => Err(WRONG_TYPE),
+            Some(Value::String(_)) => Err(WRONG_TYPE),
+            Some(Value::Collection(collection)) => {
+                if !std::mem::replace(&mut head.is_lent, true) {
+                    self.lent.push(place);
+                }
+                Ok(Some(collection))
+            }
+        }
+    }
+
+    /// The same, or an empty one. If that is left as it is, the key does not come to exist.
+    pub fn collection_or_new(&mut self, key: &Bytes, kind: Kind) -> Result<&mut Collection> {
+        if self.kind(key)?.is_none() {
+            let new = Collection::new(kind, key, &self.source);
+            let head = self.head(key)?;
+            (head.value, head.expires, head.is_new) = (Some(Value::Collection(Box::new(new))), None, true);
+        }
+        self.collection(key, kind)?.ok_or_else(damaged)
+    }
+
+    /// Ends a key; whether there was one.
+    pub fn delete(&mut self, key: &Bytes) -> Result<bool> {
+        let exists = self.kind(key)?.is_some();
+        if exists {
+            self.replace(key, None, None)?;
+        }
+        Ok(exists)
+    }
+
+    /// When a key ends, in milliseconds since 1970; None also if there is no such key.
+    pub fn expiry(&mut self, key: &Bytes) -> Result<Option<u64>> {
+        Ok(self.head(key)?.expires)
+    }
+
+    /// Changes when a key ends, if there is one. A time that has passed ends it now.
+    pub fn set_expiry(&mut self, key: &Bytes, expires: Option<u64>) -> Result<()> {
+        let Some(value) = self.head(key)?.value.take() else { return Ok(()) };
+        self.replace(key, Some(value), expires)
+    }
+
+    /// Gives all of a key to another one, whatever that held. Pages stay where they are.
+    pub fn rename(&mut self, from: &Bytes, to: &Bytes) -> Result<()> {
+        self.kind(to)?;
+        let head = self.head(from)?;
+        let (value, expires) = (head.value.take(), head.expires);
+        self.replace(from, None, None)?;
+        self.replace(to, value, expires)?;
+        self.head(to)?.is_renamed = true;
+        Ok(())
+    }
+
+    /// Has another key hold the same, whatever it held.
+    pub fn copy(&mut self, from: &Bytes, to: &Bytes) -> Result<()> {
+        self.kind(to)?;
+        let source = Rc::clone(&self.source);
+        let head = self.head(from)?;
+        let value = match &mut head.value {
+            None => None,
+            Some(Value::String(string)) => Some(Value::String(string.clone())),
+            Some(Value::Collection(original)) => Some(Value::Collection(Box::new(original.copy(to, &source)?))),
+        };
+        let expires = head.expires;
+        self.replace(to, value, expires)
+    }
+
+    /// What WATCH goes by: 0 if there is no such key, None if this round has changed it.
+    pub(crate) fn version(&mut self, key: &Bytes) -> Result<Option<u64>> {
+        let head = self.head(key)?;
+        Ok(head.read.filter(|_| !head.is_changed))
+    }
+
+    /// Once a command has ended: notes the collections that it changed, and ends those that it emptied.
+    pub(crate) fn settle(&mut self) -> Result<()> {
+        for place in std::mem::take(&mut self.lent) {
+            let (key, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
+            let (key, is_new) = (key.clone(), std::mem::take(&mut head.is_new));
+            head.is_lent = false;
+            let Some(Value::Collection(collection)) = &mut head.value else { continue };
+            let (is_changed, is_empty) = (collection.take_changed(), collection.is_empty());
+            if is_new && (is_empty || !is_changed) {
+                head.value = None;
+            } else if is_empty {
+                self.replace(&key, None, None)?;
+                self.notify('g', "del", &key);
+            } else if is_changed {
+                head.is_changed = true;
+                self.permit_write(&key)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace(&mut self, key: &Bytes, value: Option<Value>, expires: Option<u64>) -> Result<()> {
+        self.permit_write(key)?;
+        let place = self.places.get(key).copied().map_or_else(|| self.add(key, Head::default()), Ok)?;
+        let (_, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
+        let before = std::mem::replace(&mut head.value, value);
+        let late = head.value.take_if(|_| expires.is_some_and(|at| at <= self.context.now));
+        head.expires = expires.filter(|_| head.value.is_some()).map(|at| at.min(EXPIRES_MS_MAX));
+        (head.is_changed, head.is_new) = (true, false);
+        for value in before.into_iter().chain(late) {
+            if let Value::Collection(collection) = value
+                && collection.has_pages()
+            {
+                self.edits.push(Edit::put(collection.id().key(Sort::Garbage, None), Bytes::new()));
+            }
+        }
+        Ok(())
+    }
+
+    fn head(&mut self, key: &Bytes) -> Result<&mut Head> {
+        let place = self.load(key)?;
+        self.heads.get_mut(place).map(|(_, head)| head).ok_or_else(damaged)
+    }
+
+    fn load(&mut self, key: &Bytes) -> Result<usize> {
+        if !self.may_read(key) {
+            return Err(denied(key));
+        }
+        if let Some(place) = self.places.get(key) {
+            return Ok(*place);
+        }
+        let row = self.source.rows.get(&checked(key)?)?;
+        let is_over = row.as_ref().and_then(|row| row.expires).is_some_and(|at| at <= self.context.now);
+        self.saw_expired |= is_over;
+        let mut head = Head { read: Some(0), ..Head::default() };
+        if let Some(row) = row.filter(|_| !is_over) {
+            self.hold(row.value.len())?;
+            (head.read, head.expires) = (Some(row.version), row.expires);
+            head.value = Some(Value::decode(row.value, &self.source)?);
+        }
+        self.add(key, head)
+    }
+
+    fn add(&mut self, key: &Bytes, head: Head) -> Result<usize> {
+        checked(key)?;
+        self.hold(key.len() + size_of::<Head>())?;
+        self.places.insert(key.clone(), self.heads.len());
+        self.heads.push((key.clone(), head));
+        Ok(self.heads.len() - 1)
+    }
+
+    fn may_read(&self, key: &[u8]) -> bool {
+        self.rights.as_ref().is_none_or(|rights| allows(&rights.read, key))
+    }
+
+    pub(crate) fn may_write(&self, key: &[u8]) -> bool {
+        self.rights.as_ref().is_none_or(|rights| allows(&rights.write, key))
+    }
+
+    fn permit_write(&mut self, key: &[u8]) -> Result<()> {
+        self.effects.wrote = true;
+        if self.may_write(key) { Ok(()) } else { Err(denied(key)) }
+    }
+}
+
+/// Whether one of these ranges holds a key.
+#[must_use]
+pub fn allows(ranges: &[UserRange], key: &[u8]) -> bool {
+    ranges.iter().any(|UserRange { start, end }| start <= key && (end.is_empty() || end > key))
+}
+
+pub(crate) fn denied(key: &[u8]) -> Fault {
+    Fault::Abort(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)))
+}
+
+/// The key of its head, if a row can have that.
+fn checked(key: &Bytes) -> Result<Bytes> {
+    let head = head_key(key);
+    if head.len() > KEY_BYTES_MAX {
+        let most = KEY_BYTES_MAX - (head.len() - key.len());
+        return Err(Fault::Abort(format!("ERR a key has {} bytes; at most {most}", key.len())));
+    }
+    Ok(head)
+}

@@ -1,0 +1,47 @@
+//! What a round has done, as one batch.
+
+use super::Db;
+use crate::rows::{Batch, Edit, Sort, head_key};
+use crate::value::Value;
+
+/// What is left of a round.
+pub(crate) struct Flushed {
+    pub(crate) batch: Batch,
+    /// Rows of values that are new: nothing leads to them before the batch is applied.
+    pub(crate) unseen: Vec<Edit>,
+    pub(crate) saw_expired: bool,
+}
+
+impl Db {
+    /// How many keys it has touched, and how many bytes it holds.
+    pub(crate) fn weight(&self) -> (usize, usize) {
+        (self.heads.len() + self.edits.len(), self.source.held())
+    }
+
+    pub(crate) fn flush(self) -> Flushed {
+        let (mut batch, mut unseen) = (Batch { conditions: Vec::new(), edits: self.edits }, Vec::new());
+        for (key, head) in self.heads {
+            let row = head_key(&key);
+            batch
+                .conditions
+                .extend(head.read.map(|version| (row.clone(), Some(version).filter(|version| *version != 0))));
+            if !head.is_changed {
+                continue;
+            }
+            let value = head.value.map(|value| {
+                let Value::Collection(collection) = &value else { return value.encode(&mut batch.edits) };
+                let (owner, had_pages) = (collection.id().key(Sort::Owner, None), collection.has_pages());
+                let edits = if had_pages { &mut batch.edits } else { &mut unseen };
+                let first = edits.len();
+                let encoded = value.encode(edits);
+                // Before its pages, so that the sweep finds those of a batch that never comes.
+                if if had_pages { head.is_renamed } else { edits.len() > first } {
+                    edits.insert(first, Edit::put(owner, key.clone()));
+                }
+                encoded
+            });
+            batch.edits.push(Edit { key: row, value, expires: head.expires });
+        }
+        Flushed { batch, unseen, saw_expired: self.saw_expired }
+    }
+}

@@ -1,0 +1,71 @@
+//! The texts of scripts, which are rows of their database, so that every node finds them. Reading one is no condition.
+
+use bytes::Bytes;
+use kv_proto::limits::VALUE_BYTES_MAX;
+
+use super::Db;
+use crate::fault::{Fault, Result, error};
+use crate::rows::{Edit, Sort, below};
+
+/// One that was only run, not loaded, is kept for a week: some programs make a new one for each call.
+const RUN_MS: u64 = 7 * 24 * 3600 * 1000;
+
+fn key(name: &str) -> Bytes {
+    [&Sort::Script.prefix(), name.as_bytes()].concat().into()
+}
+
+impl Db {
+    /// The text of a script, by its SHA-1 in small letters.
+    pub fn script(&mut self, name: &str) -> Result<Option<Bytes>> {
+        Ok(self.stored_script(&key(name))?.map(|(text, _)| text))
+    }
+
+    /// Stores one. A caller who may write nothing stores nothing by running it.
+    pub fn keep_script(&mut self, name: &str, text: &Bytes, is_loaded: bool) -> Result<()> {
+        if text.len() > VALUE_BYTES_MAX {
+            return Err(format!("ERR a script has {} bytes; at most {VALUE_BYTES_MAX}", text.len()).into());
+        }
+        if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
+            return if is_loaded { Err(error("NOPERM this user has no permissions to load scripts")) } else { Ok(()) };
+        }
+        let key = key(name);
+        if self.stored_script(&key)?.is_none_or(|(_, expires)| is_loaded && expires.is_some()) {
+            let expires = (!is_loaded).then_some(self.context.now + RUN_MS);
+            self.edits.push(Edit { key, value: Some(text.clone()), expires });
+            self.effects.wrote = true;
+        }
+        Ok(())
+    }
+
+    /// Deletes all.
+    pub fn forget_scripts(&mut self) -> Result<()> {
+        self.permit_all()?;
+        let (among, mut from) = (below(Sort::Script.prefix()), None);
+        self.edits.retain(|edit| !edit.key.starts_with(&among.0));
+        loop {
+            let (keys, next) = self.source.rows.keys(&among, from.as_ref(), 1024)?;
+            self.edits.extend(keys.into_iter().map(Edit::delete));
+            from = next;
+            if from.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Ends the job of a caller who may not write every key.
+    pub fn permit_all(&mut self) -> Result<()> {
+        self.effects.wrote = true;
+        let is_all = |range: &kv_proto::pb::v1::UserRange| range.start.is_empty() && range.end.is_empty();
+        if self.rights.as_ref().is_none_or(|rights| rights.write.iter().any(is_all)) {
+            return Ok(());
+        }
+        Err(Fault::Abort("NOPERM this user has no permissions to write all keys of this database".to_owned()))
+    }
+
+    fn stored_script(&self, key: &Bytes) -> Result<Option<(Bytes, Option<u64>)>> {
+        if let Some(own) = self.edits.iter().rev().find(|edit| edit.key == key) {
+            return Ok(own.value.clone().map(|text| (text, own.expires)));
+        }
+        Ok(self.source.rows.get(key)?.map(|row| (row.value, row.expires)))
+    }
+}

@@ -1,0 +1,116 @@
+//! A database in memory, for tests of commands and of connections, and to try commands where there is no cluster.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_proto::pb::redis::v1::{Command, Job};
+use kv_proto::slot::Slot;
+use kv_resp::Reply;
+use parking_lot::Mutex;
+
+use crate::fault::Result;
+use crate::round::{self, Answer, Bundle, Context};
+use crate::rows::{Among, Batch, Edit, Position, Row, Rows};
+use crate::sweep;
+
+/// Clones share the rows.
+#[derive(Clone, Default)]
+pub struct Memory(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    rows: BTreeMap<Position, Row>,
+    commits: u64,
+}
+
+fn position(key: &Bytes) -> Position {
+    (Slot::of(key), key.clone())
+}
+
+impl Memory {
+    /// Applies a batch if its conditions hold.
+    pub fn commit(&self, batch: &Batch) -> bool {
+        let state = &mut *self.0.lock();
+        let version = |key| state.rows.get(&position(key)).map(|row| row.version);
+        if batch.conditions.iter().any(|(key, expected)| version(key) != *expected) {
+            return false;
+        }
+        state.commits += 1;
+        for Edit { key, value, expires } in batch.edits.iter().cloned() {
+            match value {
+                Some(value) => state.rows.insert(position(&key), Row { value, version: state.commits, expires }),
+                None => state.rows.remove(&position(&key)),
+            };
+        }
+        true
+    }
+
+    /// Evaluates one round and commits it.
+    pub fn round(&self, bundles: &[Bundle], context: &Context) -> Vec<Vec<Option<Answer>>> {
+        self.0.lock().rows.retain(|_, row| row.expires.is_none_or(|at| at > context.now));
+        loop {
+            let Ok(round) = round::evaluate(bundles, &self.rows(), context) else { continue };
+            if round.ahead.iter().chain([&round.batch]).all(|batch| self.commit(batch)) {
+                return round.answers;
+            }
+        }
+    }
+
+    /// The same of one job.
+    pub fn execute(&self, job: Job, context: &Context) -> Answer {
+        let answers = self.round(&[Bundle { jobs: vec![job], ..Bundle::default() }], context);
+        answers.into_iter().flatten().flatten().next().expect("the first job is always answered")
+    }
+
+    /// The same of one command, whose words are parted by blanks, one second after 1970 began.
+    pub fn run(&self, line: &str) -> Reply {
+        self.execute(job(&[line]), &Context { now: 1000, ..Context::default() }).reply
+    }
+
+    /// Deletes pages that nothing leads to at this time.
+    pub fn sweep(&self, now: u64) {
+        let commit = |batch: Batch| {
+            self.commit(&batch);
+            Ok(())
+        };
+        let swept = sweep::orphans(&self.rows(), now, &commit).and_then(|()| sweep::garbage(&self.rows(), &commit));
+        swept.expect("memory can always be read");
+    }
+
+    /// How many rows begin so.
+    #[must_use]
+    pub fn count(&self, prefix: &[u8]) -> usize {
+        self.0.lock().rows.keys().filter(|(_, key)| key.starts_with(prefix)).count()
+    }
+
+    fn rows(&self) -> Rc<dyn Rows> {
+        Rc::new(self.clone())
+    }
+}
+
+/// The job of one command, or a transaction of several; words are parted by blanks.
+#[must_use]
+pub fn job(lines: &[&str]) -> Job {
+    let command = |line: &&str| Command { words: line.split(' ').map(|word| word.to_owned().into()).collect() };
+    Job { commands: lines.iter().map(command).collect(), is_transaction: lines.len() != 1, ..Job::default() }
+}
+
+impl Rows for Memory {
+    fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+        Ok(self.0.lock().rows.get(&position(key)).cloned())
+    }
+
+    fn keys(
+        &self,
+        (start, end): &Among,
+        from: Option<&Position>,
+        most: usize,
+    ) -> Result<(Vec<Bytes>, Option<Position>)> {
+        let state = self.0.lock();
+        let rest = from.map_or(state.rows.range::<Position, _>(..), |from| state.rows.range(from..));
+        let mut wanted = rest.map(|(place, _)| place).filter(|(_, key)| key >= start && (end.is_empty() || key < end));
+        Ok((wanted.by_ref().take(most).map(|(_, key)| key.clone()).collect(), wanted.next().cloned()))
+    }
+}

@@ -1,0 +1,260 @@
+//! One round: jobs are evaluated one after the other, each seeing what those before did, and all of them commit by one batch.
+//!
+//! So commands on one key run at the speed of batches, and the log carries their effects: time and chance are drawn once.
+//!
+//! Invariants: a job is in the batch whole or not at all; jobs are taken in order, and after one that is not taken none is; the first is
+//! always answered.
+//!
+//! Not here: what a command does (commands).
+
+mod remembered;
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
+use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Wait};
+use kv_resp::Reply;
+
+pub use self::remembered::bundle_name;
+use crate::commands::{call, find};
+pub use crate::db::Context;
+use crate::db::Db;
+use crate::fault::{Fault, Result, damaged};
+use crate::rows::{Batch, Edit, Rows};
+
+/// A round takes no further job once it has touched so many keys or holds so many bytes: what is left of a batch is for its last job.
+const FULL: (usize, usize) = (BATCH_OPERATIONS_MAX / 4, BATCH_BYTES_MAX / 4);
+
+/// Rows that go ahead of a batch at once.
+const AHEAD_BYTES: usize = 1 << 20;
+
+/// Jobs that came together.
+#[derive(Clone, Debug, Default)]
+pub struct Bundle {
+    /// In order.
+    pub jobs: Vec<Job>,
+    /// Set if whoever sent them may send them again: their answers are then stored under it, see [`bundle_name`].
+    pub name: Option<Bytes>,
+    /// An earlier attempt may still be alive, and must find the name taken even if this one writes nothing.
+    pub is_repeat: bool,
+}
+
+/// What a job came to.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Answer {
+    /// For its client.
+    pub reply: Reply,
+    /// To be published once it is committed.
+    pub publications: Vec<Publication>,
+    /// Set if it blocks, and found nothing.
+    pub wait: Option<Wait>,
+}
+
+impl From<Reply> for Answer {
+    fn from(reply: Reply) -> Self {
+        Self { reply, publications: Vec::new(), wait: None }
+    }
+}
+
+impl Answer {
+    /// As nodes send it.
+    #[must_use]
+    pub fn to_pb(answer: Option<Self>) -> pb::Answer {
+        let sent = |Self { reply, publications, wait }| pb::Answer { reply: Some(reply.into()), publications, wait };
+        answer.map(sent).unwrap_or_default()
+    }
+
+    /// None of a job that was not evaluated.
+    #[must_use]
+    pub fn from_pb(pb::Answer { reply, publications, wait }: pb::Answer) -> Option<Self> {
+        Some(Self { reply: reply?.into(), publications, wait })
+    }
+}
+
+/// What a round comes to, if its batch applies. One without edits applies if its conditions held at one moment since the jobs came.
+#[derive(Debug, Default)]
+pub struct Round {
+    /// For each of the first bundles, and each of its jobs. One without an answer is to be sent again, under another name.
+    pub answers: Vec<Vec<Option<Answer>>>,
+    /// To be written first, in order: pages of new values that the batch has no room for.
+    pub ahead: Vec<Batch>,
+    /// What it goes by and changes.
+    pub batch: Batch,
+    /// It goes by the clock for a key that has expired, so the log must come to that time: else the key could come back.
+    pub saw_expired: bool,
+}
+
+/// The first key that a job names, which says where it is evaluated.
+#[must_use]
+pub fn first_key(job: &Job) -> Option<&Bytes> {
+    let named = job.commands.iter().find_map(|command| find(&command.words).ok()?.keys.first(&command.words));
+    named.or(job.watched.first().map(|watched| &watched.key))
+}
+
+/// The keys that a job is known to read, which can be fetched together before.
+pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
+    let named = job.commands.iter().flat_map(|pb::Command { words }| match find(words) {
+        Ok(spec) if spec.name != "mset" => spec.keys.of(words),
+        Ok(_) | Err(_) => Vec::new(),
+    });
+    named.chain(job.watched.iter().map(|watched| &watched.key))
+}
+
+/// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`Fault::Torn`].
+pub fn evaluate(bundles: &[Bundle], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
+    let mut plan = Plan { jobs_max: usize::MAX, refusal: None };
+    loop {
+        let (taken, mut round) = match attempt(bundles, rows, context, &plan)? {
+            Attempt::Ended { taken, round } => (taken, round),
+            Attempt::Spoilt { job, refusal } => {
+                // One that has no room behind others may have it alone.
+                plan = Plan { jobs_max: job.max(1), refusal: (job == 0).then_some(refusal) };
+                continue;
+            }
+        };
+        let unseen = round.ahead.pop().unwrap_or_default().edits;
+        let own = round.batch.edits.len();
+        round.batch.edits.extend(unseen);
+        if round.batch.fits() || round.batch.edits.is_empty() {
+            return Ok(round);
+        }
+        if taken > 1 {
+            plan.jobs_max = taken / 2;
+            continue;
+        }
+        round.ahead = in_parts(round.batch.edits.split_off(own));
+        if round.batch.fits() {
+            return Ok(round);
+        }
+        let most = BATCH_BYTES_MAX >> 20;
+        let refusal =
+            format!("ERR at most {BATCH_OPERATIONS_MAX} rows and {most} MiB change at once: do this in parts");
+        plan = Plan { jobs_max: 1, refusal: Some(refusal) };
+    }
+}
+
+/// What earlier attempts have shown.
+struct Plan {
+    jobs_max: usize,
+    /// What the first job is answered with, without being run.
+    refusal: Option<String>,
+}
+
+enum Attempt {
+    /// `round.ahead` holds all rows of new values.
+    Ended { taken: usize, round: Round },
+    /// This job has left changes behind that must not be applied.
+    Spoilt { job: usize, refusal: String },
+}
+
+fn attempt(bundles: &[Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Plan) -> Result<Attempt> {
+    let mut db = Db::new(Rc::clone(rows), context.clone());
+    let (mut answers, mut stored, mut taken, mut is_full) = (Vec::new(), Batch::default(), 0, false);
+    let mut reply_bytes = 0;
+    for bundle in bundles {
+        if let Some(name) = &bundle.name {
+            // The same bundle twice in one round would not find the answers that the first is about to store.
+            is_full |= bundles.iter().take(answers.len()).any(|earlier| earlier.name == bundle.name);
+            if let Some(before) = remembered::read(name, rows.as_ref())?.filter(|_| !is_full) {
+                answers.push(before);
+                continue;
+            }
+        }
+        let mut own = Vec::with_capacity(bundle.jobs.len());
+        for job in &bundle.jobs {
+            let (keys, bytes) = db.weight();
+            is_full |= taken >= plan.jobs_max || keys >= FULL.0 || bytes + reply_bytes >= FULL.1;
+            if is_full {
+                break;
+            }
+            let (answer, wrote) = match plan.refusal.clone().map_or_else(|| run(&mut db, job), refused) {
+                (Ok(answer), wrote) => (answer, wrote),
+                (Err(Fault::Defer), _) => {
+                    is_full = true;
+                    break;
+                }
+                (Err(Fault::Torn), _) if !context.is_last_try => return Err(Fault::Torn),
+                (Err(Fault::Unreadable), _) => return Err(Fault::Unreadable),
+                (Err(fault), false) => (Reply::error(text(fault)).into(), false),
+                (Err(fault), true) => return Ok(Attempt::Spoilt { job: taken, refusal: text(fault) }),
+            };
+            reply_bytes += answer.reply.bytes();
+            own.push((answer, wrote));
+            taken += 1;
+        }
+        if own.is_empty() && !bundle.jobs.is_empty() {
+            break;
+        }
+        remembered::store(bundle, &own, context.now, &mut stored);
+        let own = own.into_iter().map(|(answer, _)| Some(answer)).chain(std::iter::repeat(None));
+        answers.push(own.take(bundle.jobs.len()).collect());
+    }
+    let mut flushed = db.flush();
+    flushed.batch.conditions.extend(stored.conditions);
+    flushed.batch.edits.extend(stored.edits);
+    let ahead = vec![Batch { conditions: Vec::new(), edits: flushed.unseen }];
+    Ok(Attempt::Ended {
+        taken,
+        round: Round { answers, ahead, batch: flushed.batch, saw_expired: flushed.saw_expired },
+    })
+}
+
+fn refused(why: String) -> (Result<Answer>, bool) {
+    (Ok(Reply::error(why).into()), false)
+}
+
+fn text(fault: Fault) -> String {
+    match fault {
+        Fault::Abort(text) => text,
+        Fault::Error(text) => text.into_owned(),
+        Fault::Defer | Fault::Torn | Fault::Unreadable => text(damaged()),
+    }
+}
+
+/// Also tells whether it changed anything.
+fn run(db: &mut Db, job: &Job) -> (Result<Answer>, bool) {
+    db.begin_job(job.rights.clone());
+    let reply = match is_as_watched(db, job) {
+        Err(fault) => {
+            db.fail(fault);
+            Reply::Null
+        }
+        Ok(false) => Reply::NullArray,
+        Ok(true) if job.is_transaction => Reply::array(job.commands.iter().map(|command| call(db, &command.words))),
+        Ok(true) => call(db, job.commands.first().map_or(&[], |command| &command.words)),
+    };
+    let effects = db.end_job();
+    let blocks = || {
+        !job.is_transaction && job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect.blocks()))
+    };
+    let answer = Answer { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };
+    (effects.fault.map_or(Ok(answer), Err), effects.wrote)
+}
+
+fn is_as_watched(db: &mut Db, job: &Job) -> Result<bool> {
+    for watched in &job.watched {
+        if db.version(&watched.key)? != Some(watched.version) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn in_parts(edits: Vec<Edit>) -> Vec<Batch> {
+    let (mut parts, mut bytes) = (Vec::<Batch>::new(), 0);
+    for edit in edits {
+        bytes += edit.bytes();
+        match parts.last_mut() {
+            Some(part) if bytes < AHEAD_BYTES && part.edits.len() < BATCH_OPERATIONS_MAX => part.edits.push(edit),
+            Some(_) | None => {
+                bytes = edit.bytes();
+                parts.push(Batch { conditions: Vec::new(), edits: vec![edit] });
+            }
+        }
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+use kv_proto::pb::redis::v1::{Rights, Watched};
+use kv_proto::pb::v1::UserRange;
+use kv_proto::slot::Slot;
+
+use super::*;
+use crate::memory::{Memory, job};
+
+fn bundle(lines: &[&str]) -> Bundle {
+    let jobs = (0..).zip(lines).map(|(connection, line)| Job { connection, ..job(&[line]) }).collect();
+    Bundle { jobs, ..Bundle::default() }
+}
+
+fn named(lines: &[&str]) -> Bundle {
+    Bundle { name: Some(bundle_name(Slot::of(b"a"), &[b"1"])), ..bundle(lines) }
+}
+
+fn replies(memory: &Memory, bundles: &[Bundle]) -> Vec<Option<Reply>> {
+    memory.round(bundles, &Context::default()).into_iter().flatten().map(|answer| Some(answer?.reply)).collect()
+}
+
+fn numbers<const N: usize>(expected: [Option<i64>; N]) -> [Option<Reply>; N] {
+    expected.map(|number| number.map(Reply::Integer))
+}
+
+fn large_list(memory: &Memory, key: &str) {
+    assert_eq!(
+        memory.run(&format!("RPUSH {key}{}", format!(" {}", "x".repeat(1000)).repeat(3000))),
+        Reply::Integer(3000)
+    );
+}
+
+#[test]
+fn jobs_see_those_before_them_and_a_hot_key_is_written_once() {
+    let rows: Rc<dyn Rows> = Rc::new(Memory::default());
+    let round = evaluate(&[bundle(&["INCR a", "INCR a", "SET b 1"])], &rows, &Context::default()).unwrap();
+    assert_eq!(round.batch.conditions, [("a".into(), None)], "b was not read");
+    assert_eq!(round.batch.edits, [Edit::put("a".into(), "2"), Edit::put("b".into(), "1")]);
+}
+
+#[test]
+fn a_bundle_that_comes_again_is_answered_as_before_and_applied_once() {
+    let (memory, sent) = (Memory::default(), named(&["INCR a", "EXISTS a", "INCR a"]));
+    let twice = [sent.clone(), sent];
+    assert_eq!(replies(&memory, &twice), numbers([Some(1), Some(1), Some(2)]), "the second waits for the next round");
+    assert_eq!(replies(&memory, &twice[..1]), numbers([Some(1), None, Some(2)]));
+    assert_eq!(memory.run("GET a"), "2".into());
+}
+
+#[test]
+fn a_read_before_a_write_of_its_connection_is_remembered_however_large() {
+    let (memory, mut sent) = (Memory::default(), named(&[""]));
+    large_list(&memory, "a");
+    sent.jobs = vec![job(&["LRANGE a 0 2000", "DEL a"])];
+    assert!(replies(&memory, &[sent.clone()]) == replies(&memory, &[sent.clone()]));
+    (sent.name, sent.jobs) = (Some("other".into()), vec![job(&["EXISTS b"]), job(&["INCR b"])]);
+    assert_eq!(
+        [replies(&memory, &[sent.clone()]), replies(&memory, &[sent])],
+        [numbers([Some(0), Some(1)]), numbers([Some(0), Some(1)])]
+    );
+}
+
+#[test]
+fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_later() {
+    let (memory, first) = (Memory::default(), named(&["GETDEL a"]));
+    assert_eq!(replies(&memory, &[Bundle { is_repeat: true, ..first.clone() }]), [Some(Reply::Null)]);
+    memory.run("SET a job");
+    assert_eq!((replies(&memory, &[first]), memory.run("GET a")), (vec![None], "job".into()));
+}
+
+#[test]
+fn a_job_that_touches_what_it_may_not_leaves_nothing_and_costs_others_nothing() {
+    let own = vec![UserRange { start: "a".into(), end: "b".into() }];
+    let rights = Some(Rights { read: own.clone(), write: own });
+    let (memory, mut sent) = (Memory::default(), bundle(&["INCR a"]));
+    sent.jobs.push(Job { rights, ..job(&["INCR a", "MSET a 9 b 9"]) });
+    assert_eq!(replies(&memory, &[sent.clone()]), numbers([Some(1), None]));
+    sent.jobs.remove(0);
+    assert!(matches!(&replies(&memory, &[sent])[..], [Some(Reply::Error(text))] if text.starts_with("NOPERM")));
+    assert_eq!(memory.run("MGET a b"), Reply::array([Some("1"), None]));
+}
+
+#[test]
+fn a_watch_waits_for_the_version_of_what_its_round_wrote_and_a_transaction_goes_by_it() {
+    let memory = Memory::default();
+    assert_eq!(replies(&memory, &[bundle(&["INCR a", "WATCH a", "INCR a"])]), numbers([Some(1), None, None]));
+    let Reply::Array(versions) = memory.run("WATCH a") else { panic!() };
+    let [Reply::Bulk(version)] = &versions[..] else { panic!() };
+    let watched = vec![Watched { key: "a".into(), version: u64::from_be_bytes(version[..].try_into().unwrap()) }];
+    let exec = Job { watched, ..job(&["INCR a", "PING"]) };
+    let both = replies(&memory, &[Bundle { jobs: vec![exec.clone(), exec], ..Bundle::default() }]);
+    assert!(matches!(&both[..], [Some(Reply::Array(_)), Some(Reply::NullArray)]), "{both:?}");
+}
+
+#[test]
+fn what_no_batch_holds_is_refused_whole_unless_it_is_a_new_value() {
+    let memory = Memory::default();
+    let pairs: String = (0..5000).map(|number| format!(" {number} x")).collect();
+    assert!(matches!(memory.run(&format!("MSET{pairs}")), Reply::Error(text) if text.contains("4096 rows")));
+    assert_eq!(memory.count(b""), 0);
+    large_list(&memory, "a");
+    memory.run(&format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(3000)));
+    assert_eq!((memory.run("COPY a b"), memory.run("LLEN b")), (Reply::Integer(1), Reply::Integer(6000)));
+    assert!(memory.run("LRANGE a 0 -1") == memory.run("LRANGE b 0 -1"));
+}
+
+#[test]
+fn the_sweep_leaves_what_is_held_and_nothing_else() {
+    let (memory, day) = (Memory::default(), 25 * 3600 * 1000);
+    ["deleted", "overwritten", "expired", "renamed"].into_iter().for_each(|key| large_list(&memory, key));
+    for line in ["DEL deleted", "SET overwritten x", "PEXPIRE expired 1", "RENAME renamed kept", "LTRIM kept 0 999"] {
+        memory.run(line);
+    }
+    let kept = memory.execute(job(&["LRANGE kept 0 -1"]), &Context { now: 2000, ..Context::default() }).reply;
+    let before = memory.count(b"");
+    memory.sweep(2000);
+    let soon = memory.count(b"");
+    memory.sweep(day);
+    assert!(before > soon && soon > memory.count(b"") && memory.run("LRANGE kept 0 -1") == kept);
+    memory.run("DEL kept overwritten");
+    memory.sweep(day);
+    assert_eq!(memory.count(b""), 0);
+}

@@ -1,0 +1,215 @@
+//! What a key holds, and its head as bytes.
+//!
+//! Invariants: a value that is not a string begins with [`TYPED`], and so does a string that would be taken for one.
+
+pub mod table;
+pub mod tree;
+mod node;
+pub(crate) mod pages;
+mod codec;
+
+use std::rc::Rc;
+
+use bytes::{BufMut as _, Bytes};
+use kv_proto::slot::Slot;
+
+use self::codec::{Reader, put_bytes, put_number};
+use self::pages::{Pages, Source, Writer};
+use self::table::Table;
+use self::tree::Tree;
+use crate::fault::{Result, damaged};
+use crate::rows::{Edit, Sort, ValueId};
+
+/// What a head begins with whose next byte is its kind.
+const TYPED: &[u8] = b"\xffkv\x01";
+
+/// A batch deletes so many pages of a value by itself; more are left to the sweep.
+const DELETES_MAX: usize = 128;
+/// Pages that one row of garbage names.
+const GARBAGE_PAGES: usize = 4096;
+
+/// The types. Their numbers are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Also bits and HyperLogLog.
+    String = 0,
+    /// Fields with values.
+    Hash = 1,
+    /// Elements by position.
+    List = 2,
+    /// Members.
+    Set = 3,
+    /// Members by score; also places.
+    SortedSet = 4,
+    /// Entries by id, and groups that read them.
+    Stream = 5,
+}
+
+impl Kind {
+    const ALL: [Self; 6] = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
+
+    /// As TYPE tells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::String => "string",
+            Self::Hash => "hash",
+            Self::List => "list",
+            Self::Set => "set",
+            Self::SortedSet => "zset",
+            Self::Stream => "stream",
+        }
+    }
+}
+
+/// What a key holds.
+pub enum Value {
+    /// Its bytes.
+    String(Bytes),
+    /// Anything else.
+    Collection(Box<Collection>),
+}
+
+/// A value of elements. What the trees and the summary mean is for the commands of its kind to say.
+pub struct Collection {
+    /// Its elements: without any the key ends, unless it is a stream.
+    pub main: Tree,
+    /// Whatever else its kind keeps in order.
+    pub index: Tree,
+    kind: Kind,
+    summary: Bytes,
+    is_summary_changed: bool,
+    pages: Rc<Pages>,
+    /// Pages that were ever written, and how often it was.
+    written: (u64, u64),
+}
+
+/// What the head of a string has more than the string.
+pub(crate) fn marking_bytes(string: &[u8]) -> usize {
+    if string.starts_with(TYPED) { TYPED.len() + 1 } else { 0 }
+}
+
+impl Value {
+    /// Its type.
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::String(_) => Kind::String,
+            Self::Collection(collection) => collection.kind,
+        }
+    }
+
+    pub(crate) fn decode(head: Bytes, source: &Rc<Source>) -> Result<Self> {
+        if !head.starts_with(TYPED) {
+            return Ok(Self::String(head));
+        }
+        let mut reader = Reader(head.slice(TYPED.len()..));
+        let kind = reader.number()?;
+        let kind = Kind::ALL.into_iter().find(|known| *known as u64 == kind).ok_or_else(damaged)?;
+        if kind == Kind::String {
+            return Ok(Self::String(reader.0));
+        }
+        let slot = u16::try_from(reader.number()?).ok().and_then(Slot::new).ok_or_else(damaged)?;
+        let pages = Pages::new(source, ValueId { slot, number: reader.number()? });
+        let (written, summary) = ((reader.number()?, reader.number()?), reader.bytes()?);
+        let (main, index) = (Tree::decode(&mut reader, &pages)?, Tree::decode(&mut reader, &pages)?);
+        Ok(Self::Collection(Box::new(Collection {
+            main,
+            index,
+            kind,
+            summary,
+            is_summary_changed: false,
+            pages,
+            written,
+        })))
+    }
+
+    /// Its head; pages that changed go to `edits`.
+    pub(crate) fn encode(self, edits: &mut Vec<Edit>) -> Bytes {
+        match self {
+            Self::String(string) if string.starts_with(TYPED) => {
+                [TYPED, &[Kind::String as u8], &string].concat().into()
+            }
+            Self::String(string) => string,
+            Self::Collection(collection) => collection.encode(edits),
+        }
+    }
+}
+
+impl Collection {
+    pub(crate) fn new(kind: Kind, key: &[u8], source: &Rc<Source>) -> Self {
+        let pages = Pages::new(source, ValueId { slot: Slot::of(key), number: rand::random() });
+        let (main, index) = (Tree::new(&pages), Tree::new(&pages));
+        Self { main, index, kind, summary: Bytes::new(), is_summary_changed: false, pages, written: (0, 0) }
+    }
+
+    /// Its elements as fields with values.
+    pub fn table(&mut self) -> Table<'_> {
+        Table::of(&mut self.main)
+    }
+
+    /// A few bytes about all of it; empty at first.
+    #[must_use]
+    pub fn summary(&self) -> &Bytes {
+        &self.summary
+    }
+
+    /// Replaces them.
+    pub fn set_summary(&mut self, summary: Bytes) {
+        self.is_summary_changed |= summary != self.summary;
+        self.summary = summary;
+    }
+
+    /// Another one that holds the same, for this key.
+    pub(crate) fn copy(&mut self, key: &[u8], source: &Rc<Source>) -> Result<Self> {
+        let mut copy = Self::new(self.kind, key, source);
+        copy.summary = self.summary.clone();
+        copy.main.copy_from(&mut self.main)?;
+        copy.index.copy_from(&mut self.index)?;
+        copy.take_changed();
+        Ok(copy)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.main.is_empty() && self.kind != Kind::Stream
+    }
+
+    /// Whether it was changed since this was last asked.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_summary_changed) | self.main.take_changed() | self.index.take_changed()
+    }
+
+    pub(crate) fn id(&self) -> ValueId {
+        self.pages.id
+    }
+
+    /// Whether rows beside its head were ever written.
+    pub(crate) fn has_pages(&self) -> bool {
+        self.written.0 > 0
+    }
+
+    fn encode(mut self, edits: &mut Vec<Edit>) -> Bytes {
+        let (id, (next, writes)) = (self.id(), self.written);
+        let mut writer = Writer { id, next, stamp: writes.wrapping_add(1), edits };
+        let mut trees = Vec::new();
+        self.main.encode(&mut trees, &mut writer);
+        self.index.encode(&mut trees, &mut writer);
+        let mut head = Vec::with_capacity(32 + self.summary.len() + trees.len());
+        head.put_slice(TYPED);
+        for number in [self.kind as u64, id.slot.get().into(), id.number, writer.next, writer.stamp] {
+            put_number(&mut head, number);
+        }
+        put_bytes(&mut head, &self.summary);
+        head.put_slice(&trees);
+        let freed = self.pages.take_freed();
+        if freed.len() <= DELETES_MAX {
+            edits.extend(freed.into_iter().map(|page| Edit::delete(id.key(Sort::Page, Some(page)))));
+        } else {
+            edits.extend(freed.chunks(GARBAGE_PAGES).map(|pages| {
+                let list: Vec<u8> = pages.iter().flat_map(|page| page.to_be_bytes()).collect();
+                Edit::put(id.key(Sort::Garbage, pages.first().copied()), list)
+            }));
+        }
+        head.into()
+    }
+}

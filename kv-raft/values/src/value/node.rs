@@ -1,0 +1,362 @@
+//! The nodes of a tree: finding an entry, cutting and joining nodes, their bytes.
+//!
+//! Invariants: all leaves are equally deep; a child's count is that of the entries below it; no key below a child, but for the first, is
+//! less than its `from`; whatever is above a changed node is changed.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::codec::{Reader, put_bytes, put_number};
+use super::pages::{Pages, Stored, Writer};
+use crate::fault::{Fault, Result, damaged};
+
+/// A key and its value.
+pub type Entry = (Bytes, Bytes);
+
+/// A node is cut in two above it. A change rewrites a page on each level, so they are small; an element weighs little less.
+pub(super) const PAGE_BYTES: usize = 2048;
+/// What an entry or a child counts beside its key and value.
+const ITEM_BYTES: usize = 16;
+/// What it takes in memory.
+pub(super) const HELD_BYTES: usize = size_of::<Entry>();
+/// An inner node is cut from four children on, so three bounds must fit a row, and those of two roots a head.
+const BOUND_BYTES_MAX: usize = 128 << 10;
+/// More entries than any disk holds; sums of such counts do not overflow.
+const COUNT_MAX: u64 = 1 << 40;
+
+/// Which entry is meant.
+#[derive(Clone, Copy)]
+pub(super) enum Seek<'k> {
+    Key(&'k [u8]),
+    Index(u64),
+}
+
+pub(super) enum Node {
+    Leaf(Vec<Entry>),
+    /// With the levels below it.
+    Inner(u64, Vec<Child>),
+}
+
+pub(super) struct Child {
+    from: Bytes,
+    count: u64,
+    stored: Option<Stored>,
+    /// None until it is read.
+    node: Option<Node>,
+    is_changed: bool,
+}
+
+impl Child {
+    pub(super) fn new(from: Bytes, node: Node) -> Self {
+        Self { from, count: node.count(), stored: None, node: Some(node), is_changed: true }
+    }
+
+    /// `above` is the height of its parent.
+    fn load(&mut self, above: u64, pages: &Pages) -> Result<&mut Node> {
+        if let (None, Some(stored)) = (&self.node, self.stored) {
+            let node = Node::decode(&mut pages.read(stored)?)?;
+            if node.height() + 1 != above || node.count() != self.count {
+                return Err(damaged());
+            }
+            pages.source.hold(node.bytes() + node.items() * HELD_BYTES)?;
+            self.node = Some(node);
+        }
+        self.node.as_mut().ok_or_else(damaged)
+    }
+
+    /// Its node, for another place.
+    pub(super) fn dissolve(mut self, above: u64, pages: &Pages) -> Result<Node> {
+        self.load(above, pages)?;
+        pages.free(self.stored);
+        self.node.ok_or_else(damaged)
+    }
+
+    /// Frees all pages below it, without reading leaves.
+    fn free(self, above: u64, pages: &Pages) -> Result<()> {
+        if above == 1 {
+            pages.free(self.stored);
+        } else if let Node::Inner(height, children) = self.dissolve(above, pages)? {
+            children.into_iter().try_for_each(|child| child.free(height, pages))?;
+        }
+        Ok(())
+    }
+}
+
+impl Node {
+    pub(super) fn height(&self) -> u64 {
+        if let Self::Inner(height, _) = self { *height } else { 0 }
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        match self {
+            Self::Leaf(entries) => entries.len() as u64,
+            Self::Inner(_, children) => children.iter().map(|child| child.count).sum(),
+        }
+    }
+
+    fn items(&self) -> usize {
+        match self {
+            Self::Leaf(entries) => entries.len(),
+            Self::Inner(_, children) => children.len(),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Leaf(entries) => entries.iter().map(|(key, value)| ITEM_BYTES + key.len() + value.len()).sum(),
+            Self::Inner(_, children) => children.iter().map(|child| ITEM_BYTES + child.from.len()).sum(),
+        }
+    }
+
+    /// How many entries come before the one that is sought, and that one if it is there.
+    pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<(u64, Option<&Entry>)> {
+        match self {
+            Self::Leaf(entries) => Ok(match place(entries, seek) {
+                Ok(at) => (at as u64, entries.get(at)),
+                Err(at) => (at as u64, None),
+            }),
+            Self::Inner(height, children) => {
+                let (at, before, seek) = descend(children, seek);
+                let (rank, found) =
+                    children.get_mut(at).ok_or_else(damaged)?.load(*height, pages)?.find(seek, pages)?;
+                Ok((before + rank, found))
+            }
+        }
+    }
+
+    pub(super) fn search(&mut self, key: &[u8], pages: &Pages) -> Result<Option<(u64, Bytes)>> {
+        match self {
+            Self::Leaf(entries) => {
+                Ok((0..).zip(entries).find(|(_, entry)| entry.0 == key).map(|(at, (_, value))| (at, value.clone())))
+            }
+            Self::Inner(height, children) => {
+                let mut before = 0;
+                for child in children {
+                    if let Some((at, value)) = child.load(*height, pages)?.search(key, pages)? {
+                        return Ok(Some((before + at, value)));
+                    }
+                    before += child.count;
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    /// Changes the leaf in which an entry is or would be, which is told its place there.
+    pub(super) fn change<T>(
+        &mut self,
+        seek: Seek<'_>,
+        pages: &Pages,
+        edit: impl FnOnce(&mut Vec<Entry>, std::result::Result<usize, usize>) -> T,
+    ) -> Result<T> {
+        match self {
+            Self::Leaf(entries) => {
+                let at = place(entries, seek);
+                Ok(edit(entries, at))
+            }
+            Self::Inner(height, children) => {
+                let (at, _, seek) = descend(children, seek);
+                let done = children.get_mut(at).ok_or_else(damaged)?.load(*height, pages)?.change(seek, pages, edit)?;
+                rebalance(children, at, *height, pages)?;
+                Ok(done)
+            }
+        }
+    }
+
+    pub(super) fn collect(&mut self, wanted: &Range<u64>, pages: &Pages, found: &mut Vec<Entry>) -> Result<()> {
+        match self {
+            Self::Leaf(entries) => {
+                found.extend_from_slice(entries.get(within(wanted, entries.len())).unwrap_or_default())
+            }
+            Self::Inner(height, children) => {
+                for (at, part) in parts(children, wanted) {
+                    children.get_mut(at).ok_or_else(damaged)?.load(*height, pages)?.collect(&part, pages, found)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self, unwanted: &Range<u64>, pages: &Pages) -> Result<()> {
+        match self {
+            Self::Leaf(entries) => drop(entries.drain(within(unwanted, entries.len()))),
+            Self::Inner(height, children) => {
+                let mut cut = Vec::new();
+                // From the last on, so that the places of the others stay.
+                for (at, part) in parts(children, unwanted).into_iter().rev() {
+                    let child = children.get_mut(at).ok_or_else(damaged)?;
+                    if part == (0..child.count) {
+                        children.remove(at).free(*height, pages)?;
+                        cut.iter_mut().for_each(|later| *later -= 1);
+                    } else {
+                        child.load(*height, pages)?.remove(&part, pages)?;
+                        cut.push(at);
+                    }
+                }
+                cut.into_iter().try_for_each(|at| rebalance(children, at, *height, pages))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Cuts off what it holds too much, as nodes that follow it.
+    pub(super) fn split(&mut self) -> Result<Vec<Child>> {
+        if self.bytes() <= PAGE_BYTES {
+            return Ok(Vec::new());
+        }
+        let (from, mut right) = match self {
+            Self::Leaf(entries) if entries.len() >= 2 => {
+                let right = entries.split_off(entries.len() / 2);
+                let bound = entries.last().zip(right.first()).map(|((left, _), (right, _))| bound(left, right));
+                (bound.ok_or_else(damaged)??, Self::Leaf(right))
+            }
+            Self::Inner(height, children) if children.len() >= 4 => {
+                let mut right = children.split_off(children.len() / 2);
+                (
+                    right.first_mut().map(|first| first.from.split_off(0)).unwrap_or_default(),
+                    Self::Inner(*height, right),
+                )
+            }
+            Self::Leaf(_) | Self::Inner(..) => return Ok(Vec::new()),
+        };
+        let (mut following, last) = (self.split()?, right.split()?);
+        following.push(Child::new(from, right));
+        following.extend(last);
+        Ok(following)
+    }
+
+    fn append(&mut self, from: Bytes, right: Self) {
+        match (self, right) {
+            (Self::Leaf(entries), Self::Leaf(more)) => entries.extend(more),
+            (Self::Inner(_, children), Self::Inner(_, mut more)) => {
+                more.iter_mut().take(1).for_each(|first| first.from = from.clone());
+                children.extend(more);
+            }
+            (Self::Leaf(_), Self::Inner(..)) | (Self::Inner(..), Self::Leaf(_)) => {
+                unreachable!("siblings are equally high")
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self> {
+        let (height, items) = (reader.number()?, reader.number()?);
+        if items > PAGE_BYTES as u64 || height > u64::from(COUNT_MAX.ilog2()) {
+            return Err(damaged());
+        }
+        if height == 0 {
+            let mut entries = Vec::with_capacity(items as usize + 1);
+            for _ in 0..items {
+                entries.push((reader.bytes()?, reader.bytes()?));
+            }
+            return Ok(Self::Leaf(entries));
+        }
+        let child = |_| {
+            let (from, count) = (reader.bytes()?, reader.number()?.min(COUNT_MAX));
+            let stored = Some(Stored { page: reader.number()?, stamp: reader.number()? });
+            Ok(Child { from, count, stored, node: None, is_changed: false })
+        };
+        Ok(Self::Inner(height, (0..items).map(child).collect::<Result<_>>()?))
+    }
+
+    pub(super) fn encode(&mut self, out: &mut Vec<u8>, writer: &mut Writer<'_>) {
+        out.reserve(self.bytes());
+        put_number(out, self.height());
+        put_number(out, self.items() as u64);
+        match self {
+            Self::Leaf(entries) => {
+                entries.iter().flat_map(|(key, value)| [key, value]).for_each(|part| put_bytes(out, part))
+            }
+            Self::Inner(_, children) => {
+                for child in children {
+                    let stored = match &mut child.node {
+                        Some(node) if child.is_changed => {
+                            writer.write(child.stored, |out, writer| node.encode(out, writer))
+                        }
+                        Some(_) | None => child.stored.expect("what was not changed was read"),
+                    };
+                    put_bytes(out, &child.from);
+                    [child.count, stored.page, stored.stamp].into_iter().for_each(|number| put_number(out, number));
+                }
+            }
+        }
+    }
+}
+
+fn place(entries: &[Entry], seek: Seek<'_>) -> std::result::Result<usize, usize> {
+    match seek {
+        Seek::Key(key) => entries.binary_search_by(|(other, _)| other.as_ref().cmp(key)),
+        Seek::Index(index) if index < entries.len() as u64 => Ok(index as usize),
+        Seek::Index(_) => Err(entries.len()),
+    }
+}
+
+/// The child to go on in, the entries before it, and what is sought there.
+fn descend<'k>(children: &[Child], seek: Seek<'k>) -> (usize, u64, Seek<'k>) {
+    let later = children.get(1..).unwrap_or_default();
+    match seek {
+        Seek::Key(key) => {
+            let at = later.partition_point(|child| child.from.as_ref() <= key);
+            (at, children.iter().take(at).map(|child| child.count).sum(), seek)
+        }
+        Seek::Index(index) => {
+            let (mut at, mut before) = (0, 0);
+            while let Some(child) = children.get(at).filter(|child| at < later.len() && before + child.count <= index) {
+                (at, before) = (at + 1, before + child.count);
+            }
+            (at, before, Seek::Index(index - before))
+        }
+    }
+}
+
+fn within(range: &Range<u64>, length: usize) -> Range<usize> {
+    let end = range.end.min(length as u64);
+    range.start.min(end) as usize..end as usize
+}
+
+/// The children that hold some of these entries, and which of theirs.
+fn parts(children: &[Child], range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
+    let mut before = 0;
+    let part = |(at, child): (usize, &Child)| {
+        let part = range.start.saturating_sub(before)..range.end.saturating_sub(before).min(child.count);
+        before += child.count;
+        (!part.is_empty()).then_some((at, part))
+    };
+    children.iter().enumerate().filter_map(part).collect()
+}
+
+/// The shortest beginning of `right` that is more than `left`.
+fn bound(left: &Bytes, right: &Bytes) -> Result<Bytes> {
+    let same = left.iter().zip(right).take_while(|(left, right)| left == right).count();
+    if same >= BOUND_BYTES_MAX {
+        return Err(Fault::Abort(format!("ERR two members begin with the same {} KiB", BOUND_BYTES_MAX >> 10)));
+    }
+    Ok(right.slice(..right.len().min(same + 1)))
+}
+
+/// After a child was changed: it goes if it is empty, is cut if it is large, and joins a neighbour if both are small.
+fn rebalance(children: &mut Vec<Child>, at: usize, height: u64, pages: &Pages) -> Result<()> {
+    let Some(child) = children.get_mut(at) else { return Ok(()) };
+    let node = child.load(height, pages)?;
+    let following = node.split()?;
+    let (count, bytes) = (node.count(), node.bytes());
+    (child.count, child.is_changed) = (count, true);
+    if count == 0 {
+        return children.remove(at).free(height, pages);
+    }
+    if !following.is_empty() || bytes >= PAGE_BYTES / 4 {
+        children.splice(at + 1..at + 1, following);
+        return Ok(());
+    }
+    let first = at.min(children.len().saturating_sub(2));
+    let Some([left, right]) = children.get_mut(first..first + 2) else { return Ok(()) };
+    if left.load(height, pages)?.bytes() + right.load(height, pages)?.bytes() + right.from.len() <= PAGE_BYTES * 3 / 4 {
+        let right = children.remove(first + 1);
+        let (from, right) = (right.from.clone(), right.dissolve(height, pages)?);
+        let left = children.get_mut(first).ok_or_else(damaged)?;
+        let joined = left.load(height, pages)?;
+        joined.append(from, right);
+        (left.count, left.is_changed) = (joined.count(), true);
+    }
+    Ok(())
+}

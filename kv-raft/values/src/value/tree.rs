@@ -1,0 +1,168 @@
+//! Entries in order, found by key or by position in logarithmic time: a B+ tree that counts, read page by page as it is needed.
+//!
+//! A tree is used by keys, which are then unique and sorted as bytes, or by positions alone, as a list is. Reading by position works in
+//! both.
+//!
+//! Not here: how nodes are cut and joined (node).
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use kv_proto::limits::VALUE_BYTES_MAX;
+
+use super::codec::{Reader, put_number};
+pub use super::node::Entry;
+use super::node::{Child, HELD_BYTES, Node, PAGE_BYTES, Seek};
+use super::pages::{Pages, Writer};
+use crate::fault::{Fault, Result};
+
+/// Of a key and its value: the largest entry is a page by itself.
+pub const ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
+
+/// See the module.
+pub struct Tree {
+    root: Node,
+    pages: Rc<Pages>,
+    /// Of a table: it is no longer a short list.
+    pub(super) is_hashed: bool,
+    is_changed: bool,
+}
+
+impl Tree {
+    pub(super) fn new(pages: &Rc<Pages>) -> Self {
+        Self { root: Node::Leaf(Vec::new()), pages: Rc::clone(pages), is_hashed: false, is_changed: false }
+    }
+
+    /// How many entries it has.
+    #[must_use]
+    pub fn len(&self) -> u64 {
+        self.root.count()
+    }
+
+    /// Whether it has none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The value of a key.
+    pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
+        Ok(self.root.find(Seek::Key(key), &self.pages)?.1.map(|(_, value)| value.clone()))
+    }
+
+    /// How many keys are less than this one, which need not be there.
+    pub fn rank(&mut self, key: &[u8]) -> Result<u64> {
+        Ok(self.root.find(Seek::Key(key), &self.pages)?.0)
+    }
+
+    /// The entry at a position.
+    pub fn at(&mut self, index: u64) -> Result<Option<Entry>> {
+        Ok(self.root.find(Seek::Index(index), &self.pages)?.1.cloned())
+    }
+
+    /// The entries at these positions, as far as there are any.
+    pub fn range(&mut self, range: Range<u64>) -> Result<Vec<Entry>> {
+        let mut found = Vec::new();
+        self.root.collect(&range, &self.pages, &mut found)?;
+        Ok(found)
+    }
+
+    /// Gives a key a value; the one that it had.
+    pub fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Bytes>> {
+        let before = self.get(&key)?;
+        if before.as_ref() != Some(&value) {
+            self.write(Seek::Key(&key.clone()), (key, value), true)?;
+        }
+        Ok(before)
+    }
+
+    /// Removes a key; the value that it had.
+    pub fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
+        let (index, Some((_, value))) = self.root.find(Seek::Key(key), &self.pages)? else { return Ok(None) };
+        let value = value.clone();
+        self.remove_range(index..index + 1)?;
+        Ok(Some(value))
+    }
+
+    /// In a tree that is used by positions: adds an entry before this one, or at the end.
+    pub fn insert_at(&mut self, index: u64, entry: Entry) -> Result<()> {
+        self.write(Seek::Index(index), entry, false)
+    }
+
+    /// In a tree that is used by positions: replaces an entry.
+    pub fn replace_at(&mut self, index: u64, entry: Entry) -> Result<()> {
+        self.write(Seek::Index(index), entry, true)
+    }
+
+    /// Removes the entries at these positions, without reading most of them.
+    pub fn remove_range(&mut self, range: Range<u64>) -> Result<()> {
+        if range.start >= range.end.min(self.len()) {
+            return Ok(());
+        }
+        self.is_changed = true;
+        self.root.remove(&range, &self.pages)?;
+        self.reshape()
+    }
+
+    /// Looks at every entry, of a tree that is not sorted: the position and the value of a key.
+    pub(super) fn search(&mut self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
+        self.root.search(key, &self.pages)
+    }
+
+    pub(super) fn copy_from(&mut self, other: &mut Self) -> Result<()> {
+        self.is_hashed = other.is_hashed;
+        other.range(0..u64::MAX)?.into_iter().try_for_each(|entry| self.insert_at(u64::MAX, entry))
+    }
+
+    fn write(&mut self, seek: Seek<'_>, entry: Entry, replaces: bool) -> Result<()> {
+        let bytes = entry.0.len() + entry.1.len();
+        if bytes > ENTRY_BYTES_MAX {
+            return Err(Fault::Abort(format!("ERR an element has {bytes} bytes; at most {ENTRY_BYTES_MAX}")));
+        }
+        self.pages.source.hold(bytes + HELD_BYTES)?;
+        self.is_changed = true;
+        self.root.change(seek, &self.pages, |entries, place| match place {
+            Ok(at) if replaces => drop(entries.splice(at..=at, [entry])),
+            Ok(at) | Err(at) => entries.insert(at, entry),
+        })?;
+        self.reshape()
+    }
+
+    /// Gives it a level more while its root is too large for a head, and one less while that has a single child that is not.
+    fn reshape(&mut self) -> Result<()> {
+        let empty = || Node::Leaf(Vec::new());
+        while let Node::Inner(height, children) = &mut self.root
+            && children.len() <= 1
+        {
+            self.root = children.pop().map_or_else(|| Ok(empty()), |only| only.dissolve(*height, &self.pages))?;
+        }
+        loop {
+            let following = self.root.split()?;
+            let is_large_entry = self.root.height() == 0 && self.root.bytes() > PAGE_BYTES;
+            if following.is_empty() && !is_large_entry {
+                return Ok(());
+            }
+            let first = std::mem::replace(&mut self.root, empty());
+            let height = first.height() + 1;
+            self.root = Node::Inner(height, [Child::new(Bytes::new(), first)].into_iter().chain(following).collect());
+        }
+    }
+
+    pub(super) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
+    }
+
+    pub(super) fn decode(reader: &mut Reader, pages: &Rc<Pages>) -> Result<Self> {
+        let is_hashed = reader.number()? != 0;
+        Ok(Self { root: Node::decode(reader)?, pages: Rc::clone(pages), is_hashed, is_changed: false })
+    }
+
+    pub(super) fn encode(&mut self, out: &mut Vec<u8>, writer: &mut Writer<'_>) {
+        put_number(out, self.is_hashed.into());
+        self.root.encode(out, writer);
+    }
+}
+
+#[cfg(test)]
+mod tests;

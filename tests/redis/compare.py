@@ -1,0 +1,152 @@
+"""Sends the same made-up sequences of commands to a real Redis and to us, and finds the first answer that differs.
+
+    compare.py HOST:PORT [SEQUENCES [TABLE...]]      empties database 0 there
+
+A line of a table is a command: `{name}` is one of the table's words of that name, `[a b]` may be left out, `(a|b c)` is
+one of several, and `...` after any of these repeats it. Now and then a word is dropped, doubled or replaced.
+"""
+
+import importlib
+import os
+import random
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from wire import Address, Connection, Reply, redis_server
+
+Command = list[bytes]
+LENGTH = 30
+# Keys of all types, and one of none: every sequence begins with some of these.
+SEEDS = [
+    "SET string 10",
+    "RPUSH list a b c",
+    "HSET hash a 1 b x",
+    "SADD set a b 1",
+    "ZADD zset 1 a 2 b",
+    "XADD stream 1-1 a b",
+]
+WORDS: dict[str, Sequence[str | bytes]] = {
+    "any": ["string", "list", "hash", "set", "zset", "stream", "none", "", b"\xffk", "{tag}a"],
+    "index": ["0", "1", "2", "3", "-1", "-2", "-3", "7", "100", "-100"] * 3
+    + ["9223372036854775807", "-9223372036854775808", "9223372036854775808", "", "x", "1.0", "+1", "01"],
+    "count": ["0", "1", "2", "3", "10", "1000"] * 3 + ["-1", "-3", "", "x"],
+}
+
+
+@dataclass
+class Table:
+    """The commands of one type."""
+
+    lines: Sequence[str]
+    words: Mapping[str, Sequence[str | bytes]] = field(default_factory=dict)
+    # What is compared of an answer, given its command: not its order, say, where Redis promises none.
+    normal: Callable[[Command, Reply], Reply] = lambda _, reply: reply
+    # Commands that are not sent: they block, go by chance, or docs/redis.md says how they differ.
+    skips: Callable[[Command], bool] = lambda _: False
+    # Commands that a sequence may begin with, such as those that make a value of many pages.
+    begin: Callable[[random.Random], list[Command]] = lambda _: []
+
+
+def sort(reply: Reply, together: int = 1) -> Reply:
+    """Its items in order, so many of them kept together."""
+    groups = sorted(reply.items[at : at + together] for at in range(0, len(reply.items), together))
+    return Reply(reply.kind, reply.text, tuple(item for group in groups for item in group))
+
+
+def numbers(reply: Reply) -> Reply:
+    """Redis 7.0 writes a double with 17 digits; later ones, and we, with as few as mean the same."""
+    if reply.kind in "$," and re.fullmatch(rb"-?\d+(\.\d+(e[+-]\d+)?|e[+-]\d+)", reply.text):
+        return Reply(reply.kind, repr(float(reply.text)).encode())
+    return Reply(reply.kind, reply.text, tuple(map(numbers, reply.items)))
+
+
+def expand(tokens: list[str], words: Mapping[str, Sequence[str | bytes]], chance: random.Random) -> Command:
+    command: Command = []
+    while tokens:
+        first, depth, choices = tokens.pop(0), 1, list[list[str]]([[]])
+        while first in "[(" and (depth := depth + (tokens[0] in "[(") - (tokens[0] in "])")):
+            token = tokens.pop(0)
+            choices.append([]) if (token, depth) == ("|", 1) else choices[-1].append(token)
+        del tokens[: first in "[("]
+        repeats = tokens[:1] == ["..."]
+        del tokens[:repeats]
+        for _ in range(chance.randint(first != "[", 3 if repeats else 1)):
+            if first in "[(":
+                command += expand(list(chance.choice(choices)), words, chance)
+            else:
+                word = chance.choice(words[first[1:-1]]) if first.startswith("{") else first
+                command.append(word if isinstance(word, bytes) else word.encode())
+    return command
+
+
+def made_up(table: Table, chance: random.Random) -> Command:
+    words = {**WORDS, **table.words}
+    command = expand(re.findall(r"[\[\]()|]|\.\.\.|\{\w+\}|[^\s\[\]()|]+", chance.choice(table.lines)), words, chance)
+    if len(command) > 1 and chance.random() < 0.08:
+        at = chance.randrange(1, len(command))
+        command[at : at + 1] = chance.choice([[], [command[at]] * 2, expand(["{any}"], words, chance)])
+    return command
+
+
+def sequence(table: Table, chance: random.Random) -> list[Command]:
+    commands = [line.encode().split() for line in SEEDS if chance.random() < 0.8] + table.begin(chance)
+    return commands + [command for _ in range(LENGTH) if not table.skips(command := made_up(table, chance))]
+
+
+def contents(server: Connection) -> list[tuple[bytes, Reply, Reply, bool]]:
+    """Each key with its type, its value, and whether it expires."""
+    keys = sorted(key.text for key in server.ask("KEYS", "*").items)
+    kinds = server.ask_all([("TYPE", key) for key in keys])
+    reads = {b"string": "GET", b"list": "LRANGE 0 -1", b"hash": "HGETALL", b"set": "SMEMBERS"}
+    reads |= {b"zset": "ZRANGE 0 -1 WITHSCORES", b"stream": "XRANGE - +"}
+    asked = [(reads[kind.text].split(), key) for key, kind in zip(keys, kinds, strict=True)]
+    answers = server.ask_all([one for (name, *rest), key in asked for one in ((name, key, *rest), ("TTL", key))])
+    found = []
+    for key, kind, value, ttl in zip(keys, kinds, answers[::2], answers[1::2], strict=True):
+        together = {b"hash": 2, b"set": 1}.get(kind.text)
+        found.append((key, kind, sort(value, together) if together else numbers(value), ttl.text != b"-1"))
+    return found
+
+
+def differences(table: Table, addresses: Sequence[Address], seeds: range) -> Iterator[str]:
+    """One for each sequence that has any; Redis is the first of the two servers."""
+    with closing(Connection(addresses[0])) as redis, closing(Connection(addresses[1])) as ours:
+        for seed in seeds:
+            commands = sequence(table, random.Random(seed))
+            before = [("HELLO", 2 + seed % 2), ("FLUSHDB",)]
+            answers = [server.ask_all([*before, *commands])[2:] for server in (redis, ours)]
+            for at, (command, *both) in enumerate(zip(commands, *answers, strict=True)):
+                theirs, own = (table.normal(command, reply) for reply in both)
+                if theirs != own:
+                    earlier = "\n".join(f"    {b' '.join(one)[:150]!r}" for one in commands[:at])
+                    yield f"seed {seed}: {command!r:.400}\n  Redis: {theirs!r:.600}\n  we:    {own!r:.600}\n  after\n{earlier}"
+                    break
+            else:
+                for left, right in zip([*contents(redis), None], [*contents(ours), None], strict=False):
+                    if left != right:
+                        yield f"seed {seed}: in the end\n  Redis: {left!r:.600}\n  we:    {right!r:.600}"
+                        break
+
+
+def tables() -> dict[str, Table]:
+    names = sorted(file.stem for file in Path(__file__).with_name("tables").glob("[!_]*.py"))
+    return {name: importlib.import_module(f"tables.{name}").TABLE for name in names}
+
+
+def main() -> None:
+    host, port = sys.argv[1].rsplit(":", 1)
+    first, count = int(os.environ.get("SEED", "0")), int(sys.argv[2]) if sys.argv[2:] else 200
+    with redis_server() as redis:
+        for name in sys.argv[3:] or tables():
+            table = importlib.import_module(f"tables.{name}").TABLE
+            found = list(differences(table, [redis, (host, int(port))], range(first, first + count)))
+            print(*(one.split("\n  after")[0] for one in found[1:8]), *found[:1], sep="\n")
+            print(f"{name}: {len(found)} of {count} sequences differ")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""What compare.py makes its commands of, a file for each type."""

@@ -1,0 +1,85 @@
+"""RESP as it is sent, so that two servers' answers differ wherever their bytes do; and a Redis to compare with."""
+
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+Address = tuple[str, int]
+Word = str | bytes | int
+
+
+@dataclass(frozen=True, order=True)
+class Reply:
+    """`kind` is its first byte; one that holds others has `items`, a map its keys and values in turn."""
+
+    kind: str
+    text: bytes = b""
+    items: tuple["Reply", ...] = ()
+
+    def __repr__(self) -> str:
+        """Briefly, for a test that fails."""
+        return f"{self.kind}{list(self.items)}" if self.items else f"{self.kind}{repr(self.text[:200])[1:]}"
+
+
+class Connection:
+    """To one server."""
+
+    def __init__(self, address: Address, timeout: float = 60) -> None:
+        """Connects."""
+        self.socket = socket.create_connection(address, timeout)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.input = self.socket.makefile("rb")
+
+    def close(self) -> None:
+        self.input.close()
+        self.socket.close()
+
+    def send(self, *commands: Sequence[Word]) -> None:
+        out = []
+        for command in commands:
+            words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
+            out += [b"*%d\r\n" % len(words), *(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)]
+        self.socket.sendall(b"".join(out))
+
+    def read(self) -> Reply:
+        line = self.input.readline()
+        if not line.endswith(b"\r\n"):
+            raise ConnectionError("the server hung up")
+        kind, text = chr(line[0]), line[1:-2]
+        if text == b"-1" and kind in "$*":
+            return Reply(f"{kind}null")
+        if kind in "$=":
+            return Reply(kind, self.input.read(int(text) + 2)[:-2])
+        if kind in "*~%>":
+            return Reply(kind, items=tuple(self.read() for _ in range(int(text) * (2 if kind == "%" else 1))))
+        return Reply(kind, text)
+
+    def ask(self, *words: Word) -> Reply:
+        return self.ask_all([words])[0]
+
+    def ask_all(self, commands: Sequence[Sequence[Word]]) -> list[Reply]:
+        """As one pipeline."""
+        self.send(*commands)
+        return [self.read() for _ in commands]
+
+
+@contextmanager
+def redis_server(*arguments: str, host: str = "127.0.0.1") -> Iterator[Address]:
+    """A real one, which keeps nothing unless the arguments say so."""
+    with socket.create_server((host, 0)) as free:
+        address = (host, free.getsockname()[1])
+    with ExitStack() as ending:
+        folder = ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
+        command = ["redis-server", "--bind", host, "--port", str(address[1]), "--save", "", "--dir", folder, *arguments]
+        server = ending.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        ending.callback(server.kill)
+        while server.poll() is None:
+            with socket.socket() as probe:
+                if probe.connect_ex(address) == 0:
+                    break
+            time.sleep(0.02)
+        yield address
