@@ -1,0 +1,251 @@
+//! A group with its consumers and pending entries, as they lie in a stream's `index`.
+//!
+//! | key                           | value                                      |
+//! |-------------------------------|--------------------------------------------|
+//! | `g` group                     | last id delivered, entries read            |
+//! | `c` (group) consumer          | when it was seen, when it last got entries |
+//! | `p` (group) id                | when delivered, how often, to whom         |
+//! | `o` (group) (consumer) id     | nothing                                    |
+//!
+//! A name in brackets follows its length. So whatever is counted or listed has a prefix of its own.
+//!
+//! Invariants: each `p` has one `o`, that of its consumer, and each `o` its `p`.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::id::Id;
+use super::stream::{Stream, first, take_number};
+use crate::args::quoted;
+use crate::db::Db;
+use crate::fault::{Fault, Result, damaged};
+use crate::value::tree::Tree;
+
+/// Stored for a count or a time that there is not.
+const NONE: i64 = -1;
+
+pub(super) struct Group {
+    pub(super) name: Bytes,
+    /// It reads on after this.
+    pub(super) last: Id,
+    /// How many of the entries that were ever added it has passed, if that is known.
+    pub(super) read: Option<i64>,
+}
+
+pub(super) struct Consumer {
+    pub(super) name: Bytes,
+    pub(super) seen: i64,
+    pub(super) active: Option<i64>,
+}
+
+/// An entry that was delivered and not acknowledged.
+pub(super) struct Pending {
+    pub(super) id: Id,
+    pub(super) consumer: Bytes,
+    pub(super) delivered: i64,
+    pub(super) deliveries: i64,
+}
+
+/// The time as groups keep it.
+pub(super) fn now(db: &Db) -> i64 {
+    db.now().try_into().unwrap_or(i64::MAX)
+}
+
+/// A stream with one of its groups; `whose` ends the error if either is missing.
+pub(super) fn open<'a>(db: &'a mut Db, key: &Bytes, name: &Bytes, whose: &str) -> Result<(Stream<'a>, Group)> {
+    let missing = || format!("NOGROUP No such key '{}' or consumer group '{}'{whose}", quoted(key), quoted(name));
+    let mut stream = Stream::open(db, key)?.ok_or_else(missing)?;
+    let group = stream.group(name)?.ok_or_else(missing)?;
+    Ok((stream, group))
+}
+
+pub(super) fn no_group(key: &Bytes, name: &Bytes) -> Fault {
+    format!("NOGROUP No such consumer group '{}' for key name '{}'", quoted(name), quoted(key)).into()
+}
+
+fn key(sort: u8, names: &[&[u8]], rest: &[u8]) -> Bytes {
+    let mut key = vec![sort];
+    for name in names {
+        prost::encoding::encode_varint(name.len() as u64, &mut key);
+        key.extend_from_slice(name);
+    }
+    key.extend_from_slice(rest);
+    key.into()
+}
+
+/// The positions of the keys that begin so.
+fn below(index: &mut Tree, prefix: &[u8]) -> Result<Range<u64>> {
+    let mut end = prefix.to_vec();
+    while end.pop_if(|byte| *byte == u8::MAX).is_some() {}
+    *end.last_mut().ok_or_else(damaged)? += 1;
+    let start = index.rank(prefix)?;
+    Ok(start..index.rank(&end)?.max(start))
+}
+
+fn known(number: i64) -> Option<i64> {
+    (number != NONE).then_some(number)
+}
+
+impl Group {
+    fn decode(name: Bytes, mut value: Bytes) -> Result<Self> {
+        Ok(Self { name, last: Id::take(&mut value)?, read: known(take_number(&mut value)?) })
+    }
+
+    /// Of an entry that is pending for one consumer, or for any; without an id, the prefix of all such.
+    fn pending_key(&self, consumer: Option<&Bytes>, id: &[u8]) -> Bytes {
+        consumer.map_or_else(|| key(b'p', &[&self.name], id), |consumer| key(b'o', &[&self.name, consumer], id))
+    }
+}
+
+impl Consumer {
+    fn decode(name: Bytes, mut value: Bytes) -> Result<Self> {
+        Ok(Self { name, seen: take_number(&mut value)?, active: known(take_number(&mut value)?) })
+    }
+}
+
+impl Pending {
+    fn decode(id: Id, mut value: Bytes) -> Result<Self> {
+        Ok(Self { id, delivered: take_number(&mut value)?, deliveries: take_number(&mut value)?, consumer: value })
+    }
+
+    /// The clock of another leader may have been ahead.
+    pub(super) fn idle(&self, now: i64) -> i64 {
+        now.saturating_sub(self.delivered).max(0)
+    }
+}
+
+impl Stream<'_> {
+    pub(super) fn group(&mut self, name: &Bytes) -> Result<Option<Group>> {
+        self.trees.index.get(&key(b'g', &[], name))?.map(|value| Group::decode(name.clone(), value)).transpose()
+    }
+
+    pub(super) fn groups(&mut self) -> Result<Vec<Group>> {
+        self.named(b"g", Group::decode)
+    }
+
+    pub(super) fn count_groups(&mut self) -> Result<u64> {
+        below(&mut self.trees.index, b"g").map(|all| all.end - all.start)
+    }
+
+    pub(super) fn put_group(&mut self, group: &Group) -> Result<()> {
+        let value = [&group.last.key()[..], &group.read.unwrap_or(NONE).to_be_bytes()].concat();
+        self.trees.index.put(key(b'g', &[], &group.name), value.into()).map(drop)
+    }
+
+    /// Whether there was one.
+    pub(super) fn remove_group(&mut self, name: &Bytes) -> Result<bool> {
+        for sort in *b"cpo" {
+            let all = below(&mut self.trees.index, &key(sort, &[name], b""))?;
+            self.trees.index.remove_range(all)?;
+        }
+        Ok(self.trees.index.remove(&key(b'g', &[], name))?.is_some())
+    }
+
+    /// How many entries a group has still to read, if that is known.
+    pub(super) fn lag(&mut self, group: &Group) -> Result<Option<i64>> {
+        let is_counted = self.added != 0 && group.read.is_some() && !self.has_gap_from(group.last)?;
+        let read = if is_counted { group.read } else { self.added_through(group.last)? };
+        Ok(read.map(|read| self.added.saturating_sub(read)))
+    }
+
+    pub(super) fn consumers(&mut self, group: &Group) -> Result<Vec<Consumer>> {
+        self.named(&key(b'c', &[&group.name], b""), Consumer::decode)
+    }
+
+    pub(super) fn count_consumers(&mut self, group: &Group) -> Result<u64> {
+        below(&mut self.trees.index, &key(b'c', &[&group.name], b"")).map(|all| all.end - all.start)
+    }
+
+    /// Makes a consumer if it is new, and tells so. One that is known is changed only if it got entries: a write wakes all who wait.
+    pub(super) fn meet(&mut self, group: &Group, name: &Bytes, now: i64, got_entries: bool) -> Result<bool> {
+        let key = key(b'c', &[&group.name], name);
+        let is_new = self.trees.index.get(&key)?.is_none();
+        if is_new || got_entries {
+            let times = [now, if got_entries { now } else { NONE }];
+            self.trees.index.put(key, times.map(i64::to_be_bytes).concat().into())?;
+        }
+        Ok(is_new)
+    }
+
+    /// How many entries were pending for it; None if there was no such consumer.
+    pub(super) fn remove_consumer(&mut self, group: &Group, name: &Bytes) -> Result<Option<usize>> {
+        let own = self.pending_between(group, Some(name), Id::MIN, Id::MAX)?;
+        let own = self.pending_at(group, own)?;
+        own.iter().try_for_each(|pending| self.remove_pending(group, pending.id).map(drop))?;
+        Ok(self.trees.index.remove(&key(b'c', &[&group.name], name))?.map(|_| own.len()))
+    }
+
+    pub(super) fn pending(&mut self, group: &Group, id: Id) -> Result<Option<Pending>> {
+        self.trees.index.get(&group.pending_key(None, &id.key()))?.map(|value| Pending::decode(id, value)).transpose()
+    }
+
+    /// The positions of what is pending from one id through another, for one consumer or for any.
+    pub(super) fn pending_between(
+        &mut self,
+        group: &Group,
+        of: Option<&Bytes>,
+        start: Id,
+        end: Id,
+    ) -> Result<Range<u64>> {
+        let from = self.trees.index.rank(&group.pending_key(of, &start.key()))?;
+        let to = self.trees.index.rank(&group.pending_key(of, &[&end.key()[..], &[0]].concat()))?;
+        Ok(from..to.max(from))
+    }
+
+    /// What is at positions that [`Self::pending_between`] gave.
+    pub(super) fn pending_at(&mut self, group: &Group, positions: Range<u64>) -> Result<Vec<Pending>> {
+        let found = self.trees.index.range(positions)?;
+        let decode = |(key, value): (Bytes, Bytes)| match (Id::of_key(&key)?, value.is_empty()) {
+            (id, true) => self.pending(group, id)?.ok_or_else(damaged),
+            (id, false) => Pending::decode(id, value),
+        };
+        found.into_iter().map(decode).collect()
+    }
+
+    /// At most so many, from an id on.
+    pub(super) fn pending_from(
+        &mut self,
+        group: &Group,
+        of: Option<&Bytes>,
+        start: Id,
+        count: u64,
+    ) -> Result<Vec<Pending>> {
+        let positions = self.pending_between(group, of, start, Id::MAX)?;
+        self.pending_at(group, first(positions, count))
+    }
+
+    pub(super) fn count_pending(&mut self, group: &Group, of: Option<&Bytes>) -> Result<u64> {
+        self.pending_between(group, of, Id::MIN, Id::MAX).map(|all| all.end - all.start)
+    }
+
+    /// Takes it from whoever had it.
+    pub(super) fn put_pending(&mut self, group: &Group, pending: &Pending) -> Result<()> {
+        let (index, id) = (&mut self.trees.index, pending.id.key());
+        let value =
+            [&pending.delivered.to_be_bytes()[..], &pending.deliveries.to_be_bytes(), &pending.consumer].concat();
+        if let Some(before) = index.put(group.pending_key(None, &id), value.into())? {
+            let before = Pending::decode(pending.id, before)?;
+            if before.consumer == pending.consumer {
+                return Ok(());
+            }
+            index.remove(&group.pending_key(Some(&before.consumer), &id))?;
+        }
+        index.put(group.pending_key(Some(&pending.consumer), &id), Bytes::new()).map(drop)
+    }
+
+    /// Whether it was pending.
+    pub(super) fn remove_pending(&mut self, group: &Group, id: Id) -> Result<bool> {
+        let Some(before) = self.trees.index.remove(&group.pending_key(None, &id.key()))? else { return Ok(false) };
+        self.trees.index.remove(&group.pending_key(Some(&Pending::decode(id, before)?.consumer), &id.key()))?;
+        Ok(true)
+    }
+
+    /// All whose key is this prefix and a name.
+    fn named<T>(&mut self, prefix: &[u8], decode: fn(Bytes, Bytes) -> Result<T>) -> Result<Vec<T>> {
+        let all = below(&mut self.trees.index, prefix)?;
+        let one =
+            |(key, value): (Bytes, Bytes)| decode(key.slice_ref(key.strip_prefix(prefix).ok_or_else(damaged)?), value);
+        self.trees.index.range(all)?.into_iter().map(one).collect()
+    }
+}

@@ -1,0 +1,172 @@
+//! XREAD and XREADGROUP.
+//!
+//! Invariants: one that finds nothing changes nothing, but for making a consumer: a write would wake all who wait, who would write again.
+
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use super::entries::counted;
+use super::group::{self, Group, Pending, now};
+use super::id::Id;
+use super::stream::{Entry, Stream, shown};
+use crate::args::{Args, integer};
+use crate::db::Db;
+use crate::fault::{Fault, Result, SYNTAX, error};
+
+const WHOSE: &str = " in XREADGROUP with GROUP option";
+const LAST_IN_GROUP: Fault = error(
+    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
+);
+const NEW_WITHOUT_GROUP: Fault =
+    error("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.");
+
+#[derive(Default)]
+struct Request<'a> {
+    /// The group and the consumer.
+    reader: Option<(&'a Bytes, &'a Bytes)>,
+    count: u64,
+    timeout_ms: Option<u64>,
+    needs_no_ack: bool,
+    keys: &'a [Bytes],
+    ids: &'a [Bytes],
+}
+
+/// The first half of what follows STREAMS, which a group or a consumer may be called too.
+pub(super) fn keys(words: &[Bytes]) -> Vec<&Bytes> {
+    let mut args = Args::new("", words.get(1..).unwrap_or_default());
+    while !args.keyword("STREAMS") {
+        let skipped = if args.keyword("GROUP") { 2 } else { 1 };
+        if args.take_many(skipped).is_err() {
+            return Vec::new();
+        }
+    }
+    args.rest().iter().take(args.rest().len() / 2).collect()
+}
+
+impl<'a> Request<'a> {
+    fn parse(mut args: Args<'a>, now: i64) -> Result<Self> {
+        let (mut request, name) = (Self { count: u64::MAX, ..Self::default() }, args.name());
+        let in_group = |option| match name {
+            "xread" => {
+                Err(format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."))
+            }
+            _ => Ok(()),
+        };
+        while !(args.rest().len() > 1 && args.keyword("STREAMS")) {
+            if args.keyword("BLOCK") {
+                request.timeout_ms = Some(timeout(args.take()?, now)?);
+            } else if args.keyword("COUNT") {
+                request.count = args.integer()?.try_into().ok().filter(|count| *count > 0).unwrap_or(u64::MAX);
+            } else if args.keyword("GROUP") {
+                request.reader = Some((args.take()?, args.take()?));
+                in_group("GROUP")?;
+            } else if args.keyword("NOACK") {
+                request.needs_no_ack = true;
+                in_group("NOACK")?;
+            } else {
+                return Err(SYNTAX);
+            }
+        }
+        (request.keys, request.ids) = args.rest().split_at(args.rest().len() / 2);
+        if request.keys.len() != request.ids.len() {
+            let sign = if name == "xread" { '$' } else { '>' };
+            let needed = format!("for each stream key an ID or '{sign}' must be specified.");
+            return Err(format!("ERR Unbalanced '{name}' list of streams: {needed}").into());
+        }
+        if name != "xread" && request.reader.is_none() {
+            return Err(error("ERR Missing GROUP option for XREADGROUP"));
+        }
+        Ok(request)
+    }
+
+    /// After which id a stream is read; the greatest stands for `>`.
+    fn resolve(&self, db: &mut Db, key: &Bytes, id: &[u8]) -> Result<Id> {
+        let stream = match self.reader {
+            Some((group, _)) => Some(group::open(db, key, group, WHOSE)?.0),
+            None => Stream::open(db, key)?,
+        };
+        match (id, self.reader) {
+            (b"$", None) => Ok(stream.map_or(Id::MIN, |stream| stream.last)),
+            (b"$", Some(_)) => Err(LAST_IN_GROUP),
+            (b">", None) => Err(NEW_WITHOUT_GROUP),
+            (b">", Some(_)) => Ok(Id::MAX),
+            _ => Id::parse(id),
+        }
+    }
+
+    /// None if the stream has no part in the reply.
+    fn serve(&self, db: &mut Db, key: &Bytes, after: Id) -> Result<Option<Vec<Entry>>> {
+        let Some((name, consumer)) = self.reader else {
+            let entries = Stream::open(db, key)?.map(|mut stream| stream.after(after, self.count)).transpose()?;
+            return Ok(entries.filter(|entries| !entries.is_empty()));
+        };
+        let now = now(db);
+        let (mut stream, mut group) = group::open(db, key, name, WHOSE)?;
+        let entries = match after.next() {
+            Some(start) => self.deliver_again(&mut stream, &group, start, now)?,
+            None => self.deliver(&mut stream, &mut group, consumer, now)?,
+        };
+        let is_new = stream.meet(&group, consumer, now, !entries.is_empty())?;
+        counted(db, is_new.into(), "xgroup-createconsumer", key);
+        Ok(Some(entries).filter(|entries| after != Id::MAX || !entries.is_empty()))
+    }
+
+    fn deliver(&self, stream: &mut Stream<'_>, group: &mut Group, consumer: &Bytes, now: i64) -> Result<Vec<Entry>> {
+        let entries = stream.after(group.last, self.count)?;
+        for &(id, _) in &entries {
+            group.last = id;
+            group.read = match group.read {
+                Some(read) if !stream.has_gap_from(id)? => Some(read.saturating_add(1)),
+                Some(_) | None => stream.added_through(id)?,
+            };
+            if !self.needs_no_ack {
+                stream
+                    .put_pending(group, &Pending { id, consumer: consumer.clone(), delivered: now, deliveries: 1 })?;
+            }
+        }
+        stream.put_group(group)?;
+        Ok(entries)
+    }
+
+    fn deliver_again(&self, stream: &mut Stream<'_>, group: &Group, start: Id, now: i64) -> Result<Vec<Entry>> {
+        let own = stream.pending_from(group, self.reader.map(|(_, consumer)| consumer), start, self.count)?;
+        let again = |pending: Pending| {
+            let (entry, deliveries) = (stream.get(pending.id)?, pending.deliveries.saturating_add(1));
+            if entry.1.is_some() {
+                stream.put_pending(group, &Pending { delivered: now, deliveries, ..pending })?;
+            }
+            Ok(entry)
+        };
+        own.into_iter().map(again).collect()
+    }
+}
+
+fn timeout(text: &[u8], now: i64) -> Result<u64> {
+    let ms = integer(text).ok_or(error("ERR timeout is not an integer or out of range"))?;
+    ms.checked_add(now).ok_or(error("ERR timeout is out of range"))?;
+    ms.try_into().map_err(|_| error("ERR timeout is negative"))
+}
+
+pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    let request = Request::parse(args, now(db))?;
+    let ids = request.keys.iter().zip(request.ids).map(|(key, id)| request.resolve(db, key, id));
+    let (ids, mut found) = (ids.collect::<Result<Vec<_>>>()?, Vec::new());
+    for (key, after) in request.keys.iter().zip(&ids) {
+        if let Some(entries) = request.serve(db, key, *after)? {
+            db.hold(entries.len() * size_of::<Reply>())?;
+            found.push((key.clone().into(), Reply::Array(shown(db, entries)?)));
+        }
+    }
+    if !found.is_empty() {
+        return Ok(Reply::NestedMap(found));
+    }
+    if let Some(timeout_ms) = request.timeout_ms {
+        // `$` means what it meant at first: else the entry that ends the wait would be passed over.
+        let retry = request.ids.iter().any(|id| id == "$").then(|| {
+            let before = args.rest().iter().take(args.rest().len() - ids.len()).cloned();
+            ["XREAD".into()].into_iter().chain(before).chain(ids.iter().map(|id| id.to_string().into())).collect()
+        });
+        db.wait(request.keys, timeout_ms, false, retry);
+    }
+    Ok(Reply::NullArray)
+}

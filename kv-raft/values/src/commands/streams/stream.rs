@@ -1,0 +1,135 @@
+//! A stream's entries and its summary: `main` maps an id to the fields and values, each after its length.
+
+use std::ops::Range;
+
+use bytes::{Buf as _, Bytes};
+use kv_resp::Reply;
+use prost::encoding::{decode_varint, encode_varint};
+
+use super::id::Id;
+use crate::db::Db;
+use crate::fault::{Result, damaged};
+use crate::value::{Collection, Kind};
+
+/// An id with its packed fields; without them if it is pending and was deleted.
+pub(super) type Entry = (Id, Option<Bytes>);
+
+pub(super) struct Stream<'a> {
+    pub(super) trees: &'a mut Collection,
+    /// New entries have greater ids.
+    pub(super) last: Id,
+    /// The greatest that XDEL took.
+    pub(super) deleted: Id,
+    /// How many entries it ever had.
+    pub(super) added: i64,
+}
+
+impl<'a> Stream<'a> {
+    pub(super) fn open(db: &'a mut Db, key: &Bytes) -> Result<Option<Self>> {
+        db.collection(key, Kind::Stream)?.map(Self::of).transpose()
+    }
+
+    pub(super) fn open_or_new(db: &'a mut Db, key: &Bytes) -> Result<Self> {
+        Self::of(db.collection_or_new(key, Kind::Stream)?)
+    }
+
+    fn of(trees: &'a mut Collection) -> Result<Self> {
+        let summary = &mut trees.summary().clone();
+        if summary.is_empty() {
+            return Ok(Self { trees, last: Id::MIN, deleted: Id::MIN, added: 0 });
+        }
+        Ok(Self { trees, last: Id::take(summary)?, deleted: Id::take(summary)?, added: take_number(summary)? })
+    }
+
+    /// Stores `last`, `deleted` and `added`.
+    pub(super) fn save(&mut self) {
+        self.trees.set_summary([&self.last.key()[..], &self.deleted.key(), &self.added.to_be_bytes()].concat().into());
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.trees.main.len()
+    }
+
+    pub(super) fn append(&mut self, id: Id, fields: &[Bytes]) -> Result<()> {
+        let mut packed = Vec::with_capacity(fields.iter().map(|field| field.len() + 2).sum());
+        for field in fields {
+            encode_varint(field.len() as u64, &mut packed);
+            packed.extend_from_slice(field);
+        }
+        self.trees.main.put(id.key().to_vec().into(), packed.into())?;
+        (self.last, self.added) = (id, self.added.saturating_add(1));
+        self.save();
+        Ok(())
+    }
+
+    pub(super) fn get(&mut self, id: Id) -> Result<Entry> {
+        Ok((id, self.trees.main.get(&id.key())?))
+    }
+
+    /// The positions of the entries from one id through another.
+    pub(super) fn between(&mut self, start: Id, end: Id) -> Result<Range<u64>> {
+        let from = self.trees.main.rank(&start.key())?;
+        let to = end.next().map_or(Ok(self.len()), |next| self.trees.main.rank(&next.key()))?;
+        Ok(from..to.max(from))
+    }
+
+    pub(super) fn at(&mut self, positions: Range<u64>) -> Result<Vec<Entry>> {
+        self.trees
+            .main
+            .range(positions)?
+            .into_iter()
+            .map(|(key, packed)| Ok((Id::of_key(&key)?, Some(packed))))
+            .collect()
+    }
+
+    /// At most so many of those with a greater id.
+    pub(super) fn after(&mut self, id: Id, count: u64) -> Result<Vec<Entry>> {
+        let Some(start) = id.next().filter(|_| id < self.last) else { return Ok(Vec::new()) };
+        let positions = self.between(start, Id::MAX)?;
+        self.at(first(positions, count))
+    }
+
+    /// The id at a position; the least of all if there is no entry.
+    pub(super) fn id_at(&mut self, position: u64) -> Result<Id> {
+        self.trees.main.at(position)?.map_or(Ok(Id::MIN), |(key, _)| Id::of_key(&key))
+    }
+
+    /// Whether XDEL may have left a gap at this id or after it.
+    pub(super) fn has_gap_from(&mut self, id: Id) -> Result<bool> {
+        Ok(self.len() > 0 && self.deleted != Id::MIN && id <= self.deleted && self.id_at(0)? <= self.deleted)
+    }
+
+    /// How many entries were ever added up to this id, if the summary tells.
+    pub(super) fn added_through(&mut self, id: Id) -> Result<Option<i64>> {
+        if self.added == 0 || id == self.last || (self.len() == 0 && id < self.last) {
+            return Ok(Some(self.added));
+        }
+        let oldest = self.id_at(0)?;
+        let is_known = id < self.last && id <= oldest && (self.deleted == Id::MIN || self.deleted < oldest);
+        Ok(is_known.then(|| self.added.saturating_sub_unsigned(self.len()).saturating_add((id == oldest).into())))
+    }
+}
+
+/// At most so many of these positions.
+pub(super) fn first(positions: Range<u64>, count: u64) -> Range<u64> {
+    positions.start..positions.end.min(positions.start.saturating_add(count))
+}
+
+pub(super) fn take_number(bytes: &mut Bytes) -> Result<i64> {
+    bytes.try_get_i64().map_err(|_| damaged())
+}
+
+/// Each as its id and its fields. They are counted as held, since a command may name one many times.
+pub(super) fn shown(db: &Db, entries: Vec<Entry>) -> Result<Vec<Reply>> {
+    let show = |(id, packed): Entry| {
+        let Some(mut packed) = packed else { return Ok(Reply::Array(vec![id.into(), Reply::NullArray])) };
+        let (mut fields, bytes) = (Vec::new(), packed.len());
+        while !packed.is_empty() {
+            let length = decode_varint(&mut packed).ok().filter(|length| *length <= packed.len() as u64);
+            fields.push(Reply::Bulk(packed.split_to(length.ok_or_else(damaged)? as usize)));
+        }
+        db.hold(bytes + (fields.len() + 3) * size_of::<Reply>())?;
+        Ok(Reply::Array(vec![id.into(), Reply::Array(fields)]))
+    };
+    entries.into_iter().map(show).collect()
+}

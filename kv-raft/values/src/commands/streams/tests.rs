@@ -1,0 +1,99 @@
+//! What a comparison with Redis 7.0 does not show: the clock, waiting, notifications, and what 7.2 added.
+
+use kv_resp::Reply;
+
+use crate::commands::find;
+use crate::memory::{Memory, job};
+use crate::round::{Answer, Context};
+
+fn at(memory: &Memory, now: u64, line: &str) -> Answer {
+    memory.execute(job(&[line]), &Context { now, notifications: "Et".to_owned(), ..Context::default() })
+}
+
+fn with_group() -> Memory {
+    let memory = Memory::default();
+    assert_eq!(memory.run("XGROUP CREATE s g $ MKSTREAM"), Reply::OK);
+    memory
+}
+
+#[test]
+fn ids_follow_the_clock_and_never_go_back() {
+    let memory = Memory::default();
+    let ids = [5, 5, 3, 9].map(|now| at(&memory, now, "XADD s * a b").reply);
+    assert_eq!(ids, ["5-0", "5-1", "5-2", "9-0"].map(Reply::from));
+}
+
+#[test]
+fn rough_trimming_heeds_its_limit() {
+    let memory = Memory::default();
+    (0..10).for_each(|_| drop(memory.run("XADD s * a b")));
+    let trimmed = ["XTRIM s MAXLEN ~ 2 LIMIT 3", "XTRIM s MAXLEN ~ 2 LIMIT 0", "XTRIM s MINID ~ 2000"];
+    assert_eq!(trimmed.map(|line| memory.run(line)), [3, 5, 2].map(Reply::Integer));
+}
+
+#[test]
+fn a_wait_goes_on_from_what_was_last_when_it_began() {
+    let memory = Memory::default();
+    memory.run("XADD s 7-1 a b");
+    let wait = at(&memory, 1, "XREAD BLOCK 50 STREAMS s none $ $").wait.unwrap();
+    assert_eq!((wait.keys, wait.timeout_ms, wait.consumes), (vec!["s".into(), "none".into()], 50, false));
+    assert_eq!(wait.retry, job(&["XREAD BLOCK 50 STREAMS s none 7-1 0-0"]).commands.pop());
+}
+
+#[test]
+fn a_consumer_that_finds_nothing_writes_only_when_it_is_new() {
+    let memory = with_group();
+    let versions = [10, 20].map(|now| {
+        assert!(at(&memory, now, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >").wait.is_some());
+        memory.run("WATCH s")
+    });
+    assert_eq!(versions[0], versions[1]);
+    assert_eq!(memory.run("XGROUP CREATECONSUMER s g c"), Reply::Integer(0));
+}
+
+#[test]
+fn an_entry_is_claimed_once_it_was_idle_for_long_enough() {
+    let memory = with_group();
+    memory.run("XADD s 1-1 a b");
+    at(&memory, 100, "XREADGROUP GROUP g c STREAMS s >");
+    let claimed = [149, 150].map(|now| at(&memory, now, "XCLAIM s g d 50 1-1 JUSTID").reply);
+    assert_eq!(claimed, [Reply::Array(Vec::new()), Reply::array(["1-1"])]);
+    let pending = Reply::Array(vec!["1-1".into(), "d".into(), Reply::Integer(20), Reply::Integer(1)]);
+    assert_eq!(at(&memory, 170, "XPENDING s g IDLE 20 - + 5").reply, Reply::array([pending]));
+}
+
+#[test]
+fn a_consumer_that_never_got_an_entry_was_never_active() {
+    let memory = with_group();
+    at(&memory, 100, "XAUTOCLAIM s g c 0 -");
+    let [pending, idle, inactive] = [0, 30, -1].map(Reply::Integer);
+    let told = Reply::record([("name", "c".into()), ("pending", pending), ("idle", idle), ("inactive", inactive)]);
+    assert_eq!(at(&memory, 130, "XINFO CONSUMERS s g").reply, Reply::array([told]));
+}
+
+#[test]
+fn writes_tell_their_events() {
+    let memory = with_group();
+    for (line, events) in [
+        ("XADD s MAXLEN 0 1 a b", "xadd xtrim"),
+        ("XADD s 2 a b", "xadd"),
+        ("XREADGROUP GROUP g c STREAMS s >", "xgroup-createconsumer"),
+        ("XDEL s 2", "xdel"),
+        ("XDEL s 2", ""),
+        ("XSETID s 9", "xsetid"),
+        ("XGROUP SETID s g 0", "xgroup-setid"),
+        ("XGROUP DELCONSUMER s g c", "xgroup-delconsumer"),
+        ("XGROUP DESTROY s g", "xgroup-destroy"),
+        ("XGROUP CREATE s g 0", "xgroup-create"),
+    ] {
+        let told = at(&memory, 1, line).publications;
+        let told: Vec<_> = told.iter().map(|one| String::from_utf8_lossy(&one.channel[15..])).collect();
+        assert_eq!(told.join(" "), events, "{line}");
+    }
+}
+
+#[test]
+fn keys_are_found_whatever_a_group_is_called() {
+    let words = &job(&["XREADGROUP GROUP streams streams COUNT 1 STREAMS a b > >"]).commands[0].words;
+    assert_eq!(find(words).unwrap().keys.of(words), ["a", "b"]);
+}
