@@ -1,3 +1,129 @@
-//! To come.
+//! Hashes: a table of fields with values.
 
-pub(super) const COMMANDS: &[super::Command] = &[];
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use super::commands;
+use super::keys::{picking, scanning};
+use super::strings::{OVERFLOW, decimal};
+use crate::args::{Args, float, integer};
+use crate::db::Db;
+use crate::fault::{NOT_FLOAT, Result, error};
+use crate::spec::Keys;
+use crate::value::Kind;
+use crate::value::tree::Entry;
+
+commands! {
+    "hset" -4 Writes Keys::FIRST => set, "key field value [field value ...]", "Gives fields values, and counts those that are new.";
+    "hmset" -4 Writes Keys::FIRST => |db, args| set(db, args).map(|_| Reply::OK), "key field value [field value ...]", "Gives fields values.";
+    "hsetnx" 4 Writes Keys::FIRST => set_new, "key field value", "Gives a field a value, unless it has one.";
+    "hget" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.into()), "key field", "Tells the value of a field.";
+    "hmget" -3 Reads Keys::FIRST => get_all, "key field [field ...]", "Tells the values of several fields.";
+    "hexists" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.is_some().into()), "key field", "Tells whether a hash has a field.";
+    "hstrlen" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.map_or(0, |value| value.len()).into()), "key field", "Counts the bytes in the value of a field.";
+    "hdel" -3 Writes Keys::FIRST => remove, "key field [field ...]", "Removes fields.";
+    "hlen" 2 Reads Keys::FIRST => length, "key", "Counts the fields of a hash.";
+    "hgetall" 2 Reads Keys::FIRST => |db, args| Ok(Reply::Map(pairs(entries(db, args)?))), "key", "Tells all fields with their values.";
+    "hkeys" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(field, _)| field))), "key", "Tells all fields.";
+    "hvals" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(_, value)| value))), "key", "Tells all values.";
+    "hincrby" 4 Writes Keys::FIRST => add, "key field increment", "Adds to the whole number in a field.";
+    "hincrbyfloat" 4 Writes Keys::FIRST => add_float, "key field increment", "Adds to the number in a field, which may have a fraction.";
+    "hrandfield" -2 Reads Keys::FIRST => pick, "key [count [WITHVALUES]]", "Tells fields by chance; with a negative count one may come again.";
+    "hscan" -3 Reads Keys::FIRST => scan, "key cursor [MATCH pattern] [COUNT count]", "Tells some fields with their values, and the cursor to go on with.";
+}
+
+fn get(db: &mut Db, key: &Bytes, field: &Bytes) -> Result<Option<Bytes>> {
+    db.collection(key, Kind::Hash)?.map_or(Ok(None), |hash| hash.table().get(field))
+}
+
+fn put(db: &mut Db, key: &Bytes, (field, value): (&Bytes, Bytes), event: &str) -> Result<()> {
+    db.collection_or_new(key, Kind::Hash)?.table().put(field, value)?;
+    db.notify('h', event, key);
+    Ok(())
+}
+
+fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, pairs) = (args.take()?, args.pairs()?);
+    let mut table = db.collection_or_new(key, Kind::Hash)?.table();
+    let added = pairs.iter().map(|[field, value]| Ok(u64::from(table.put(field, value.clone())?.is_none())));
+    let added = added.sum::<Result<u64>>()?;
+    db.notify('h', "hset", key);
+    Ok(added.into())
+}
+
+fn set_new(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, field) = (args.take()?, args.take()?);
+    let is_new = get(db, key, field)?.is_none();
+    if is_new {
+        put(db, key, (field, args.take()?.clone()), "hset")?;
+    }
+    Ok(is_new.into())
+}
+
+fn get_all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    args.rest().iter().map(|field| Ok(get(db, key, field)?.into())).collect::<Result<_>>().map(Reply::Array)
+}
+
+fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let Some(hash) = db.collection(key, Kind::Hash)? else { return Ok(Reply::Integer(0)) };
+    let removed = args.rest().iter().map(|field| Ok(u64::from(hash.table().remove(field)?.is_some())));
+    let removed = removed.sum::<Result<u64>>()?;
+    if removed > 0 {
+        db.notify('h', "hdel", key);
+    }
+    Ok(removed.into())
+}
+
+fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    Ok(db.collection(args.take()?, Kind::Hash)?.map_or(0, |hash| hash.main.len()).into())
+}
+
+fn entries(db: &mut Db, mut args: Args<'_>) -> Result<Vec<Entry>> {
+    db.collection(args.take()?, Kind::Hash)?.map_or(Ok(Vec::new()), |hash| hash.table().all())
+}
+
+fn pairs(entries: Vec<Entry>) -> Vec<(Reply, Reply)> {
+    entries.into_iter().map(|(field, value)| (field.into(), value.into())).collect()
+}
+
+fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, field, more) = (args.take()?, args.take()?, args.integer()?);
+    let before = get(db, key, field)?.map_or(Some(0), |value| integer(&value));
+    let sum = before.ok_or(error("ERR hash value is not an integer"))?.checked_add(more).ok_or(OVERFLOW)?;
+    put(db, key, (field, sum.to_string().into()), "hincrby")?;
+    Ok(sum.into())
+}
+
+fn add_float(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, field, more) = (args.take()?, args.take()?, args.take()?);
+    if float(more).ok_or(NOT_FLOAT)?.is_infinite() {
+        return Err(error("ERR value is NaN or Infinity"));
+    }
+    let before = get(db, key, field)?.unwrap_or("0".into());
+    float(&before).ok_or(error("ERR hash value is not a float"))?;
+    let sum = decimal::sum(&before, more)?;
+    put(db, key, (field, sum.clone()), "hincrbyfloat")?;
+    Ok(sum.into())
+}
+
+fn pick(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    if args.is_empty() {
+        return Ok(picking::pick(db, key, Kind::Hash, -1)?.pop().map(|(field, _)| field).into());
+    }
+    let (count, with_values) = (picking::signed(&mut args)?, args.keyword("WITHVALUES"));
+    args.end()?;
+    if with_values && count.abs() > i64::MAX / 2 {
+        return Err(error("ERR value is out of range"));
+    }
+    let picked = picking::pick(db, key, Kind::Hash, count)?;
+    Ok(if with_values { Reply::Pairs(pairs(picked)) } else { Reply::array(picked.into_iter().map(|(field, _)| field)) })
+}
+
+fn scan(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    let (next, found) =
+        scanning::elements(db, args, Kind::Hash, |hash, cursor, count| hash.table().scan(cursor, count))?;
+    Ok(scanning::reply(next, found.into_iter().flat_map(<[Bytes; 2]>::from)))
+}

@@ -1,3 +1,153 @@
-//! To come.
+//! Keys, whatever they hold: deleting, renaming and finding them.
+//!
+//! Not here: when they end (expiry).
 
-pub(super) const COMMANDS: &[super::Command] = &[];
+mod object;
+pub(crate) mod picking;
+pub(crate) mod scanning;
+
+use bytes::Bytes;
+use kv_proto::slot::SLOTS;
+use kv_resp::Reply;
+use rand::seq::IndexedRandom as _;
+
+use self::scanning::{Options, Pattern};
+use super::commands;
+use crate::args::Args;
+use crate::db::Db;
+use crate::fault::{Fault, NO_KEY, Result, SYNTAX, error};
+use crate::spec::Keys;
+use crate::value::Kind;
+
+commands! {
+    "del" -2 Writes Keys::ALL => delete, "key [key ...]", "Deletes keys.";
+    "unlink" -2 Writes Keys::ALL => delete, "key [key ...]", "Deletes keys, as DEL does: both leave large values to be cleared later.";
+    "exists" -2 Reads Keys::ALL => count, "key [key ...]", "Counts those of these keys that exist.";
+    "touch" -2 Reads Keys::ALL => count, "key [key ...]", "Counts those of these keys that exist, as EXISTS does.";
+    "type" 2 Reads Keys::FIRST => kind, "key", "Tells what a key holds.";
+    "rename" 3 Writes Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK), "key newkey", "Gives a value another key, whatever that held.";
+    "renamenx" 3 Writes Keys::TWO => |db, args| rename(db, args, false).map(Reply::from), "key newkey", "Gives a value another key, unless that exists.";
+    "copy" -3 Writes Keys::TWO => copy, "source destination [DB destination-db] [REPLACE]", "Has another key of the database hold the same.";
+    "move" 3 Writes Keys::FIRST => |_, _| Err(OTHER_DATABASE), "key db", "Is refused: no transaction spans databases.";
+    "swapdb" 3 Writes Keys::None => |_, _| Err(OTHER_DATABASE), "index1 index2", "Is refused: no transaction spans databases.";
+    "keys" 2 Scans Keys::None => all, "pattern", "Tells all keys that fit a pattern.";
+    "scan" -2 Scans Keys::None => scan, "cursor [MATCH pattern] [COUNT count] [TYPE type]", "Tells some keys, and the cursor to go on with.";
+    "randomkey" 1 Scans Keys::None => any, "", "Tells a key by chance.";
+    "object|encoding" 3 Reads Keys::Range(2, 2, 1) => object::encoding, "key", "Tells how Redis would keep a value of this size.";
+    "object|refcount" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 1_i64).into()), "key", "Tells 1 of a key that exists: no value is shared.";
+    "object|idletime" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 0_i64).into()), "key", "Tells 0 of a key that exists: reads are not recorded.";
+    "object|freq" 3 Reads Keys::Range(2, 2, 1) => object::frequency, "key", "Is refused for a key that exists: reads are not counted.";
+    "object|help" 2 None Keys::None => help, "", "Lists the subcommands of OBJECT.";
+    "memory|usage" -3 Reads Keys::Range(2, 2, 1) => object::usage, "key [SAMPLES count]", "Estimates the bytes of a key and its value.";
+}
+
+const OTHER_DATABASE: Fault =
+    error("ERR no transaction spans databases: read the key in one of them and write it in the other");
+
+/// A scan by type reads the head of each key, and one round must hold them if all are the longest strings.
+const TYPED_KEYS_MAX: usize = 200;
+/// RANDOMKEY chooses among so many neighbours, so that a key after many empty slots is not favoured much.
+const CANDIDATES: usize = 16;
+
+fn delete(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    let mut count = 0_u64;
+    for key in args.rest() {
+        if db.delete(key)? {
+            db.notify('g', "del", key);
+            count += 1;
+        }
+    }
+    Ok(count.into())
+}
+
+fn count(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    args.rest().iter().map(|key| Ok(u64::from(db.kind(key)?.is_some()))).sum::<Result<u64>>().map(Reply::from)
+}
+
+fn kind(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    Ok(Reply::Status(db.kind(args.take()?)?.map_or("none", Kind::name).into()))
+}
+
+/// Whether it was done.
+fn rename(db: &mut Db, mut args: Args<'_>, replaces: bool) -> Result<bool> {
+    let (from, to) = (args.take()?, args.take()?);
+    db.kind(from)?.ok_or(NO_KEY)?;
+    if from == to || (!replaces && db.kind(to)?.is_some()) {
+        return Ok(false);
+    }
+    db.rename(from, to)?;
+    db.notify('g', "rename_from", from);
+    db.notify('g', "rename_to", to);
+    Ok(true)
+}
+
+fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (from, to, mut replaces) = (args.take()?, args.take()?, false);
+    while !args.is_empty() {
+        if args.keyword("REPLACE") {
+            replaces = true;
+        } else if !args.keyword("DB") {
+            return Err(SYNTAX);
+        } else if u32::try_from(args.integer()?).map_err(|_| error("ERR DB index is out of range"))? != db.database() {
+            return Err(OTHER_DATABASE);
+        }
+    }
+    if from == to {
+        return Err(error("ERR source and destination objects are the same"));
+    }
+    if db.kind(from)?.is_none() || (!replaces && db.kind(to)?.is_some()) {
+        return Ok(false.into());
+    }
+    db.copy(from, to)?;
+    db.notify('g', "copy_to", to);
+    Ok(true.into())
+}
+
+fn all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let pattern = Pattern::new(args.take()?);
+    let (_, keys) = db.scan(0, &pattern.prefix(), usize::MAX)?;
+    Ok(Reply::array(pattern.select(keys, |key| key)?))
+}
+
+fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let cursor = scanning::cursor(args.take()?)?;
+    let Options { pattern, count, kind } = Options::parse(args, true)?;
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    let (next, keys) = db.scan(cursor, &pattern.prefix(), kind.map_or(count, |_| count.min(TYPED_KEYS_MAX)))?;
+    let mut found = Vec::new();
+    for key in pattern.select(keys, |key| key)? {
+        if kind.map_or(Ok(true), |wanted| is_of(db, &key, wanted))? {
+            found.push(key);
+        }
+    }
+    Ok(scanning::reply(next.into(), found))
+}
+
+fn is_of(db: &mut Db, key: &Bytes, wanted: &[u8]) -> Result<bool> {
+    Ok(db.kind(key)?.is_some_and(|kind| wanted.eq_ignore_ascii_case(kind.name().as_bytes())))
+}
+
+fn any(db: &mut Db, _: Args<'_>) -> Result<Reply> {
+    let mut found = Vec::new();
+    for first in [rand::random_range(0..SLOTS), 0] {
+        let mut from = Some(first);
+        while let Some(slot) = from.filter(|_| found.len() < CANDIDATES) {
+            let (next, keys) = db.scan(slot.into(), b"", CANDIDATES)?;
+            found.extend(keys);
+            from = Some(next).filter(|next| *next != 0);
+        }
+    }
+    Ok(found.choose(&mut rand::rng()).cloned().into())
+}
+
+fn help(_: &mut Db, _: Args<'_>) -> Result<Reply> {
+    let known = COMMANDS.iter().filter_map(|(spec, _)| Some((spec.name.strip_prefix("object|")?, spec)));
+    let lines = known.flat_map(|(name, spec)| {
+        [format!("{} {}", name.to_uppercase(), spec.syntax).trim_end().to_owned(), format!("    {}", spec.summary)]
+    });
+    let lines = ["OBJECT takes one of these:".to_owned()].into_iter().chain(lines);
+    Ok(Reply::array(lines.map(|line| Reply::Status(line.into()))))
+}
+
+#[cfg(test)]
+mod tests;

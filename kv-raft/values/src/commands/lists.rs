@@ -1,3 +1,183 @@
-//! To come.
+//! Lists: the entries of `main` by position, each with an empty key and its element as the value.
 
-pub(super) const COMMANDS: &[super::Command] = &[];
+mod ends;
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use self::ends::End::{self, Left, Right};
+use super::commands;
+use super::keys::picking::signed;
+use crate::args::{Args, positions};
+use crate::db::Db;
+use crate::fault::{NO_KEY, Result, SYNTAX, error};
+use crate::spec::Keys;
+use crate::value::Kind;
+use crate::value::tree::Tree;
+
+commands! {
+    "lpush" -3 Writes Keys::FIRST => |db, args| ends::push(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, one after the other.";
+    "rpush" -3 Writes Keys::FIRST => |db, args| ends::push(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list.";
+    "lpushx" -3 Writes Keys::FIRST => |db, args| ends::push_if_there(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, if that exists.";
+    "rpushx" -3 Writes Keys::FIRST => |db, args| ends::push_if_there(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list, if that exists.";
+    "lpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Left), "key [count]", "Takes elements from the head of a list.";
+    "rpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Right), "key [count]", "Takes elements from the tail of a list.";
+    "blpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Left), "key [key ...] timeout", "Takes the head of the first list that exists, or waits for one.";
+    "brpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Right), "key [key ...] timeout", "Takes the tail of the first list that exists, or waits for one.";
+    "lmpop" -4 Writes Keys::Counted { before: 0, at: 1 } => |db, args| ends::pop_many(db, args, None), "numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Takes elements from the first list that exists.";
+    "blmpop" -5 BlocksToWrite Keys::Counted { before: 0, at: 2 } => ends::pop_many_or_wait, "timeout numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Takes elements from the first list that exists, or waits for one.";
+    "lmove" 5 Writes Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT>", "Moves an element from an end of one list to an end of another.";
+    "blmove" 6 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT> timeout", "Moves an element from one list to another, or waits for one.";
+    "rpoplpush" 3 Writes Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))), "source destination", "Moves the tail of one list to the head of another.";
+    "brpoplpush" 4 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))), "source destination timeout", "Moves the tail of one list to the head of another, or waits for one.";
+    "llen" 2 Reads Keys::FIRST => |db, mut args| Ok(list(db, args.take()?)?.map_or(0, |list| list.len()).into()), "key", "Counts the elements of a list.";
+    "lindex" 3 Reads Keys::FIRST => get, "key index", "Tells the element at a position.";
+    "lset" 4 Writes Keys::FIRST => set, "key index element", "Replaces the element at a position.";
+    "lrange" 4 Reads Keys::FIRST => range, "key start stop", "Tells the elements from one position through another.";
+    "ltrim" 4 Writes Keys::FIRST => trim, "key start stop", "Keeps only the elements from one position through another.";
+    "linsert" 5 Writes Keys::FIRST => insert, "key <BEFORE|AFTER> pivot element", "Adds an element beside the first one that equals another.";
+    "lrem" 4 Writes Keys::FIRST => remove, "key count element", "Removes so many equal elements: from the tail if negative, all if 0.";
+    "lpos" -3 Reads Keys::FIRST => find, "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", "Tells where an element stands in a list.";
+}
+
+/// A search reads so many elements at a time, so that it stops soon after what it seeks.
+const CHUNK: u64 = 64;
+
+fn list<'d>(db: &'d mut Db, key: &Bytes) -> Result<Option<&'d mut Tree>> {
+    Ok(db.collection(key, Kind::List)?.map(|list| &mut list.main))
+}
+
+/// -1 is the last one.
+fn position(list: &Tree, index: i64) -> Option<u64> {
+    u64::try_from(index).ok().or_else(|| list.len().checked_add_signed(index)).filter(|at| *at < list.len())
+}
+
+fn get(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let Some(list) = list(db, args.take()?)? else { return Ok(Reply::Null) };
+    let Some(at) = position(list, args.integer()?) else { return Ok(Reply::Null) };
+    Ok(list.at(at)?.map(|(_, element)| element).into())
+}
+
+fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let list = list(db, key)?.ok_or(NO_KEY)?;
+    let at = position(list, args.integer()?).ok_or(error("ERR index out of range"))?;
+    list.replace_at(at, (Bytes::new(), args.take()?.clone()))?;
+    db.notify('l', "lset", key);
+    Ok(Reply::OK)
+}
+
+fn range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
+    let Some(list) = list(db, key)? else { return Ok(Reply::Array(Vec::new())) };
+    Ok(Reply::array(list.range(positions(first, last, list.len()))?.into_iter().map(|(_, element)| element)))
+}
+
+fn trim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
+    let Some(list) = list(db, key)? else { return Ok(Reply::OK) };
+    let kept = positions(first, last, list.len());
+    list.remove_range(kept.end..list.len())?;
+    list.remove_range(0..kept.start)?;
+    db.notify('l', "ltrim", key);
+    Ok(Reply::OK)
+}
+
+/// Which equal elements are sought.
+#[derive(Clone, Copy)]
+struct Search {
+    from: End,
+    /// So many are passed over.
+    skipped: u64,
+    most: u64,
+    /// No more elements are looked at.
+    reach: u64,
+}
+
+impl Search {
+    const FIRST: Self = Self { from: Left, skipped: 0, most: 1, reach: u64::MAX };
+
+    /// Their positions, in the order in which they were met.
+    fn run(mut self, list: &mut Tree, element: &Bytes) -> Result<Vec<u64>> {
+        let (length, mut found) = (list.len(), Vec::new());
+        let reach = self.reach.min(length);
+        for near in (0..reach).step_by(CHUNK as usize) {
+            let chunk = self.from.positions(near..reach.min(near + CHUNK), length);
+            let entries = list.range(chunk.clone())?;
+            let mut equal: Vec<_> = chunk.zip(entries).filter(|(_, entry)| entry.1 == element).collect();
+            if self.from == Right {
+                equal.reverse();
+            }
+            if equal.into_iter().try_for_each(|(at, _)| self.meet(at, &mut found)).is_break() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    fn meet(&mut self, at: u64, found: &mut Vec<u64>) -> ControlFlow<()> {
+        match self.skipped.checked_sub(1) {
+            Some(fewer) => self.skipped = fewer,
+            None => found.push(at),
+        }
+        if found.len() as u64 >= self.most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+}
+
+/// Where a command takes a bound, 0 is none.
+fn bound(count: u64) -> u64 {
+    if count == 0 { u64::MAX } else { count }
+}
+
+fn insert(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, is_after) = (args.take()?, args.keyword("AFTER"));
+    if !is_after && !args.keyword("BEFORE") {
+        return Err(SYNTAX);
+    }
+    let Some(list) = list(db, key)? else { return Ok(Reply::Integer(0)) };
+    let Some(pivot) = Search::FIRST.run(list, args.take()?)?.pop() else { return Ok(Reply::Integer(-1)) };
+    list.insert_at(pivot + u64::from(is_after), (Bytes::new(), args.take()?.clone()))?;
+    let length = list.len();
+    db.notify('l', "linsert", key);
+    Ok(length.into())
+}
+
+fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, count) = (args.take()?, signed(&mut args)?);
+    let Some(list) = list(db, key)? else { return Ok(Reply::Integer(0)) };
+    let search = Search { from: End::of_sign(count), most: bound(count.unsigned_abs()), ..Search::FIRST };
+    let mut found = search.run(list, args.take()?)?;
+    found.sort_unstable();
+    // From the last on, so that the positions of the others stay.
+    for run in found.chunk_by(|one, next| one + 1 == *next).rev() {
+        run.first().map_or(Ok(()), |first| list.remove_range(*first..first + run.len() as u64))?;
+    }
+    if !found.is_empty() {
+        db.notify('l', "lrem", key);
+    }
+    Ok(found.len().into())
+}
+
+fn find(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    const ZERO: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use \
+                        negative to start from the end of the list";
+    let (key, element) = (args.take()?, args.take()?);
+    let (mut search, mut is_counted) = (Search::FIRST, false);
+    while !args.is_empty() {
+        if args.keyword("RANK") {
+            let rank = signed(&mut args)?;
+            (search.from, search.skipped) =
+                (End::of_sign(rank), rank.unsigned_abs().checked_sub(1).ok_or(error(ZERO))?);
+        } else if args.keyword("COUNT") {
+            (search.most, is_counted) = (bound(args.at_least(0, "ERR COUNT can't be negative")?), true);
+        } else if args.keyword("MAXLEN") {
+            search.reach = bound(args.at_least(0, "ERR MAXLEN can't be negative")?);
+        } else {
+            return Err(SYNTAX);
+        }
+    }
+    let mut found = list(db, key)?.map_or(Ok(Vec::new()), |list| search.run(list, element))?;
+    Ok(if is_counted { Reply::array(found) } else { found.pop().into() })
+}

@@ -1,3 +1,266 @@
-//! To come.
+//! Strings, and the numbers that they spell.
+//!
+//! Invariants: a command that only replaces a key does not read it, so it is no condition of its round.
+//!
+//! Not here: strings as bits (bits) and as counters of distinct elements (hyperloglog).
 
-pub(super) const COMMANDS: &[super::Command] = &[];
+mod common;
+pub(crate) mod decimal;
+
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use super::commands;
+use super::expiry::{Unit, expire_at, invalid_time, persist};
+use crate::args::{Args, integer};
+use crate::db::{Db, Expiry, STRING_BYTES_MAX};
+use crate::fault::{Fault, NOT_INTEGER, Result, SYNTAX, TOO_LONG, error};
+use crate::spec::Keys;
+use crate::value::{Kind, marking_bytes};
+
+commands! {
+    "get" 2 Reads Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Tells the string of a key.";
+    "set" -3 Writes Keys::FIRST => set, "key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]", "Has a key hold a string, whatever it held.";
+    "setnx" 3 Writes Keys::FIRST => set_all_new, "key value", "Has a key hold a string, unless it exists.";
+    "setex" 4 Writes Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS), "key seconds value", "Has a key hold a string for so many seconds.";
+    "psetex" 4 Writes Keys::FIRST => |db, args| set_for(db, args, Unit::MS), "key milliseconds value", "Has a key hold a string for so many milliseconds.";
+    "getset" 3 Writes Keys::FIRST => swap, "key value", "Replaces a string, and tells the one before.";
+    "getdel" 2 Writes Keys::FIRST => take, "key", "Tells a string, and deletes its key.";
+    "getex" -2 Writes Keys::FIRST => get_and_expire, "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]", "Tells a string, and changes when its key ends.";
+    "mget" -2 Reads Keys::ALL => get_all, "key [key ...]", "Tells the strings of several keys at one moment.";
+    "mset" -3 Writes Keys::Range(1, -1, 2) => set_all, "key value [key value ...]", "Has several keys hold strings, all at one moment.";
+    "msetnx" -3 Writes Keys::Range(1, -1, 2) => set_all_new, "key value [key value ...]", "Has several keys hold strings, unless one of them exists.";
+    "append" 3 Writes Keys::FIRST => append, "key value", "Adds bytes to the end of a string.";
+    "strlen" 2 Reads Keys::FIRST => length, "key", "Counts the bytes of a string.";
+    "getrange" 4 Reads Keys::FIRST => get_range, "key start end", "Tells a part of a string.";
+    "substr" 4 Reads Keys::FIRST => get_range, "key start end", "Tells a part of a string, as GETRANGE does.";
+    "setrange" 4 Writes Keys::FIRST => set_range, "key offset value", "Overwrites a part of a string; a gap before it is filled with zeros.";
+    "incr" 2 Writes Keys::FIRST => |db, mut args| add(db, args.take()?, 1), "key", "Adds one to a whole number.";
+    "decr" 2 Writes Keys::FIRST => |db, mut args| add(db, args.take()?, -1), "key", "Takes one from a whole number.";
+    "incrby" 3 Writes Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?), "key increment", "Adds to a whole number.";
+    "decrby" 3 Writes Keys::FIRST => subtract, "key decrement", "Takes from a whole number.";
+    "incrbyfloat" 3 Writes Keys::FIRST => add_float, "key increment", "Adds to a number that may have a fraction.";
+    "lcs" -3 Reads Keys::TWO => common::subsequence, "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", "Finds the longest subsequence that two strings share.";
+}
+
+/// Of a sum that 64 bits do not hold.
+pub(crate) const OVERFLOW: Fault = error("ERR increment or decrement would overflow");
+
+const UNITS: [(&str, Unit); 4] =
+    [("EX", Unit::SECONDS), ("PX", Unit::MS), ("EXAT", Unit::AT_SECONDS), ("PXAT", Unit::AT_MS)];
+
+/// What the options of SET and GETEX say about when a key ends. One may be repeated, but no two go together.
+#[derive(Clone, Copy)]
+enum Life<'a> {
+    Unsaid,
+    /// KEEPTTL or PERSIST: the one without a number that the command knows.
+    Flagged,
+    Timed(Unit, &'a Bytes),
+}
+
+impl<'a> Life<'a> {
+    /// With the next option, which must be one about time.
+    fn and_next(self, args: &mut Args<'a>, flag: &str) -> Result<Self> {
+        if args.keyword(flag) {
+            return if matches!(self, Self::Timed(..)) { Err(SYNTAX) } else { Ok(Self::Flagged) };
+        }
+        let (_, unit) = UNITS.into_iter().find(|(word, _)| args.keyword(word)).ok_or(SYNTAX)?;
+        match self {
+            Self::Flagged => Err(SYNTAX),
+            Self::Timed(before, _) if before != unit => Err(SYNTAX),
+            Self::Unsaid | Self::Timed(..) => Ok(Self::Timed(unit, args.take()?)),
+        }
+    }
+}
+
+/// Unlike EXPIRE, these commands take no time below 1.
+fn end_of(db: &Db, unit: Unit, time: &[u8], command: &str) -> Result<u64> {
+    let time = integer(time).ok_or(NOT_INTEGER)?;
+    let at = unit.moment(time, db.now()).filter(|_| time > 0);
+    at.map(i64::unsigned_abs).ok_or_else(|| invalid_time(command))
+}
+
+fn store(db: &mut Db, key: &Bytes, string: &Bytes, expiry: Expiry) -> Result<()> {
+    db.set_string(key, string.clone(), expiry)?;
+    db.notify('$', "set", key);
+    if matches!(expiry, Expiry::At(_)) {
+        db.notify('g', "expire", key);
+    }
+    Ok(())
+}
+
+fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, string) = (args.take()?, args.take()?);
+    let (mut must_exist, mut tells, mut life) = (None, false, Life::Unsaid);
+    while !args.is_empty() {
+        if must_exist != Some(true) && args.keyword("NX") {
+            must_exist = Some(false);
+        } else if must_exist != Some(false) && args.keyword("XX") {
+            must_exist = Some(true);
+        } else if args.keyword("GET") {
+            tells = true;
+        } else {
+            life = life.and_next(&mut args, "KEEPTTL")?;
+        }
+    }
+    let expiry = match life {
+        Life::Unsaid => Expiry::Never,
+        Life::Flagged => Expiry::Keep,
+        Life::Timed(unit, time) => Expiry::At(end_of(db, unit, time, args.name())?),
+    };
+    let before = if tells { db.string(key)? } else { None };
+    if must_exist.is_some() && must_exist != Some(db.kind(key)?.is_some()) {
+        return Ok(before.into());
+    }
+    store(db, key, string, expiry)?;
+    Ok(if tells { before.into() } else { Reply::OK })
+}
+
+fn set_for(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
+    let (key, at) = (args.take()?, end_of(db, unit, args.take()?, args.name())?);
+    store(db, key, args.take()?, Expiry::At(at))?;
+    Ok(Reply::OK)
+}
+
+fn swap(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let before = db.string(key)?;
+    store(db, key, args.take()?, Expiry::Never)?;
+    Ok(before.into())
+}
+
+fn take(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let string = db.string(key)?;
+    if db.delete(key)? {
+        db.notify('g', "del", key);
+    }
+    Ok(string.into())
+}
+
+fn get_and_expire(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, mut life) = (args.take()?, Life::Unsaid);
+    while !args.is_empty() {
+        life = life.and_next(&mut args, "PERSIST")?;
+    }
+    let Some(string) = db.string(key)? else { return Ok(Reply::Null) };
+    match life {
+        Life::Unsaid => {}
+        Life::Flagged => drop(persist(db, key)?),
+        Life::Timed(unit, time) => expire_at(db, key, end_of(db, unit, time, args.name())?)?,
+    }
+    Ok(string.into())
+}
+
+fn get_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    let get = |key| Ok(if db.kind(key)? == Some(Kind::String) { db.string(key)?.into() } else { Reply::Null });
+    args.rest().iter().map(get).collect::<Result<_>>().map(Reply::Array)
+}
+
+fn set_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    let pairs = args.pairs()?;
+    if pairs.iter().any(|[_, string]| string.len() + marking_bytes(string) > STRING_BYTES_MAX) {
+        return Err(TOO_LONG);
+    }
+    pairs.iter().try_for_each(|[key, string]| store(db, key, string, Expiry::Never))?;
+    Ok(Reply::OK)
+}
+
+fn set_all_new(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    for [key, _] in args.pairs()? {
+        if db.kind(key)?.is_some() {
+            return Ok(false.into());
+        }
+    }
+    set_all(db, args).map(|_| true.into())
+}
+
+/// Replaces a string by one that was made of it.
+fn change(db: &mut Db, key: &Bytes, string: Bytes, event: &str) -> Result<()> {
+    db.set_string(key, string, Expiry::Keep)?;
+    db.notify('$', event, key);
+    Ok(())
+}
+
+fn append(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, more) = (args.take()?, args.take()?);
+    let string = [&db.string(key)?.unwrap_or_default()[..], more].concat();
+    let length = string.len();
+    change(db, key, string.into(), "append")?;
+    Ok(length.into())
+}
+
+fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    Ok(db.string(args.take()?)?.map_or(0, |string| string.len()).into())
+}
+
+/// Unlike in a list, an end before the start of the string means its first byte.
+fn get_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
+    let string = db.string(key)?.unwrap_or_default();
+    let length = string.len() as i64;
+    let place = |index: i64| if index < 0 { (length + index).max(0) } else { index.min(length) };
+    let (start, end) = (place(first), (place(last) + 1).min(length));
+    let is_empty = start >= end || (last < first && first < 0);
+    Ok(if is_empty { Bytes::new() } else { string.slice(start as usize..end as usize) }.into())
+}
+
+fn set_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let offset = usize::try_from(args.integer()?).map_err(|_| error("ERR offset is out of range"))?;
+    let (part, before) = (args.take()?, db.string(key)?.unwrap_or_default());
+    if part.is_empty() {
+        return Ok(before.len().into());
+    }
+    let end = offset.checked_add(part.len()).filter(|end| *end <= STRING_BYTES_MAX).ok_or(TOO_LONG)?;
+    let (mut string, length) = (before.to_vec(), before.len().max(end));
+    string.resize(length, 0);
+    string.get_mut(offset..end).ok_or(TOO_LONG)?.copy_from_slice(part);
+    change(db, key, string.into(), "setrange")?;
+    Ok(length.into())
+}
+
+fn add(db: &mut Db, key: &Bytes, more: i64) -> Result<Reply> {
+    let before = db.string(key)?.map_or(Some(0), |string| integer(&string)).ok_or(NOT_INTEGER)?;
+    let sum = before.checked_add(more).ok_or(OVERFLOW)?;
+    change(db, key, sum.to_string().into(), "incrby")?;
+    Ok(sum.into())
+}
+
+fn subtract(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    add(db, args.take()?, args.integer()?.checked_neg().ok_or(error("ERR decrement would overflow"))?)
+}
+
+fn add_float(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let sum = decimal::sum(db.string(key)?.as_deref().unwrap_or(b"0"), args.take()?)?;
+    change(db, key, sum.clone(), "incrbyfloat")?;
+    Ok(sum.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+    use crate::memory::{Memory, job};
+    use crate::round::{Bundle, Context, evaluate};
+    use crate::rows::Rows;
+
+    #[test]
+    fn replacing_a_key_does_not_read_it() {
+        let rows: Rc<dyn Rows> = Rc::new(Memory::default());
+        let jobs = vec![job(&["SET a 1", "SET b 1 EX 5", "SETEX c 5 1", "MSET d 1 e 1"])];
+        let round = evaluate(&[Bundle { jobs, ..Bundle::default() }], &rows, &Context::default()).unwrap();
+        assert_eq!((round.batch.conditions.len(), round.batch.edits.len()), (0, 5));
+    }
+
+    #[test]
+    fn a_string_that_no_row_holds_is_refused_with_those_beside_it() {
+        let (memory, long) = (Memory::default(), "x".repeat(STRING_BYTES_MAX + 1));
+        for line in [format!("MSET a 1 b {long}"), format!("SETRANGE a {} x", i64::MAX), format!("APPEND a {long}")] {
+            assert!(matches!(memory.run(&line), Reply::Error(text) if text.contains("maximum allowed size")));
+        }
+        assert_eq!(memory.count(b""), 0);
+    }
+}

@@ -1,0 +1,82 @@
+//! What tools ask about how a value is kept. Redis has its own ways to keep them, so these answers go by what a value holds now.
+
+use kv_resp::Reply;
+
+use crate::args::{Args, integer};
+use crate::db::Db;
+use crate::fault::{Result, SYNTAX, damaged, error};
+use crate::value::tree::Tree;
+use crate::value::{Collection, Kind};
+
+/// Redis packs up to so many elements into one piece,
+const PACKED_MAX: u64 = 128;
+/// and so many members of a set if all are whole numbers.
+const NUMBERS_MAX: u64 = 512;
+/// An estimate looks at no more entries of a tree.
+const SAMPLES_MAX: u64 = 1024;
+/// About what a row and an entry take beside their keys and values.
+const OVERHEAD_BYTES: (u64, u64) = (32, 4);
+
+/// OBJECT ENCODING.
+pub(super) fn encoding(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let Some(kind) = db.kind(key)? else { return Ok(Reply::Null) };
+    if kind != Kind::String {
+        return Ok(of_collection(db.collection(key, kind)?.ok_or_else(damaged)?, kind)?.into());
+    }
+    let string = db.string(key)?.unwrap_or_default();
+    let text = if string.len() <= 44 { "embstr" } else { "raw" };
+    Ok(integer(&string).map_or(text, |_| "int").into())
+}
+
+fn of_collection(collection: &mut Collection, kind: Kind) -> Result<&'static str> {
+    let length = collection.main.len();
+    if kind == Kind::Set
+        && length <= NUMBERS_MAX
+        && collection.table().all()?.iter().all(|(member, _)| integer(member).is_some())
+    {
+        return Ok("intset");
+    }
+    Ok(match kind {
+        Kind::List if length > PACKED_MAX => "quicklist",
+        Kind::Hash | Kind::Set if !collection.table().is_small() => "hashtable",
+        Kind::SortedSet if !collection.table().is_small() => "skiplist",
+        Kind::List | Kind::Hash | Kind::Set | Kind::SortedSet => "listpack",
+        Kind::Stream | Kind::String => kind.name(),
+    })
+}
+
+/// OBJECT FREQ.
+pub(super) fn frequency(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let refusal = error("ERR An LFU maxmemory policy is not selected, access frequency not tracked.");
+    db.kind(args.take()?)?.map_or(Ok(Reply::Null), |_| Err(refusal))
+}
+
+/// MEMORY USAGE: of one replica, before compression.
+pub(super) fn usage(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, mut samples) = (args.take()?, 5);
+    while args.keyword("SAMPLES") {
+        samples = u64::try_from(args.integer()?).map_err(|_| SYNTAX)?;
+    }
+    args.end()?;
+    let samples = if samples == 0 { SAMPLES_MAX } else { samples.min(SAMPLES_MAX) };
+    let Some(kind) = db.kind(key)? else { return Ok(Reply::Null) };
+    let value = if kind == Kind::String {
+        db.string(key)?.map_or(0, |string| string.len() as u64)
+    } else {
+        let collection = db.collection(key, kind)?.ok_or_else(damaged)?;
+        estimate(&mut collection.main, samples)?.saturating_add(estimate(&mut collection.index, samples)?)
+    };
+    Ok(value.saturating_add(key.len() as u64 + OVERHEAD_BYTES.0).into())
+}
+
+/// From entries at even distances.
+fn estimate(tree: &mut Tree, samples: u64) -> Result<u64> {
+    let (length, samples) = (tree.len(), samples.min(tree.len()));
+    let mut bytes = 0;
+    for sample in 0..samples {
+        let (key, value) = tree.at(sample * length / samples)?.ok_or_else(damaged)?;
+        bytes += (key.len() + value.len()) as u64 + OVERHEAD_BYTES.1;
+    }
+    Ok(bytes.saturating_mul(length).checked_div(samples).unwrap_or(0))
+}
