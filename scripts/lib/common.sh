@@ -67,6 +67,6 @@ leave_unoptimised() {
 
 # The node with named places to crash at, beside the product. All else is that of the normal build.
 build_failpoints() {
-    leave_unoptimised kv-raft kv-node kv-view kv-web kv-backup
+    leave_unoptimised kv-raft kv-node kv-view kv-web kv-backup kv-resp kv-values kv-redis
     cargo build --release --locked --workspace --bin kv-node-failpoints --features kv-node/failpoints "${UNOPTIMISED[@]}"
 }

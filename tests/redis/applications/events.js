@@ -1,0 +1,39 @@
+// What the programs in JavaScript share; programs.py says how they are run.
+
+const assert = require("node:assert/strict");
+const { writeSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+
+const { REDIS_URL: url, CONNECTIONS: connections } = process.env;
+assert(url && connections);
+const PAUSE_MS = 50;
+const PATIENCE_MS = 60_000;
+const JOBS_MAX = 10_000;
+
+/** @type {(kind: "sent" | "done" | "error", text: unknown) => void} */
+const tell = (kind, text) => void writeSync(1, `${kind} ${text}\n`);
+
+/** @type {(error: unknown) => void} */
+const report = (error) => tell("error", error);
+
+const pause = () => sleep(PAUSE_MS);
+
+/** One after each pause, until the input ends. */
+async function* numbers() {
+  process.stdin.resume();
+  for (let number = 0; number < JOBS_MAX && !process.stdin.readableEnded; number++) {
+    yield number;
+    await pause();
+  }
+}
+
+/** @param {() => Promise<boolean>} condition */
+async function waitFor(condition) {
+  const last = performance.now() + PATIENCE_MS;
+  while (!(await condition())) {
+    assert(performance.now() < last, `waited in vain for ${condition}`);
+    await pause();
+  }
+}
+
+module.exports = { url, connections, isKept: connections === "kept", tell, report, pause, numbers, waitFor };

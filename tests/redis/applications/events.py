@@ -1,0 +1,45 @@
+"""What the programs in Python share; programs.py says how they are run."""
+
+import os
+import select
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+URL = os.environ["REDIS_URL"]
+CONNECTIONS = os.environ["CONNECTIONS"]
+IS_KEPT = CONNECTIONS == "kept"
+# A client that gives up waiting cuts its own connection, and a busy machine is no reason for that.
+PATIENCE_SECONDS = 60
+PAUSE_SECONDS = 0.05
+JOBS_MAX = 10_000
+
+
+def tell(kind: str, text: object) -> None:
+    """In one write, since several processes share the file."""
+    os.write(1, f"{kind} {text}\n".encode())
+
+
+def numbers() -> Iterator[int]:
+    """One after each pause, until the input ends."""
+    for number in range(JOBS_MAX):
+        if select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
+            return
+        yield number
+
+
+@contextmanager
+def surviving(*errors: type[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except errors as error:
+        tell("error", repr(error))
+        time.sleep(PAUSE_SECONDS)
+
+
+def wait_for(condition: Callable[[], object]) -> None:
+    last = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        assert time.monotonic() < last, "waited in vain"
+        time.sleep(PAUSE_SECONDS)

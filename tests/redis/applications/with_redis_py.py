@@ -1,0 +1,66 @@
+"""redis-py in both protocols, plain or as a cluster client: queues in lists, whose workers count under one lock."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from redis import Redis, RedisCluster, RedisError
+from redis.exceptions import RedisClusterException
+
+from events import CONNECTIONS, IS_KEPT, PATIENCE_SECONDS, URL, numbers, surviving, tell, wait_for
+
+# One in each third of the slots.
+QUEUES = ["{b}", "{c}", "{a}"]
+# A lock whose grant was not heard of is in everybody's way until it ends.
+LOCK_SECONDS = PATIENCE_SECONDS if IS_KEPT else 1
+ERRORS = (RedisError, RedisClusterException)
+Client = Redis | RedisCluster
+
+
+def connect(protocol: int) -> Client:
+    kind = RedisCluster if CONNECTIONS == "cluster" else Redis
+    client: Client = kind.from_url(URL, protocol=protocol, decode_responses=True, socket_timeout=PATIENCE_SECONDS)
+    return client
+
+
+def work(client: Client, queue: str, ended: threading.Event) -> None:
+    """A job stays in a second list until it is done."""
+    taken = f"{queue}taken"
+    while not ended.is_set():
+        with surviving(*ERRORS):
+            if job := client.lindex(taken, 0) or client.blmove(queue, taken, 1):
+                with client.lock("lock", timeout=LOCK_SECONDS, sleep=0.02):
+                    client.set("count", int(client.get("count") or 0) + 1)
+                tell("done", job)
+                client.lrem(taken, 1, str(job))
+
+
+def produce(clients: list[Client]) -> set[str]:
+    sent = set()
+    for number in numbers():
+        with surviving(*ERRORS), clients[number % 2].pipeline() as pipeline:
+            pipeline.rpush(QUEUES[number % 3], number)
+            pipeline.sadd("sent", number)
+            pipeline.execute()
+            tell("sent", number)
+            sent.add(str(number))
+    return sent
+
+
+def main() -> None:
+    clients, ended = [connect(2), connect(3)], threading.Event()
+    with ThreadPoolExecutor() as threads:
+        workers = [threads.submit(work, clients[at % 2], queue, ended) for at, queue in enumerate(QUEUES)]
+        try:
+            sent = produce(clients)
+            wait_for(lambda: not any(clients[0].exists(queue, f"{queue}taken") for queue in QUEUES))
+        finally:
+            ended.set()
+    for worker in workers:
+        worker.result()
+    assert sent <= set(clients[1].sscan_iter("sent"))
+    if IS_KEPT:
+        assert clients[0].get("count") == str(len(sent)), "two have held the lock at once"
+
+
+if __name__ == "__main__":
+    main()

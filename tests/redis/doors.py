@@ -1,0 +1,146 @@
+"""A cluster that serves the ports of Redis, a balancer before them, and the deaths of its nodes."""
+
+import json
+import select
+import socket
+import socketserver
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
+from wire import Address, Connection, Reply
+
+PORT = 7201
+CLUSTER_PORT = 7301
+OK = Reply("+", b"OK")
+# A node is dead while this is entered.
+Death = AbstractContextManager[None]
+
+
+@contextmanager
+def cluster(*, closed: bool = False) -> Iterator[list[Node]]:
+    """Three nodes, whose shards are led where a test has them led."""
+
+    def make(folder: Path) -> list[Node]:
+        hosts = [f"{NET}.5{number}" for number in range(3)]
+        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
+        common = ["--bootstrap", "--join=" + ",".join(f"{host}:7001" for host in hosts), "--default-shards=3"]
+        ports = {
+            host: [f"--redis-listen={host}:{PORT}", f"--redis-cluster-listen={host}:{CLUSTER_PORT}"] for host in hosts
+        }
+        return [plain(host, folder, [*common, *ports[host]], env) for host in hosts]
+
+    with cluster_of(make) as nodes:
+        control(nodes, "balance", "pause")
+        yield nodes
+
+
+def control(nodes: Sequence[Node], *arguments: str | Path) -> str:
+    """Runs kvctl, with the patience that a busy machine needs."""
+    return kvctl(nodes, "--timeout=60s", *arguments)
+
+
+def url(node: Node, port: int = PORT) -> str:
+    return f"redis://{node.host}:{port}/0"
+
+
+def connect(node: Node) -> closing[Connection]:
+    return closing(Connection((node.host, PORT)))
+
+
+def empty(server: Connection) -> None:
+    """Has the selected database exist, without keys."""
+
+    def attempt() -> None:
+        answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]
+        assert answers == [OK, OK], answers
+
+    until(attempt)
+
+
+def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
+    return list(json.loads(control(nodes, "-o", "json", "shard", "list", *keyspace))["shards"])
+
+
+def lead(nodes: Sequence[Node], leader: Node) -> None:
+    """Has one node lead all shards that the ports of Redis need."""
+    listed = json.loads(control(nodes, "-o", "json", "node", "list"))["nodes"]
+    (number,) = (one["node"] for one in listed if one["address"] == f"{leader.host}:7001")
+
+    def hand_over() -> None:
+        for shard in shards(nodes):
+            if shard["keyspace"] != "default" and shard["leader_node"] != number:
+                control(nodes, "shard", "transfer-leader", str(shard["shard"]), f"--to={number}")
+        assert {shard["leader_node"] for shard in shards(nodes, "redis0")} == {number}
+
+    until(hand_over)
+
+
+@contextmanager
+def dead(nodes: Sequence[Node], victim: Node) -> Iterator[None]:
+    """It leads when it is killed, and is ready again afterwards."""
+    lead(nodes, victim)
+    assert victim.process and victim.process.poll() is None, f"{victim.host} has ended by itself"
+    victim.kill()
+    try:
+        yield
+    finally:
+        victim.start()
+        victim.await_probes()
+
+
+def in_turn(nodes: Sequence[Node], victims: Sequence[Node]) -> list[Death]:
+    return [dead(nodes, victim) for victim in victims]
+
+
+class Balancer(socketserver.ThreadingTCPServer):
+    """Sends new connections to one server for as long as that takes them, then to the next."""
+
+    daemon_threads = True
+    request_queue_size = 128
+
+    def __init__(self, servers: Sequence[Address]) -> None:
+        """Listens."""
+        super().__init__((f"{NET}.59", 0), socketserver.BaseRequestHandler)
+        self.servers = servers
+        self.current = 0
+        self.used: set[Address] = set()
+        self.url = f"redis://{NET}.59:{self.server_address[1]}/0"
+
+    def to_one_that_lives(self) -> socket.socket:
+        first = self.current
+        for step in range(len(self.servers)):
+            at = (first + step) % len(self.servers)
+            with suppress(ConnectionError):
+                server = socket.create_connection(self.servers[at])
+                self.current = at
+                self.used.add(self.servers[at])
+                return server
+        raise ConnectionError("no server lives")
+
+    def finish_request(self, request: socket.socket | tuple[bytes, socket.socket], _: object) -> None:
+        """Passes bytes on both ways until either side hangs up."""
+        assert isinstance(request, socket.socket)
+        with suppress(OSError), self.to_one_that_lives() as server:
+            other = {request: server, server: request}
+            for side in other:
+                side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while True:
+                for side in select.select(list(other), [], [])[0]:
+                    if not (received := side.recv(1 << 16)):
+                        return
+                    other[side].sendall(received)
+
+
+@contextmanager
+def balancer(servers: Sequence[Address]) -> Iterator[Balancer]:
+    with Balancer(servers) as running:
+        threading.Thread(target=running.serve_forever, args=[0.05]).start()
+        try:
+            yield running
+        finally:
+            running.shutdown()

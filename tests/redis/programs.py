@@ -1,0 +1,132 @@
+"""Runs a program of applications/ while nodes die, and reads what it tells.
+
+A program has a server's address in REDIS_URL. CONNECTIONS is `kept` if none of its connections will be cut, `cut` if
+they will, and `cluster` if it is to be a cluster client, whose connections are cut too. It makes jobs until its input
+ends, then checks what its own library can tell, and ends with 0. It and its worker print a line for each event:
+
+    sent JOB      the server has acknowledged it to the producer
+    done JOB      it was run
+    error TEXT    the library has reported one
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from containers import WITHIN_SECONDS, until
+from doors import Death
+
+FOLDER = Path(__file__).with_name("applications")
+# So many jobs show that an application is at work.
+SOME = 10
+Connections = Literal["kept", "cut", "cluster"]
+
+
+@dataclass
+class Application:
+    """Its commands, run in applications/."""
+
+    producer: Sequence[str]
+    worker: Sequence[str] = ()
+    # How many jobs it loses, by its own design and with any server, if its connections are cut: those that it has
+    # taken from a list and holds nowhere else. Never one of the `backlog`, which nobody takes meanwhile.
+    in_hand: int = 0
+
+
+PYTHON = [sys.executable, "-B"]
+CELERY = Application([*PYTHON, "with_celery.py"], [*PYTHON, "-m", "celery", "--quiet", "--app=with_celery", "worker"])
+# The worker of Celery 5.7 ends with an AttributeError, with a real Redis too, if it cannot give its tasks back when its
+# connections are cut. This one is started again then, as a supervisor would do.
+SUPERVISED_CELERY = Application(
+    CELERY.producer, ["sh", "-c", 'for _ in 1 2 3 4; do "$@"; done', "sh", *CELERY.worker], in_hand=2
+)
+DJANGO = Application([*PYTHON, "with_django.py"])
+REDIS_PY = Application([*PYTHON, "with_redis_py.py"])
+BULLMQ = Application(["node", "with_bullmq.js"])
+IOREDIS = Application(["node", "with_ioredis.js"])
+# One for each thread, and one for the scheduler.
+SIDEKIQ = Application(["ruby", "with_sidekiq.rb"], ["sidekiq", "-c", "2", "-r", "./with_sidekiq.rb"], in_hand=3)
+
+
+@dataclass
+class Running:
+    """An application's processes, the producer first."""
+
+    processes: list[subprocess.Popen[bytes]]
+    events: Path
+
+    def told(self, kind: str) -> list[str]:
+        whole_lines = self.events.read_text().split("\n")[:-1]
+        return [line.removeprefix(f"{kind} ") for line in whole_lines if line.startswith(f"{kind} ")]
+
+    def await_work(self) -> None:
+        """Until jobs that were sent from now on are done."""
+        earlier = set(self.told("sent"))
+
+        def has_worked() -> None:
+            if ended := [process for process in self.processes if process.poll() is not None]:
+                raise RuntimeError(f"ended too early: {ended}")
+            sent = set(self.told("sent")) - earlier
+            done = sent.intersection(self.told("done"))
+            assert len(done) >= SOME, f"it is stuck: {len(sent)} more jobs were sent, and {len(done)} of them done"
+
+        until(has_worked)
+
+    def finish(self) -> None:
+        self.processes[0].communicate(timeout=WITHIN_SECONDS)
+        assert self.processes[0].returncode == 0, "its own checks have failed"
+
+    def assert_done(self, but_for: int) -> None:
+        lost = sorted(set(self.told("sent")).difference(self.told("done")))
+        assert len(lost) <= but_for and not any(job.startswith("backlog") for job in lost), f"lost: {lost}"
+
+
+def end(process: subprocess.Popen[bytes]) -> None:
+    """With its children."""
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextmanager
+def started(application: Application, url: str, connections: Connections) -> Iterator[Running]:
+    with ExitStack() as ending:
+        folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        events, log = (ending.enter_context((folder / name).open("ab")) for name in ("events", "log"))
+        running = Running([], folder / "events")
+        env = {**os.environ, "REDIS_URL": url, "CONNECTIONS": connections}
+        for command in filter(None, [application.producer, application.worker]):
+            process = subprocess.Popen(
+                command, cwd=FOLDER, env=env, stdin=subprocess.PIPE, stdout=events, stderr=log, process_group=0
+            )
+            running.processes.append(ending.enter_context(process))
+            ending.callback(end, process)
+        try:
+            yield running
+        except Exception as error:
+            error.add_note(f"its errors: {Counter(running.told('error')).most_common(5)}")
+            error.add_note((folder / "log").read_text()[-4000:])
+            raise
+
+
+def lives_through(application: Application, url: str, connections: Connections, deaths: Sequence[Death]) -> None:
+    """Fails unless it works during each death and after it, and its jobs are done as often as it promises."""
+    with started(application, url, connections) as running:
+        running.await_work()
+        for death in deaths:
+            with death:
+                running.await_work()
+        running.await_work()
+        running.finish()
+        until(lambda: running.assert_done(0 if connections == "kept" else application.in_hand * len(deaths)))
+        if connections == "kept":
+            assert not running.told("error"), "it has noticed a death"
+            twice = Counter(running.told("done")) - Counter(running.told("sent"))
+            assert not twice, f"done more often than sent: {twice}"

@@ -1,0 +1,193 @@
+"""The ports of Redis in a closed cluster: who may do what, and what kvctl makes of their keys."""
+
+import unittest
+from contextlib import closing
+
+from redis import AuthenticationError, Redis
+
+from compare import contents
+from containers import BINARIES, WITHIN_SECONDS, Node, run
+from doors import CLUSTER_PORT, OK, PORT, cluster, connect, control, empty, shards
+from wire import Connection, Reply, Word
+
+PASSWORD = "a password of a test"
+NULL = Reply("$null")
+nodes: list[Node] = []
+keys: dict[str, str] = {}
+
+
+def setUpModule() -> None:
+    nodes[:] = unittest.enterModuleContext(cluster(closed=True))
+    file = nodes[0].folder / "password"
+    file.write_text(PASSWORD)
+    arguments = [f"--endpoints={nodes[0].host}:7001", "--timeout=60s", "user", "create", "ann"]
+    run(BINARIES / "kvctl", *arguments, "--admin", env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
+    keys["ann"] = control(nodes, "key", "create", "ann").strip()
+
+
+def bulk(text: str) -> Reply:
+    return Reply("$", text.encode())
+
+
+class Closed(unittest.TestCase):
+    """Begins without keys, and with a connection of somebody who may do everything."""
+
+    def setUp(self) -> None:
+        self.admin = self.logged_in("ann", nodes[0])
+        empty(self.admin)
+
+    def logged_in(self, user: str, node: Node) -> Connection:
+        server = self.enterContext(connect(node))
+        self.assertEqual(server.ask("AUTH", keys[user]), OK)
+        return server
+
+    def assert_error(self, reply: Reply, pattern: str) -> None:
+        self.assertRegex(reply.kind + reply.text.decode(), f"^-{pattern}", reply)
+
+
+class LoggingIn(Closed):
+    """By a password or a key."""
+
+    def test_nobody_is_served_before_it_says_who_it_is(self) -> None:
+        for port in (PORT, CLUSTER_PORT):
+            with closing(Connection((nodes[1].host, port))) as server:
+                for line in ("GET a", "SET a 1", "EVAL return 0", "SUBSCRIBE a", "PUBLISH a b", "INFO", "HELLO 3"):
+                    with self.subTest(line, port=port):
+                        self.assert_error(server.ask(*line.split()), "NOAUTH ")
+        self.assertEqual(self.admin.ask("GET", "a"), NULL)
+
+    def test_a_user_is_known_by_its_password(self) -> None:
+        with connect(nodes[1]) as server:
+            self.assert_error(server.ask("AUTH", "ann", "not the password"), "WRONGPASS ")
+            self.assert_error(server.ask("GET", "a"), "NOAUTH ")
+            self.assertEqual(server.ask("AUTH", "ann", PASSWORD), OK)
+            self.assertEqual(server.ask_all([("ACL", "WHOAMI"), ("SET", "a", 1)]), [bulk("ann"), OK])
+
+    def test_a_key_is_the_password_of_clients_that_name_no_user(self) -> None:
+        for protocol in (2, 3):
+            with Redis(nodes[2].host, PORT, password=keys["ann"], protocol=protocol, decode_responses=True) as client:
+                self.assertEqual(client.acl_whoami(), "ann")
+        with Redis(nodes[2].host, PORT, password="not a key") as client:
+            self.assertRaises(AuthenticationError, client.ping)
+
+    def test_the_same_port_speaks_tls(self) -> None:
+        authority = nodes[0].folder / "ca.pem"
+        authority.write_text(control(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate"))
+        address = f"rediss://{nodes[1].host}:{PORT}/0?ssl_ca_certs={authority}&ssl_check_hostname=true"
+        with Redis.from_url(address, username="ann", password=PASSWORD, socket_timeout=WITHIN_SECONDS) as client:
+            self.assertTrue(client.set("a", "x" * 100_000))
+        self.assertEqual(self.admin.ask("GET", "a"), bulk("x" * 100_000))
+
+
+class Rights(Closed):
+    """Of a user who may read and write the keys that begin with `app/`."""
+
+    GRANT = "read,write:redis0:app/"
+
+    def setUp(self) -> None:
+        super().setUp()
+        control(nodes, "role", "create", "app", "--grant", self.GRANT)
+        self.addCleanup(control, nodes, "role", "delete", "app")
+        control(nodes, "user", "create", "app", "--role=app", "--no-password")
+        self.addCleanup(control, nodes, "user", "delete", "app")
+        keys["app"] = control(nodes, "key", "create", "app").strip()
+        self.app = self.logged_in("app", nodes[1])
+        self.assertEqual(self.admin.ask("MSET", "app/own", "mine", "other", "secret"), OK)
+        self.before = contents(self.admin)
+
+    def test_it_has_the_keys_of_its_prefix(self) -> None:
+        self.assertEqual(self.app.ask("ACL", "WHOAMI"), bulk("app"))
+        self.assertEqual(self.app.ask("RENAME", "app/own", "app/moved"), OK)
+        self.assertEqual(self.app.ask("EVAL", "return redis.call('GET', 'app/moved')", 0), bulk("mine"))
+
+    def test_it_has_no_others(self) -> None:
+        lines = ["GET other", "SET other x", "MGET app/own other", "MSET app/own x other x", "RENAME app/own other"]
+        for line in [*lines, "COPY other app/copy", "BLPOP app/list other 1", "FLUSHDB", "FLUSHALL"]:
+            with self.subTest(line):
+                self.assert_error(self.app.ask(*line.split()), "NOPERM ")
+        self.assertEqual(contents(self.admin), self.before)
+
+    def test_it_is_told_no_names_of_others(self) -> None:
+        for line in ("KEYS *", "SCAN 0 COUNT 1000", *["RANDOMKEY"] * 10):
+            self.assertNotIn("'other'", repr(self.app.ask(*line.split())), line)
+
+    def test_it_has_no_other_database(self) -> None:
+        selected, written = self.app.ask_all([("SELECT", 1), ("SET", "app/own", "mine")])
+        self.assert_error(written if selected == OK else selected, "NOPERM ")
+
+    def test_a_script_has_no_others_though_it_does_not_declare_them(self) -> None:
+        for call in ("'GET', 'other'", "'SET', 'other', 'x'", "'DEL', 'oth' .. 'er'"):
+            with self.subTest(call):
+                self.assert_error(self.app.ask("EVAL", f"return redis.call({call})", 0), "(NOPERM|ERR ACL failure)")
+        self.assertEqual(contents(self.admin), self.before)
+
+    def test_a_transaction_has_no_others(self) -> None:
+        replies = self.app.ask_all([("MULTI",), ("GET", "other"), ("SET", "other", "x"), ("EXEC",)])
+        # Refused when they are queued, or when they are run.
+        refusals = replies[-1].items or replies[1:3]
+        self.assertEqual(len(refusals), 2)
+        for reply in refusals:
+            self.assert_error(reply, "NOPERM ")
+        self.assertEqual(contents(self.admin), self.before)
+
+    def test_a_right_that_is_taken_away_ends_on_an_open_connection(self) -> None:
+        self.assertEqual(self.app.ask("SET", "app/own", "mine"), OK)
+        control(nodes, "role", "revoke", "app", "write:redis0:app/")
+        self.assert_error(self.app.ask("SET", "app/own", "x"), "NOPERM ")
+        self.assertEqual(self.app.ask("GET", "app/own"), bulk("mine"))
+        control(nodes, "role", "revoke", "app", "read:redis0:app/")
+        self.assert_error(self.app.ask("GET", "app/own"), "NOPERM ")
+
+
+class Keyspaces(Closed):
+    """A database is a keyspace like any other."""
+
+    def fill(self) -> None:
+        """With a value of many pages of each type, and with small ones in all shards."""
+        commands: list[list[Word]] = [["SET", "string", "x" * 500_000], ["SET", "expiring", "x", "EX", 3600]]
+        for first in range(0, 3000, 500):
+            members = [f"member-{number:020}" for number in range(first, first + 500)]
+            numbered: list[Word] = [word for at, member in enumerate(members, first) for word in (str(at), member)]
+            commands += [["RPUSH", "list", *members], ["SADD", "set", *members]]
+            commands += [["HSET", "hash", *numbered], ["ZADD", "zset", *numbered]]
+        commands += [["XADD", "stream", f"{number}-1", "field", "x" * 200] for number in range(300)]
+        commands += [["HSET", f"small-{number}", "field", number] for number in range(30)]
+        self.assertEqual([reply for reply in self.admin.ask_all(commands) if reply.kind == "-"], [])
+        self.filled = contents(self.admin)
+        self.assertEqual(len(self.filled), 37)
+
+    def assert_whole(self, server: Connection) -> None:
+        """Reads all that was filled in, and changes it."""
+        self.assertTrue(contents(server) == self.filled, "the contents differ")
+        changes = [("RPUSH", "list", "last"), ("ZREMRANGEBYRANK", "zset", 0, 1999), ("ZCARD", "zset")]
+        self.assertEqual([reply.text for reply in server.ask_all(changes)], [b"3001", b"2000", b"1000"])
+
+    def test_select_keeps_databases_apart(self) -> None:
+        other = self.logged_in("ann", nodes[1])
+        self.assertEqual(self.admin.ask("SET", "key", "of 0"), OK)
+        self.assertEqual(other.ask_all([("SELECT", 1), ("GET", "key"), ("SET", "key", "of 1")]), [OK, NULL, OK])
+        self.assertEqual(control(nodes, "-k", "redis1", "get", "key").strip(), "of 1")
+        self.assertEqual(other.ask_all([("FLUSHDB",), ("GET", "key")]), [OK, NULL])
+        self.assertEqual(self.admin.ask("GET", "key"), bulk("of 0"))
+
+    def test_a_string_is_a_key_of_kvctl(self) -> None:
+        self.assertEqual(self.admin.ask("SET", "greeting", "hello"), OK)
+        self.assertEqual(control(nodes, "-k", "redis0", "get", "greeting").strip(), "hello")
+        control(nodes, "-k", "redis0", "put", "greeting", "41")
+        self.assertEqual(self.admin.ask("INCR", "greeting"), Reply(":", b"42"))
+
+    def test_a_backup_brings_large_values_back(self) -> None:
+        self.fill()
+        target = nodes[0].folder / "backups"
+        control(nodes, "backup", "create", target, "--only=redis0")
+        control(nodes, "keyspace", "delete", "redis0", "--yes")
+        control(nodes, "backup", "restore", target)
+        self.assert_whole(self.logged_in("ann", nodes[2]))
+
+    def test_large_values_survive_splits(self) -> None:
+        self.fill()
+        before = shards(nodes, "redis0")
+        for shard in before:
+            control(nodes, "shard", "split", str(shard["shard"]))
+        self.assertEqual(len(shards(nodes, "redis0")), 2 * len(before))
+        self.assert_whole(self.admin)

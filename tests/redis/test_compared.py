@@ -1,0 +1,53 @@
+"""A node answers made-up sequences of commands as a real Redis does; REDIS_SEQUENCES says how many of each table."""
+
+import os
+import random
+import shutil
+import unittest
+
+from compare import differences, sequence, tables
+from containers import Node
+from doors import PORT, cluster, connect, empty
+from wire import redis_server
+
+SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", "60"))
+# The commands that take keys and are in no table, and why.
+NOT_COMPARED: dict[str, str] = {}
+
+
+class Compared(unittest.TestCase):
+    """The shards have several leaders, so that the node evaluates some commands and passes others on."""
+
+    nodes: list[Node]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.nodes = cls.enterClassContext(cluster())
+        with connect(cls.nodes[0]) as server:
+            empty(server)
+
+    @unittest.skipUnless(shutil.which("redis-server"), "Redis is missing")
+    def test_no_answer_differs(self) -> None:
+        self.assertTrue(tables())
+        with redis_server() as redis:
+            for name, table in tables().items():
+                with self.subTest(name):
+                    first = next(differences(table, [redis, (self.nodes[0].host, PORT)], range(SEQUENCES)), None)
+                    if first:
+                        self.fail(first)
+
+    def test_each_command_that_takes_keys_is_compared_or_has_a_reason(self) -> None:
+        with connect(self.nodes[0]) as server:
+            names = [name.text.decode() for name in server.ask("COMMAND", "LIST").items]
+            described = server.ask("COMMAND", "INFO", *names).items
+        with_keys = {
+            name
+            for name, (_, _, flags, first_key, *_) in zip(names, (one.items for one in described), strict=True)
+            if first_key.text != b"0" or any(flag.text == b"movablekeys" for flag in flags.items)
+        }
+        self.assertLessEqual({"get", "zunionstore", "xread", "eval"}, with_keys)
+        sent = [
+            one for table in tables().values() for seed in range(200) for one in sequence(table, random.Random(seed))
+        ]
+        compared = {b"|".join(command[:words]).lower().decode("latin-1") for command in sent for words in (1, 2)}
+        self.assertEqual(with_keys - compared, set(NOT_COMPARED))
