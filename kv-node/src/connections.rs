@@ -90,15 +90,24 @@ impl Drop for Opened {
 
 /// Accepts until it is told to stop. Clients of other protocols share the places.
 pub fn incoming(
-    Port { listener, metrics, tls, .. }: Port,
+    port: Port,
     config: &Config,
     serving: &Serving,
 ) -> (ReceiverStream<io::Result<Connection>>, Arc<Places>) {
-    let (begun, connections) = mpsc::channel(BEGUN);
     let files = OpenFiles::of_process();
     let places = Arc::new(Places::new(config.connections_max.min(files.clients), files.nodes));
-    let all = Arc::clone(&places);
-    let handshake_timeout = config.handshake_timeout;
+    (accept(port, &places, (config.handshake_timeout, config), serving), places)
+}
+
+/// The same for another port, whose clients may be silent for so long at first.
+pub fn accept(
+    Port { listener, metrics, tls, .. }: Port,
+    places: &Arc<Places>,
+    (silence, config): (Duration, &Config),
+    serving: &Serving,
+) -> ReceiverStream<io::Result<Connection>> {
+    let (begun, connections) = mpsc::channel(BEGUN);
+    let (places, handshake_timeout) = (Arc::clone(places), config.handshake_timeout);
     let (owner, stop) = (serving.tasks().clone(), serving.stop_accepting().clone());
     serving.tasks().spawn(async move {
         let mut said = false;
@@ -118,7 +127,7 @@ pub fn incoming(
             let late = place.is_late().then(|| Arc::downgrade(&place));
             let (opened, tls) = (Opened::new(place, Arc::clone(&metrics)), Arc::clone(&tls));
             owner.spawn(stop.run_until_cancelled_owned(async move {
-                if let Some(connection) = opened.begin(stream, address, &tls, handshake_timeout).await {
+                if let Some(connection) = opened.begin(stream, address, &tls, silence).await {
                     // The server is gone only when the node stops.
                     let _ = begun.send(Ok(connection)).await;
                 }
@@ -129,7 +138,7 @@ pub fn incoming(
             }));
         }
     });
-    (ReceiverStream::new(connections), all)
+    ReceiverStream::new(connections)
 }
 
 impl Opened {
@@ -189,6 +198,19 @@ impl Connected for Connection {
 }
 
 impl Connection {
+    /// Has the system end it once its client is gone, where the protocol has no pings of its own.
+    #[cfg(not(kv_sim))]
+    pub fn keep_alive(&self, config: &Config) {
+        let socket = match &self.stream {
+            Either::Left(plain) => plain,
+            Either::Right(secured) => secured.get_ref().0.get_ref(),
+        };
+        let probes =
+            socket2::TcpKeepalive::new().with_time(config.keepalive_interval).with_interval(config.keepalive_timeout);
+        // Without it the connection only stays longer.
+        let _ = socket2::SockRef::from(socket).set_tcp_keepalive(&probes);
+    }
+
     /// Whether it must end.
     fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
         !self.admitted.goes_on() || self.opened.over.as_mut().is_some_and(|over| over.as_mut().poll(cx).is_ready())

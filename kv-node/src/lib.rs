@@ -9,6 +9,9 @@ pub mod run;
 
 pub mod listen;
 
+#[cfg(not(kv_sim))]
+pub mod redis;
+
 pub mod services;
 
 pub mod serve;

@@ -6,6 +6,8 @@ pub mod grpc;
 mod gate;
 #[cfg(not(kv_sim))]
 pub mod http;
+#[cfg(not(kv_sim))]
+pub mod redis;
 mod overdue;
 mod unsent;
 

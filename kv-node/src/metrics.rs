@@ -56,6 +56,33 @@ pub struct EdgeMetrics {
     pub stream_messages: Counter,
     /// Replies in them.
     pub stream_replies: Counter,
+    /// Of the commands of Redis.
+    pub redis: RedisMetrics,
+}
+
+/// What is evaluated on this node.
+#[derive(Debug, Default)]
+pub struct RedisMetrics {
+    /// Commands and transactions.
+    pub jobs: Counter,
+    /// The rounds that they took.
+    pub rounds: Counter,
+    /// Attempts of rounds that came to nothing.
+    pub repeated: Counter,
+}
+
+impl RedisMetrics {
+    fn new(registry: &mut Registry) -> Self {
+        let own = Self::default();
+        registry.register("kv_redis_jobs", "Commands and transactions of Redis evaluated here", own.jobs.clone());
+        registry.register("kv_redis_rounds", "Rounds in which they were, one batch each at most", own.rounds.clone());
+        registry.register(
+            "kv_redis_rounds_repeated",
+            "Rounds evaluated again, as after a conflict",
+            own.repeated.clone(),
+        );
+        own
+    }
 }
 
 impl EdgeMetrics {
@@ -90,12 +117,13 @@ impl EdgeMetrics {
             watches: Gauge::default(),
             stream_messages: Counter::default(),
             stream_replies: Counter::default(),
+            redis: RedisMetrics::new(registry),
         };
         let help = "Transactions over several shards, by their outcome";
         registry.register("kv_transactions", help, metrics.transactions.clone());
         let help = "Transactions that were left behind or kept somebody waiting, ended here";
         registry.register("kv_transactions_recovered", help, metrics.transactions_ended.clone());
-        registry.register("kv_connections", "Open gRPC connections", metrics.connections.clone());
+        registry.register("kv_connections", "Open connections of gRPC and Redis", metrics.connections.clone());
         let help = "Connections closed because there were too many, or because they never began";
         registry.register("kv_connections_refused", help, metrics.connections_refused.clone());
         registry.register("kv_streams", "Open pipelined streams", metrics.streams.clone());

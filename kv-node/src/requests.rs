@@ -453,7 +453,8 @@ fn condition_bytes(condition: &WireCondition) -> usize {
 
 fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned) -> KeyValue {
     let lease_id = if let Ends::With(lease) = ends { lease.0 } else { 0 };
-    KeyValue { key, value, commit_timestamp: commit.0, ttl_ms: ends.at().map(ttl_ms), lease_id }
+    let expires_ms = ends.at().map_or(0, Timestamp::millis);
+    KeyValue { key, value, commit_timestamp: commit.0, ttl_ms: ends.at().map(ttl_ms), lease_id, expires_ms }
 }
 
 /// What is left until then, by the system's clock; at least a moment, since the log has not reached it.

@@ -1,6 +1,6 @@
 //! One run of a node, from its ports to its last flush.
 //!
-//! Invariants: both ports are taken before the data folder is touched; once told to stop, a node takes no connection
+//! Invariants: all ports are taken before the data folder is touched; once told to stop, a node takes no connection
 //! and answers what it has until its leadership is handed over, then nothing; a second signal ends the process at once,
 //! which a restart recovers from.
 //!
@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, bind, share};
 use kv_raft::log_store::LogMetrics;
+use kv_redis::Port as Clients;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -26,6 +27,7 @@ use crate::keyring::{Keyring, KeyringError};
 use crate::listen;
 use crate::listen::grpc::{Grpc, Services};
 use crate::listen::http::{Http, Status};
+use crate::listen::redis::RedisPorts;
 use crate::metrics::Telemetry;
 use crate::node::disk;
 use crate::node::{Node, StartError, StartParts, catch_up, forecast, spans};
@@ -120,6 +122,14 @@ async fn run_to_end(config: Config) -> Result<Ended, RunError> {
 async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunError> {
     let (grpc_listener, early_listener) = share(bind(config.listen).await?, config.listen)?;
     let http_listener = bind(config.http_listen).await?;
+    let mut redis_ports = Vec::new();
+    for (clients, address) in
+        [(Clients::Ordinary, config.redis_listen), (Clients::Cluster, config.redis_cluster_listen)]
+    {
+        if let Some(address) = address {
+            redis_ports.push((clients, address, bind(address).await?));
+        }
+    }
     let mut telemetry = Telemetry::new(&requests::LABELS);
     let log_metrics = LogMetrics::new(&mut telemetry.registry);
     let telemetry = Arc::new(telemetry);
@@ -163,8 +173,10 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     let (watchers, serving) = (TaskTracker::new(), cancel.child_token());
     watchers.spawn(catch_up::check(Arc::clone(&shared), serving.clone()));
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
-    let services = Services { server, others: services::node_routes(&node) };
+    let redis = RedisPorts::new(server.clone());
+    let services = Services { server, others: redis.add_services(services::node_routes(&node)) };
     let grpc = Grpc::start(port(grpc_listener), services, &config).await;
+    redis.start(&grpc, redis_ports, port);
     status.started(Arc::clone(&shared), &grpc);
     watchers.spawn(forecast::follow(Arc::clone(&shared), serving.clone()));
     watchers.spawn(spans::export(Arc::clone(&shared), serving.clone()));
@@ -196,7 +208,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     readiness.set("node", Check::Failed("it is stopping".to_owned()));
     let stopping = async {
         serving.cancel();
-        listen::stop(node, &[&grpc, &http]).await;
+        listen::stop(node, &[&redis, &grpc, &http]).await;
         cancel.cancel();
         watchers.close();
         watchers.wait().await;

@@ -32,6 +32,7 @@ use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
 use self::ending::Coordinator;
+pub use self::policy::Use;
 use crate::access::caller::{Caller, Reach, Standing};
 use crate::admission::Permit;
 use crate::audit::chain::Event;
@@ -42,7 +43,7 @@ use crate::metrics::EdgeMetrics;
 use crate::node::NodeShared;
 use crate::requests::validate::{self, GrpcTimeout};
 use crate::requests::{self, Keys, local};
-use crate::router::{Hosted, RoutePlan, Space};
+use crate::router::{RoutePlan, Space};
 use crate::tenants::sealer::Sealer;
 
 /// How often one node tries to place a request: its leader may have moved once, its own hint may be wrong once.
@@ -288,11 +289,7 @@ impl Server {
         };
         let shard = Arc::clone(shard);
         let replica = self.shared.host.replica(shard.id());
-        let hosted = replica.as_ref().map(|replica| {
-            let leader = replica.leader();
-            let leads = leader.is_some_and(|leader| leader.replica == replica.replica());
-            Hosted { leads, leader: leader.map(|leader| leader.node) }
-        });
+        let hosted = replica.as_deref().map(forward::hosted);
         match (situation.plan(header, &shard, requests::need(request), hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Onward { shard, node, address }),
@@ -447,7 +444,7 @@ impl Server {
     }
 
     /// Takes in what a refusal says about the shard's leader.
-    fn learn(&self, shard: &ShardInfo, asked: NodeId, error: &ServiceError) {
+    pub fn learn(&self, shard: &ShardInfo, asked: NodeId, error: &ServiceError) {
         let (ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. }) = error else { return };
         self.shared.leaders.forget(shard.id(), asked);
         let hinted = error.route_hint().and_then(|hint| hint.shard.as_ref()).map(|route| NodeId(route.leader_node_id));

@@ -27,6 +27,26 @@ http_address() {
     printf '127.0.0.1:%d' "$((KV_BASE_HTTP_PORT + $1))"
 }
 
+# How node N is reached, as it was started last.
+addresses() {
+    local redis
+    redis="$(cat "$(node_dir "$1")/redis" 2>/dev/null || true)"
+    printf 'grpc %s  http://%s%s' "$(grpc_address "$1")" "$(http_address "$1")" "${redis:+  redis://$redis}"
+}
+
+# Where node N is to serve Redis clients, by the base that the variable $2 names, or else $3. A port that nobody chose is left to
+# whoever has it, as another local cluster.
+redis_address() {
+    local port=$((${!2:-$3} + $1))
+    if ! port_taken "$port"; then
+        printf '127.0.0.1:%d' "$port"
+    elif [[ -n "${!2:-}" ]]; then
+        die "node $1: port $port is taken$(port_holder "$port"); choose others with $2"
+    else
+        note "node $1 serves no Redis clients on port $port, which is taken$(port_holder "$port"); choose others with $2"
+    fi
+}
+
 # Numbers of all nodes that have a folder, ascending.
 all_nodes() {
     local dir
@@ -118,12 +138,16 @@ require_free_ports() {
 
 # Node N with the arguments it was started with the first time; `node_arguments` writes them.
 launch() {
-    local dir pid arguments
+    local dir pid arguments redis cluster
     dir="$(node_dir "$1")"
     require_free_ports "$1"
     mapfile -t arguments <"$dir/arguments"
-    # The lock of this script must not outlive it in the node.
-    setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
+    redis="$(redis_address "$1" KV_BASE_REDIS_PORT 7200)" || exit
+    cluster="$(redis_address "$1" KV_BASE_REDIS_CLUSTER_PORT 7300)" || exit
+    printf '%s' "$redis" >"$dir/redis"
+    # As variables, which older builds pass over. The lock of this script must not outlive it in the node.
+    KV_REDIS_LISTEN="$redis" KV_REDIS_CLUSTER_LISTEN="$cluster" \
+        setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
     pid=$!
     disown "$pid"
     printf '%d\n' "$pid" >"$dir/pid"

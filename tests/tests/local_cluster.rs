@@ -34,6 +34,7 @@ struct Local {
     folder: TempDir,
     base_port: u16,
     base_http_port: u16,
+    base_redis_ports: [u16; 2],
     /// Beside that of the tests.
     environment: Vec<(&'static str, PathBuf)>,
 }
@@ -45,7 +46,8 @@ impl Local {
         fs::write(&cargo, CARGO)?;
         fs::set_permissions(cargo, fs::Permissions::from_mode(0o755))?;
         let (base_port, base_http_port) = (free_ports(PORTS)?, free_ports(PORTS)?);
-        Ok(Self { folder, base_port, base_http_port, environment: Vec::new() })
+        let base_redis_ports = [free_ports(PORTS)?, free_ports(PORTS)?];
+        Ok(Self { folder, base_port, base_http_port, base_redis_ports, environment: Vec::new() })
     }
 
     fn home(&self) -> PathBuf {
@@ -68,6 +70,10 @@ impl Local {
         command.args(arguments).env("CARGO_TARGET_DIR", target).env("KV_HOME", self.home()).stdin(Stdio::null());
         command.env("KV_BASE_PORT", self.base_port.to_string());
         command.env("KV_BASE_HTTP_PORT", self.base_http_port.to_string());
+        for (name, base) in ["KV_BASE_REDIS_PORT", "KV_BASE_REDIS_CLUSTER_PORT"].into_iter().zip(self.base_redis_ports)
+        {
+            command.env(name, base.to_string());
+        }
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         Ok(command)
     }

@@ -26,6 +26,11 @@ impl<S> Ahead<S> {
     pub(super) fn new(stream: S) -> Self {
         Self { stream, held: BytesMut::new(), is_busy: false }
     }
+
+    /// What it reads from.
+    pub fn get_ref(&self) -> &S {
+        &self.stream
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Ahead<S> {

@@ -131,6 +131,8 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("FetchLoads", Node),
         ],
     ),
+    ("kv.redis.v1.RedisService", &[("Execute", Known)]),
+    ("kv.redis.v1.RedisPeerService", &[("Evaluate", Node), ("Relay", Node)]),
     ("kv.raft.v1.TransportService", &[("Exchange", Node), ("SendSnapshot", Node)]),
     ("grpc.health.v1.Health", &[("Check", Nothing), ("Watch", Nothing)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", Nothing)]),

@@ -38,6 +38,8 @@ pub struct Loads {
     nodes: BTreeMap<u64, Load>,
     /// Nodes that will take replicas again soon.
     away: BTreeSet<u64>,
+    /// Nodes that take replicas, and cannot begin a shard.
+    silent: BTreeSet<u64>,
     zones: Zones,
 }
 
@@ -85,7 +87,7 @@ impl Loads {
                 }
             }
         }
-        Self { nodes, away: BTreeSet::new(), zones: Zones::of(records) }
+        Self { nodes, zones: Zones::of(records), ..Self::default() }
     }
 
     /// By node id.
@@ -98,6 +100,16 @@ impl Loads {
     pub fn only(mut self, passes: impl Fn(u64) -> bool) -> Self {
         self.nodes.retain(|node, _| passes(*node));
         self
+    }
+
+    /// The same, and as many others as so many replicas need beside a majority of those; the others lead nothing.
+    #[must_use]
+    pub fn enough_for(mut self, replicas: usize, passes: impl Fn(u64) -> bool) -> Self {
+        let others: Vec<u64> = self.nodes.keys().copied().filter(|node| !passes(*node)).collect();
+        let missing = replicas.saturating_sub(self.nodes.len() - others.len());
+        self.silent = others.into_iter().take(if missing <= replicas / 2 { missing } else { 0 }).collect();
+        let silent = self.silent.clone();
+        self.only(|node| passes(node) || silent.contains(&node))
     }
 
     /// The same, where some take replicas soon, but not now.
@@ -158,7 +170,7 @@ impl Loads {
             chosen.insert(self.least(&chosen, &BTreeSet::new())?);
         }
         let leaders = |node: &u64| self.get(*node).map(|load| load.leaders_with(1));
-        let leader = *chosen.iter().min_by_key(|node| (leaders(node), **node))?;
+        let leader = *chosen.iter().min_by_key(|node| (self.silent.contains(node), leaders(node), **node))?;
         for node in &chosen {
             self.add_replica(*node);
         }

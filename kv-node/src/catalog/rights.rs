@@ -48,7 +48,9 @@ impl Rights {
         Self { ranges }
     }
 
-    fn ranges(&self, verb: Verb, keyspace: u32) -> &[KeyRange] {
+    /// The keys of a keyspace that this may be done to.
+    #[must_use]
+    pub fn ranges(&self, verb: Verb, keyspace: u32) -> &[KeyRange] {
         let of = |keyspace| self.ranges.get(&(i32::from(verb), keyspace));
         of(keyspace).or_else(|| of(EVERYWHERE)).map_or(&[], Vec::as_slice)
     }

@@ -35,10 +35,22 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     );
     address(&mut need, "advertise", &config.advertise, PORT);
     address(&mut need, "http_advertise", &config.http_advertise, HTTP_PORT);
+    let ports = [
+        ("listen", Some(config.listen)),
+        ("http_listen", Some(config.http_listen)),
+        ("redis_listen", config.redis_listen),
+        ("redis_cluster_listen", config.redis_cluster_listen),
+    ];
+    for (at, (key, address)) in ports.into_iter().enumerate() {
+        let Some(address) = address.filter(|address| address.port() != 0) else { continue };
+        if let Some((other, _)) = ports.iter().take(at).find(|(_, other)| *other == Some(address)) {
+            need(false, key, format!("is {address}, as {other}: choose another port"));
+        }
+    }
     need(
-        config.listen != config.http_listen || config.listen.port() == 0,
-        "http_listen",
-        format!("is {}, as listen: choose another port", config.listen),
+        config.redis_notifications.chars().all(|letter| "KEAg$lshzxetmdn".contains(letter)),
+        "redis_notifications",
+        "has other letters than K, E, and A or some of g$lshzxt".to_owned(),
     );
     if !config.otlp_endpoint.is_empty() {
         address(&mut need, "otlp_endpoint", config.otlp_endpoint.trim_start_matches("http://"), OTLP_PORT);

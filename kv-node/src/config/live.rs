@@ -13,7 +13,7 @@ use super::layers::unknown_key;
 use super::settings::{self, SETTINGS};
 
 /// Their keys. A key is added with a feature level: older builds pass over what they do not know.
-pub(super) const LIVE: [&str; 9] = [
+pub(super) const LIVE: [&str; 10] = [
     "log",
     "slow_request",
     "otlp_endpoint",
@@ -23,6 +23,7 @@ pub(super) const LIVE: [&str; 9] = [
     "snapshot_bytes_per_second",
     "check_bytes_per_second",
     "requests_max",
+    "redis_notifications",
 ];
 
 /// Every catalog that is sent carries the values.

@@ -55,6 +55,12 @@ pub struct Config {
 
     /// More names by which REST and the console of an open cluster are reached.
     pub http_hosts: Vec<String>,
+    /// Where ordinary clients of Redis are served, if they are.
+    pub redis_listen: Option<SocketAddr>,
+    /// The same for cluster clients.
+    pub redis_cluster_listen: Option<SocketAddr>,
+    /// Which changes subscribers are told, by the letters of `notify-keyspace-events`.
+    pub redis_notifications: String,
     /// Begin a new cluster if the folder is empty; with `join`, only as the first of that list and if all others of it
     /// are empty too.
     pub bootstrap: bool,
@@ -179,6 +185,9 @@ impl Default for Config {
             http_listen: SocketAddr::from(([127, 0, 0, 1], 7101)),
             http_advertise: String::new(),
             http_hosts: Vec::new(),
+            redis_listen: None,
+            redis_cluster_listen: None,
+            redis_notifications: String::new(),
             bootstrap: false,
             bootstrap_nodes: 0,
             default_shards: 0,

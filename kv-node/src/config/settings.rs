@@ -3,7 +3,7 @@
 //! Not here: how values fit together (check).
 
 use super::Config;
-use super::units::{duration, list, log_format, path, plain, size, socket};
+use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket};
 
 /// One setting.
 pub(super) struct Setting {
@@ -59,6 +59,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         list,
         "NAMES",
         "More host names that REST and the console of an open cluster answer to, by commas"
+    ),
+    setting!(redis_listen, optional_socket, "ADDRESS", "Where clients of Redis are served; nowhere unless it is set"),
+    setting!(redis_cluster_listen, optional_socket, "ADDRESS", "The same for clients of Redis Cluster"),
+    setting!(
+        redis_notifications,
+        plain,
+        "LETTERS",
+        "Keyspace notifications, as notify-keyspace-events names them: Ex, KEA"
     ),
     setting!(
         bootstrap,
@@ -117,7 +125,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         open_to_the_network,
         plain,
         "BOOL",
-        "Begin or join a cluster without a secret though others can reach it, and serve them REST and the console: they may do everything"
+        "Begin or join a cluster without a secret though others can reach it, and serve them REST, the console and Redis: they may do everything"
     ),
     setting!(log, plain, "FILTER", "Which log lines, as in info,kv_raft=debug"),
     setting!(log_format, log_format, "FORMAT", "text or json"),

@@ -49,6 +49,19 @@ pub(super) mod socket {
     }
 }
 
+/// The same, or nothing.
+pub(super) mod optional_socket {
+    use std::net::SocketAddr;
+
+    pub(in super::super) fn parse(text: &str) -> Result<Option<SocketAddr>, String> {
+        Some(text).filter(|text| !text.trim().is_empty()).map(super::socket::parse).transpose()
+    }
+
+    pub(in super::super) fn show(value: &Option<SocketAddr>) -> String {
+        value.as_ref().map(super::socket::show).unwrap_or_default()
+    }
+}
+
 /// Durations such as `100ms` or `1m 30s`.
 pub(super) mod duration {
     use super::Duration;

@@ -91,16 +91,16 @@ fn look(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<Warran
 }
 
 fn caller(shared: &NodeShared, peer: Option<&Peer>, request: &Request) -> Result<Caller, ServiceError> {
-    match peer.and_then(|peer| peer.proven.clone()) {
-        Some(Holder::Node) => return Ok(Caller::Node),
-        Some(Holder::Operator) => return Ok(Caller::Operator),
-        Some(Holder::Named(name)) => {
-            return Ok(Caller::User(Shown::Named { name, roles: Vec::new(), expires_ms: 0 }));
-        }
-        None => {}
-    }
-    let is_read_by_others = peer.is_some_and(|peer| !peer.is_secured && !peer.address.ip().is_loopback());
-    shown(shared, request.headers(), is_read_by_others)
+    peer.and_then(proven).map_or_else(|| shown(shared, request.headers(), Peer::is_overheard(peer)), Ok)
+}
+
+/// Whom the certificate of a connection names.
+pub(super) fn proven(peer: &Peer) -> Option<Caller> {
+    Some(match peer.proven.clone()? {
+        Holder::Node => Caller::Node,
+        Holder::Operator => Caller::Operator,
+        Holder::Named(name) => Caller::User(Shown::Named { name, roles: Vec::new(), expires_ms: 0 }),
+    })
 }
 
 /// Whom the headers of a request name.

@@ -27,6 +27,7 @@ use crate::readiness::Readiness;
 use crate::serve::Server;
 use crate::services::kv::KvApi;
 use crate::services::malformed;
+use crate::watch::Feeds;
 
 /// HTTP/2 flow control for all streams of a connection together: one stream that is not read leaves room for others. So much
 /// memory, times [`Config::connections_max`], is the most that clients can have a node hold which it does not read.
@@ -60,6 +61,8 @@ pub struct Grpc {
     pub routes: axum::Router,
     /// Of all clients.
     pub places: Arc<places::Places>,
+    /// Of all watches.
+    pub feeds: Arc<Feeds>,
 }
 
 /// What is served.
@@ -77,20 +80,15 @@ impl Grpc {
         let (health, health_service) = tonic_health::server::health_reporter();
         let serving = Serving::default();
         let (connections, places) = incoming(port, config, &serving);
-        let mut grpc = Self {
-            serving,
-            places,
-            routes: axum::Router::new(),
-            streams: TaskTracker::new(),
-            stop_streams: CancellationToken::new(),
-            health,
-        };
+        let (streams, stop_streams) = (TaskTracker::new(), CancellationToken::new());
+        let api = KvApi::new(services.server.clone(), streams.clone(), stop_streams.clone());
+        let (routes, feeds) = (axum::Router::new(), Arc::clone(api.feeds()));
+        let mut grpc = Self { serving, places, routes, feeds, streams, stop_streams, health };
         let shared = Arc::clone(services.server.shared());
         let admission = Arc::clone(&shared.admission);
         let ends = services.server.clone().end_transactions(grpc.serving.stop().clone());
         grpc.serving.tasks().spawn(ends);
-        grpc.serving.tasks().spawn(services.server.clone().end_leases(grpc.serving.stop().clone()));
-        let api = KvApi::new(services.server, grpc.streams.clone(), grpc.stop_streams.clone());
+        grpc.serving.tasks().spawn(services.server.end_leases(grpc.serving.stop().clone()));
         let api = KvServiceServer::new(api)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);

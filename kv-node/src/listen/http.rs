@@ -151,8 +151,8 @@ async fn web(
     web.answer(request).await
 }
 
-/// This port may have been opened for metrics alone, more widely than that of gRPC.
-fn is_kept_out(caller: IpAddr, is_closed: bool, config: &Config) -> bool {
+/// This port may have been opened for metrics alone, more widely than that of gRPC; and nobody expects an open Redis on the network.
+pub(super) fn is_kept_out(caller: IpAddr, is_closed: bool, config: &Config) -> bool {
     !(is_closed || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 

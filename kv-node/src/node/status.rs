@@ -116,6 +116,12 @@ pub(super) fn processor_time() -> Option<Duration> {
     (seconds > 0.0).then(|| Duration::from_secs_f64(seconds))
 }
 
+/// The memory that this process takes.
+#[must_use]
+pub fn resident_bytes() -> u64 {
+    Process::read().resident_bytes
+}
+
 /// What the kernel says of this process; zeros where it says nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Process {

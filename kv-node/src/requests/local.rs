@@ -76,19 +76,7 @@ impl Call<'_> {
 
     /// Whether all nodes know what a write is to put into the log.
     pub fn check_level(&self, needed: u32) -> Result<(), ServiceError> {
-        let level = self.shared.host.context().level();
-        if needed <= level {
-            return Ok(());
-        }
-        if needed <= self.catalog.feature_levels().0 {
-            let why = "it is taking up a new feature level".to_owned();
-            return Err(ServiceError::NotReady { why, retry_after: TAKES_UP });
-        }
-        let why = format!(
-            "the cluster is at feature level {level}, and this needs {needed}: once every node runs the new build, \
-             `kvctl upgrade finish` raises it"
-        );
-        Err(ServiceError::Refused { why, force: String::new() })
+        check_level(self.shared, self.catalog, needed)
     }
 
     /// Refuses what would change a keyspace that takes no writes of this caller. That is judged by the newest catalog there is here, as the last
@@ -229,6 +217,24 @@ impl Call<'_> {
             Err(_) => Err(errors::deadline("read", Outcome::NotApplied)),
         }
     }
+}
+
+/// Whether all nodes know what is of this level.
+#[inline]
+pub fn check_level(shared: &NodeShared, catalog: &CatalogView, needed: u32) -> Result<(), ServiceError> {
+    let level = shared.host.context().level();
+    if needed <= level {
+        return Ok(());
+    }
+    if needed <= catalog.feature_levels().0 {
+        let why = "it is taking up a new feature level".to_owned();
+        return Err(ServiceError::NotReady { why, retry_after: TAKES_UP });
+    }
+    let why = format!(
+        "the cluster is at feature level {level}, and this needs {needed}: once every node runs the new build, \
+             `kvctl upgrade finish` raises it"
+    );
+    Err(ServiceError::Refused { why, force: String::new() })
 }
 
 fn read_mode(options: Option<&ReadOptions>) -> Result<(ReadMode, Option<Timestamp>), ServiceError> {

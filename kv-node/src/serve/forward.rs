@@ -5,10 +5,32 @@
 //!
 //! Not here: whether to forward, and to whom (router); the connection (kv-client).
 
+use kv_proto::ids::NodeId;
+use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
+use kv_raft::replica::Replica;
 use tokio::time::Instant;
 
+use super::Server;
+use crate::catalog::ShardInfo;
 use crate::requests;
+use crate::router::{Hosted, Need, RoutePlan};
+
+impl Server {
+    /// Where something goes that only a shard's leader does, after these nodes turned out not to lead.
+    #[must_use]
+    pub fn leader_of(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
+        let own = self.shared.host.replica(shard.id()).as_deref().map(hosted);
+        self.shared.situation(&self.shared.view.load()).plan(&RequestHeader::default(), shard, Need::Leader, own, tried)
+    }
+}
+
+#[inline]
+pub(super) fn hosted(replica: &Replica) -> Hosted {
+    let leader = replica.leader();
+    let leads = leader.is_some_and(|leader| leader.replica == replica.replica());
+    Hosted { leads, leader: leader.map(|leader| leader.node) }
+}
 
 /// The request as the next node, of this `cluster`, is to see it.
 #[must_use]

@@ -26,6 +26,18 @@ use crate::tenants::sealer::Sealer;
 /// Deletes free space within about this time, and nodes tell each other of it.
 const SPACE: Duration = Duration::from_secs(10);
 
+/// What a policy asks about a request.
+pub struct Use<'r> {
+    /// The name of the call.
+    pub does: &'r str,
+    /// Whether it may change anything.
+    pub is_write: bool,
+    /// Whether it may take more space.
+    pub adds: bool,
+    /// The keys that it names.
+    pub keys: &'r dyn Fn() -> Vec<&'r [u8]>,
+}
+
 impl Server {
     /// Applies the policy of the request's keyspace, if it has one; what its answer is to be opened with.
     pub(super) fn apply_policy(
@@ -41,9 +53,15 @@ impl Server {
         // A keyspace that is not known here is looked for when the call is placed.
         let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
-        let spent = self.spend(policy, request);
-        self.record(caller, view, (policy, &spent), request);
-        spent?;
+        let is_write = requests::is_write(request);
+        let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
+        let keys = || sealed::keys(request).into_iter().map(|key| &key[..]).collect();
+        self.account(
+            caller,
+            view,
+            policy,
+            &Use { does, is_write, adds: is_write && sealed::adds(request), keys: &keys },
+        )?;
         // What is copied from another cluster ends when it does there.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             sealed::limit_age(request, max_age, now_ms())?;
@@ -53,7 +71,20 @@ impl Server {
         Ok(Some(sealer))
     }
 
-    fn spend(&self, policy: &Policy, request: &Request) -> Result<(), ServiceError> {
+    /// Counts a request against its tenant's limits, and records it if that is asked for.
+    pub fn account(
+        &self,
+        caller: &Caller,
+        view: &CatalogView,
+        policy: &Policy,
+        used: &Use<'_>,
+    ) -> Result<(), ServiceError> {
+        let spent = self.spend(policy, used);
+        self.record(caller, view, (policy, &spent), used);
+        spent
+    }
+
+    fn spend(&self, policy: &Policy, used: &Use<'_>) -> Result<(), ServiceError> {
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
         if let Left::NothingFor(retry_after) = self.shared.quotas.spend(tenant, now) {
@@ -61,8 +92,7 @@ impl Server {
                 format!("tenant {:?} has {} operations a second, which", tenant.name, tenant.operations_per_second);
             return Err(ServiceError::Overloaded { queue, retry_after });
         }
-        let fills = requests::is_write(request) && sealed::adds(request);
-        if tenant.bytes > 0 && fills && self.shared.quotas.bytes(tenant.tenant_id, now) >= tenant.bytes {
+        if tenant.bytes > 0 && used.adds && self.shared.quotas.bytes(tenant.tenant_id, now) >= tenant.bytes {
             let queue = format!(
                 "the space of tenant {:?}, {}, until keys are deleted or it gets more (`kvctl tenant update`),",
                 tenant.name,
@@ -78,22 +108,22 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         (policy, spent): (&Policy, &Result<(), ServiceError>),
-        request: &Request,
+        used: &Use<'_>,
     ) {
         let is_asked = match policy.audit {
             AuditLevel::Unspecified | AuditLevel::Off => false,
-            AuditLevel::Writes => requests::is_write(request),
+            AuditLevel::Writes => used.is_write,
             AuditLevel::All => true,
         };
         if !is_asked {
             return;
         }
         let secrets = self.shared.keyring.secrets();
-        let keys = sealed::keys(request).into_iter().map(|key| crate::audit::keyed(secrets.first(), key)).collect();
+        let keys = (used.keys)().into_iter().map(|key| crate::audit::keyed(secrets.first(), key)).collect();
         self.shared.audit.record(Event {
             time_ms: now_ms(),
             who: caller.name(view.access()),
-            does: requests::LABELS.get(requests::position(request)).copied().unwrap_or_default().to_owned(),
+            does: used.does.to_owned(),
             keyspace: policy.keyspace.clone(),
             keys,
             outcome: spent.as_ref().map_or_else(ToString::to_string, |()| "asked".to_owned()),

@@ -59,6 +59,12 @@ impl KvApi {
             Feeds::new((Arc::clone(server.shared()), Arc::clone(server.metrics())), tasks.clone(), stop.clone());
         Self { server, limits, feeds, tasks, stop }
     }
+
+    /// What its watches are told by.
+    #[must_use]
+    pub fn feeds(&self) -> &Arc<Feeds> {
+        &self.feeds
+    }
 }
 
 fn grpc_timeout<T>(request: &Request<T>) -> GrpcTimeout {

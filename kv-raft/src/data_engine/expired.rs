@@ -62,6 +62,12 @@ impl NextExpiry {
 }
 
 impl ReadView {
+    /// Whether a mark is that of what its key holds: a put that does not expire leaves the one before it behind. Blocking.
+    pub(crate) fn is_marked(&self, key: &[u8], expires: Timestamp) -> bool {
+        let row = self.latest_row(key, &ReadOptions::default());
+        row.ok().flatten().flatten().is_some_and(|row| row.ends.at() == Some(expires))
+    }
+
     /// The first keys that have expired by now, at most so many, each with the time since when. Blocking.
     pub(crate) fn expired(&self, now: Timestamp, most: usize) -> Result<Vec<(Timestamp, Bytes)>, DataError> {
         let expiries = &self.holding().expiries;

@@ -114,7 +114,7 @@ impl ReadView {
     }
 
     /// The row that is not written yet, or the one that is remembered, or what RocksDB finds; None if the options keep it from asking the disk.
-    fn latest_row(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Option<Versioned>>, DataError> {
+    pub(super) fn latest_row(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Option<Versioned>>, DataError> {
         self.within(key)?;
         let key = self.latest_key(key);
         let unwritten = self.holding.unwritten.read().get(&key);

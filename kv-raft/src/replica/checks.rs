@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::proposals::not_confirmed;
+use super::entry::not_confirmed;
 use super::{ProposeError, Replica};
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch};
 use crate::data_engine::DataError;

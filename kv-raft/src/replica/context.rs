@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kv_proto::ids::{ReplicaId, ShardId};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -27,6 +29,9 @@ use crate::metrics::RaftMetrics;
 use crate::timeline::Timeline;
 use crate::timing::Timing;
 use crate::transport::{Inbound, Transport};
+
+/// Lists of expired keys that a listener may be behind.
+const EXPIRED_UNREAD: usize = 64;
 
 /// What a context is made of.
 pub struct ContextParts {
@@ -63,6 +68,7 @@ pub(super) struct Shared {
     pub(super) checking: tokio::sync::Semaphore,
     /// Bytes that may be read for it each second.
     check_rate: AtomicU64,
+    pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
     replicas: RwLock<BTreeMap<ShardId, Registered>>,
     pub(super) surplus: Surplus,
     /// Bytes that went into the log since the process began.
@@ -100,6 +106,7 @@ impl RaftContext {
             clock,
             metrics,
             check_rate: timing.check_bytes_per_second.into(),
+            expired_keys: broadcast::Sender::new(EXPIRED_UNREAD),
             timing,
             started: Instant::now(),
             cancel: CancellationToken::new(),
@@ -184,6 +191,12 @@ impl RaftContext {
     pub fn set_rates(&self, snapshots: u64, checks: u64) {
         self.shared.transport.set_snapshot_rate(snapshots);
         self.shared.check_rate.store(checks, Ordering::Relaxed);
+    }
+
+    /// Encoded keys that have expired, as the leaders on this node remove them from now on.
+    #[must_use]
+    pub fn expired_keys(&self) -> broadcast::Receiver<Arc<[Bytes]>> {
+        self.shared.expired_keys.subscribe()
     }
 
     /// The node's clock.

@@ -42,11 +42,20 @@ impl Replica {
     /// Whether there may be more. What fails is tried again at the next look, by whoever leads then.
     async fn remove_some(&self) -> Result<bool, ProposeError> {
         let (view, now) = (self.view().map_err(|_| ProposeError::Stopped)?, self.context.clock.now());
-        let found = spawn_blocking(move || view.expired(now, KEYS_FOUND)).await;
-        let Ok(Ok(expired)) = found else { return Err(ProposeError::Stopped) };
+        let is_heard = self.context.expired_keys.receiver_count() > 0;
+        let found = spawn_blocking(move || {
+            let expired = view.expired(now, KEYS_FOUND).ok()?;
+            let ended = expired.iter().filter(|(at, key)| is_heard && view.is_marked(key, *at));
+            let ended: Arc<[_]> = ended.map(|(_, key)| key.clone()).collect();
+            Some((expired, ended))
+        });
+        let Ok(Some((expired, ended))) = found.await else { return Err(ProposeError::Stopped) };
         let operations: Vec<_> =
             expired.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
         self.collect(&operations).await?;
+        if !ended.is_empty() {
+            let _ = self.context.expired_keys.send(ended);
+        }
         // Those that a transaction goes by stay until it has ended.
         Ok(expired.len() == KEYS_FOUND && self.is_unlocked())
     }

@@ -18,6 +18,7 @@ mod purge;
 mod unborn;
 
 mod proposals;
+mod entry;
 
 mod answers;
 

@@ -37,8 +37,10 @@ pub struct Context {
     pub now: u64,
     /// As `notify-keyspace-events` has it.
     pub notifications: String,
-    /// A value whose pages do not fit its head is taken for damaged, since it was read often enough.
+    /// It was tried often enough: a job whose rows cannot be read, or do not fit their head, fails alone.
     pub is_last_try: bool,
+    /// The error of every job that would write, while the database takes no writes.
+    pub read_only: Option<String>,
 }
 
 /// What becomes of a key's time to live when it is written.
@@ -302,8 +304,13 @@ impl Db {
         self.rights.as_ref().is_none_or(|rights| allows(&rights.write, key))
     }
 
-    fn permit_write(&mut self, key: &[u8]) -> Result<()> {
+    fn begin_write(&mut self) -> Result<()> {
         self.effects.wrote = true;
+        self.context.read_only.clone().map_or(Ok(()), |why| Err(Fault::Abort(why)))
+    }
+
+    fn permit_write(&mut self, key: &[u8]) -> Result<()> {
+        self.begin_write()?;
         if self.may_write(key) { Ok(()) } else { Err(denied(key)) }
     }
 }

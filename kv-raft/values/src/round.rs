@@ -9,6 +9,7 @@
 
 mod remembered;
 
+use std::borrow::Borrow;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Wait};
 use kv_resp::Reply;
 
-pub use self::remembered::bundle_name;
+pub use self::remembered::{bundle_name, is_bundle_name};
 use crate::commands::{call, find};
 pub use crate::db::Context;
 use crate::db::Db;
@@ -102,7 +103,8 @@ pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
 }
 
 /// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`Fault::Torn`].
-pub fn evaluate(bundles: &[Bundle], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
+pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
+    let bundles: &[&Bundle] = &bundles.iter().map(Borrow::borrow).collect::<Vec<_>>();
     let mut plan = Plan { jobs_max: usize::MAX, refusal: None };
     loop {
         let (taken, mut round) = match attempt(bundles, rows, context, &plan)? {
@@ -148,7 +150,7 @@ enum Attempt {
     Spoilt { job: usize, refusal: String },
 }
 
-fn attempt(bundles: &[Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Plan) -> Result<Attempt> {
+fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Plan) -> Result<Attempt> {
     let mut db = Db::new(Rc::clone(rows), context.clone());
     let (mut answers, mut stored, mut taken, mut is_full) = (Vec::new(), Batch::default(), 0, false);
     let mut reply_bytes = 0;
@@ -174,8 +176,7 @@ fn attempt(bundles: &[Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Pl
                     is_full = true;
                     break;
                 }
-                (Err(Fault::Torn), _) if !context.is_last_try => return Err(Fault::Torn),
-                (Err(Fault::Unreadable), _) => return Err(Fault::Unreadable),
+                (Err(fault @ (Fault::Torn | Fault::Unreadable)), _) if !context.is_last_try => return Err(fault),
                 (Err(fault), false) => (Reply::error(text(fault)).into(), false),
                 (Err(fault), true) => return Ok(Attempt::Spoilt { job: taken, refusal: text(fault) }),
             };
@@ -208,7 +209,8 @@ fn text(fault: Fault) -> String {
     match fault {
         Fault::Abort(text) => text,
         Fault::Error(text) => text.into_owned(),
-        Fault::Defer | Fault::Torn | Fault::Unreadable => text(damaged()),
+        Fault::Unreadable => "LOADING a shard that holds some of these keys does not answer".to_owned(),
+        Fault::Defer | Fault::Torn => text(damaged()),
     }
 }
 

@@ -39,14 +39,15 @@ const IDENTICAL: &str = "keyspace with these settings";
 /// What it calls one that is not, or that is being deleted.
 const OTHER: &str = "keyspace with other settings";
 
-/// Creates a keyspace with its shards, replicas and preferred leaders spread evenly over the nodes in `usable`.
+/// Creates a keyspace with its shards, replicas and preferred leaders spread evenly over the nodes in `usable`. If it names more replicas
+/// than those are, but they are a majority, the others wait on nodes that are away.
 pub fn create(
     records: &Records,
     request: &CreateKeyspaceRequest,
     usable: impl Fn(u64) -> bool,
 ) -> Result<(Change, Keyspace), ServiceError> {
     let mut cluster = cluster(records)?;
-    let loads = Loads::of(records).only(usable);
+    let loads = Loads::of(records).enough_for(request.replicas as usize, usable);
     let violations = violations(request, loads.iter().count());
     if !violations.is_empty() {
         return Err(ServiceError::Invalid { violations });

@@ -242,6 +242,18 @@ fn what_earlier_builds_would_forget_waits_for_its_feature_level() {
 }
 
 #[test]
+fn a_keyspace_gets_the_replicas_that_it_names_while_a_minority_of_their_nodes_is_away() {
+    let (records, _) = join(&join(&one_node(), 2, "a:2").0, 3, "a:3");
+    let request = CreateKeyspaceRequest { name: "a".into(), replicas: 3, shards: 4, ..Default::default() };
+    assert!(keyspaces::create(&records, &request, |node| node == 1).is_err());
+    let (change, _) = keyspaces::create(&records, &request, |node| node != 2).unwrap();
+    let made = change.applied_to(&records, Timestamp(4));
+    let begins =
+        |shard: &kv_proto::pb::admin::v1::Shard| (shard.replicas.len(), shard.preferred_leader_replica_id != 2);
+    assert_eq!(made.shards.values().filter(|shard| shard.creating).map(begins).collect::<Vec<_>>(), [(3, true); 4]);
+}
+
+#[test]
 fn fewer_voters_are_wanted_as_long_as_a_person_does_not_say_otherwise() {
     let (records, _) = join(&join(&one_node(), 2, "a:2").0, 3, "a:3");
     let request = CreateKeyspaceRequest { name: "a".into(), replicas: 3, shards: 1, ..Default::default() };

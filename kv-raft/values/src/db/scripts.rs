@@ -28,6 +28,9 @@ impl Db {
         if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
             return if is_loaded { Err(error("NOPERM this user has no permissions to load scripts")) } else { Ok(()) };
         }
+        if let Some(why) = &self.context.read_only {
+            return if is_loaded { Err(why.clone().into()) } else { Ok(()) };
+        }
         let key = key(name);
         if self.stored_script(&key)?.is_none_or(|(_, expires)| is_loaded && expires.is_some()) {
             let expires = (!is_loaded).then_some(self.context.now + RUN_MS);
@@ -54,7 +57,7 @@ impl Db {
 
     /// Ends the job of a caller who may not write every key.
     pub fn permit_all(&mut self) -> Result<()> {
-        self.effects.wrote = true;
+        self.begin_write()?;
         let is_all = |range: &kv_proto::pb::v1::UserRange| range.start.is_empty() && range.end.is_empty();
         if self.rights.as_ref().is_none_or(|rights| rights.write.iter().any(is_all)) {
             return Ok(());

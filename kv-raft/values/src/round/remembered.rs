@@ -23,6 +23,12 @@ pub fn bundle_name(slot: Slot, id: &[&[u8]]) -> Bytes {
     Sort::Answers.key(slot, id)
 }
 
+/// Whether rows under this name are no others than answers.
+#[must_use]
+pub fn is_bundle_name(name: &[u8]) -> bool {
+    name.starts_with(&Sort::Answers.prefix()) && name.len() < kv_proto::limits::KEY_BYTES_MAX
+}
+
 /// A row that is full is followed by another.
 fn part(name: &Bytes, number: u8) -> Bytes {
     [name.as_ref(), &[number]].concat().into()

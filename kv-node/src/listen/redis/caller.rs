@@ -1,0 +1,118 @@
+//! Who is at the other end of a Redis connection: by its certificate, or by what it shows with AUTH.
+//!
+//! Invariants: a login lasts as long as its connection, but its user's rights, password and keys are looked at for every command.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
+use kv_proto::pb::access::v1::{LoginRequest, Verb};
+use kv_proto::pb::admin::v1::settings_service_server::SettingsService as _;
+use kv_proto::pb::admin::v1::{Setting, UpdateSettingsRequest};
+use kv_proto::pb::redis::v1::{Job, Rights};
+use kv_redis::node;
+use tonic::Request;
+
+use crate::access::caller::{Caller, Standing, unknown};
+use crate::access::credentials::Shown;
+use crate::connections::places::Peer;
+use crate::controller::run::now_ms;
+use crate::listen::gate;
+use crate::node::shared::Counted;
+use crate::redis::{NOTIFICATIONS, Redis};
+use crate::services::admin::AdminApi;
+
+pub(super) struct Connected {
+    redis: Arc<Redis>,
+    /// The node's gRPC services, where passwords are checked at a bounded pace and logins are recorded.
+    routes: Router,
+    peer: Peer,
+    caller: Caller,
+    _counted: Option<Counted>,
+}
+
+impl Connected {
+    pub(super) fn new(redis: Arc<Redis>, routes: Router, peer: Peer) -> Self {
+        let caller = gate::proven(&peer).unwrap_or_default();
+        let (caller, _counted) = match redis.shared().count_connection(&caller) {
+            Ok(counted) => (caller, counted),
+            Err(full) => (Caller::Nobody(full.to_string()), None),
+        };
+        Self { redis, routes, peer, caller, _counted }
+    }
+
+    fn request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(self.peer.clone());
+        request.extensions_mut().insert(self.caller.clone());
+        request
+    }
+
+    fn shown(&self, token: &str) -> Result<Caller, ServiceError> {
+        let header = format!("Bearer {token}").parse().map_err(|_| unknown("this is no token or key"))?;
+        gate::shown(
+            self.redis.shared(),
+            &HeaderMap::from_iter([(AUTHORIZATION, header)]),
+            Peer::is_overheard(Some(&self.peer)),
+        )
+    }
+
+    async fn by_password(&self, user: &str, password: &str) -> Result<Caller, ServiceError> {
+        let request = self.request(LoginRequest { user: user.to_owned(), password: password.to_owned() });
+        let given = AccessServiceClient::new(self.routes.clone()).login(request).await;
+        let mut caller = self.shown(&given.map_err(|status| ServiceError::from_status(&status))?.into_inner().token)?;
+        if let Caller::User(Shown::Token(claims)) = &mut caller {
+            // No client of Redis logs in again on a connection.
+            claims.expires_ms = u64::MAX;
+        }
+        Ok(caller)
+    }
+
+    fn standing_now(&self) -> Result<Standing, ServiceError> {
+        self.caller.standing(self.redis.shared().view.load().access(), now_ms)
+    }
+}
+
+#[tonic::async_trait]
+impl node::Caller for Connected {
+    async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn node::Caller>, ServiceError> {
+        let caller = match self.shown(secret) {
+            Ok(caller @ Caller::User(_)) if user == "default" => caller,
+            Ok(_) | Err(_) => self.by_password(user, secret).await?,
+        };
+        let _counted = self.redis.shared().count_connection(&caller)?;
+        let (redis, routes, peer) = (Arc::clone(&self.redis), self.routes.clone(), self.peer.clone());
+        let logged_in = Self { redis, routes, peer, caller, _counted };
+        logged_in.standing_now()?;
+        Ok(Arc::new(logged_in))
+    }
+
+    fn standing(&self) -> Result<node::Standing, ServiceError> {
+        let standing = self.standing_now()?;
+        let (user, roles) = match &standing {
+            Standing::Free => ("default".to_owned(), Vec::new()),
+            Standing::Bound(principal) => (principal.user.name.clone(), principal.user.roles.clone()),
+        };
+        let [may_observe, may_operate] = [Verb::Observe, Verb::Operate].map(|verb| standing.may(verb, "").is_ok());
+        Ok(node::Standing { user, roles, may_observe, may_operate })
+    }
+
+    fn rights(&self, database: u32) -> Result<Option<Rights>, ServiceError> {
+        self.redis.rights(&self.caller, database)
+    }
+
+    fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
+        self.redis.admit(&self.caller, database, job)
+    }
+
+    async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError> {
+        self.standing_now()?.may(Verb::Manage, "change settings: it takes the right to manage")?;
+        let set = vec![Setting { name: NOTIFICATIONS.to_owned(), value: flags.to_owned() }];
+        let request = self.request(UpdateSettingsRequest { set, reset: Vec::new() });
+        let changed = AdminApi::new(Arc::clone(self.redis.shared())).update_settings(request).await;
+        changed.map(drop).map_err(|status| ServiceError::from_status(&status))
+    }
+}

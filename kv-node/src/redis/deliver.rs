@@ -1,0 +1,111 @@
+//! A bundle on its way to its shard's leader, until it is answered.
+//!
+//! Invariants: a bundle that leaves this node has a name, and keeps it in all attempts, here as well; after an attempt whose outcome is
+//! unknown it says that it is a repeat, and a failure is one with an unknown outcome.
+//!
+//! Not here: how a name makes it apply once (kv-values, round).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::pb::redis::v1::EvaluateRequest;
+use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
+use kv_proto::slot::Slot;
+use kv_redis::node::Lane;
+use kv_values::round::{Answer, Bundle, bundle_name, first_key};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::rounds::Answers;
+use super::{Redis, unknown};
+use crate::catalog::ShardInfo;
+use crate::errors::deadline;
+use crate::peers::{STATUS_TIMEOUT, timed};
+use crate::router::RoutePlan;
+
+/// Between attempts, and between two looks whether a leader that does not answer was replaced.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The slot that says where a bundle is evaluated, and where its answers are stored.
+pub(super) fn slot_of(bundle: &Bundle) -> Slot {
+    Slot::of(bundle.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
+}
+
+impl Redis {
+    pub(super) async fn deliver(self: &Arc<Self>, lane: Lane, mut bundle: Arc<Bundle>, until: Instant) -> Answers {
+        let (mut tried, mut is_unknown) = (Vec::new(), false);
+        loop {
+            let shard = lane.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
+            let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
+                // Without a shard, as after a merge, any node can evaluate it.
+                None | Some((RoutePlan::Serve, _)) => self.evaluate(lane, Arc::clone(&bundle)).await,
+                Some((RoutePlan::Refuse(error), _)) => {
+                    tried.clear();
+                    Err(error)
+                }
+                Some((RoutePlan::Forward { node, address }, shard)) => {
+                    if bundle.name.is_none() {
+                        let name = bundle_name(slot_of(&bundle), &[&rand::random::<u128>().to_be_bytes()]);
+                        Arc::make_mut(&mut bundle).name = Some(name);
+                    }
+                    tried.push(node);
+                    let answered = tokio::select! {
+                        answered = self.forward(lane, &bundle, &address, until) => answered,
+                        () = self.replaced(&shard, node) => Err(crate::errors::outcome_unknown(shard.id())),
+                    };
+                    answered.inspect_err(|error| self.server.learn(&shard, node, error))
+                }
+            };
+            let Err(error) = answered else { return answered };
+            is_unknown |= error.outcome() == Outcome::Unknown;
+            let may_repeat = !is_unknown || bundle.name.is_some();
+            if !error.retry().helps() || !may_repeat || Instant::now() + 2 * PAUSE >= until {
+                return Err(if is_unknown { unknown(&error) } else { error });
+            }
+            if is_unknown && !bundle.is_repeat {
+                Arc::make_mut(&mut bundle).is_repeat = true;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn forward(&self, lane: Lane, bundle: &Bundle, address: &str, until: Instant) -> Answers {
+        self.check_level()?;
+        let left = until.saturating_duration_since(Instant::now());
+        let channel = self.shared().peers.channel(address, left.min(STATUS_TIMEOUT)).await?;
+        let request = EvaluateRequest {
+            database: lane.database,
+            shard_id: lane.shard.unwrap_or(0),
+            timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            jobs: bundle.jobs.clone(),
+            bundle: bundle.name.clone().unwrap_or_default(),
+            is_repeat: bundle.is_repeat,
+        };
+        let mut leader = RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX);
+        match timeout_at(until, leader.evaluate(timed(request, left))).await {
+            Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(Answer::from_pb).collect()),
+            // A connection that breaks says so in many ways.
+            Ok(Err(status)) => Err(match ServiceError::from_status(&status) {
+                ServiceError::Foreign { .. } => crate::errors::outcome_unknown(ShardId(lane.shard.unwrap_or(0))),
+                told => told,
+            }),
+            Err(_) => Err(deadline("forward", Outcome::Unknown)),
+        }
+    }
+
+    /// Until another node is known to lead.
+    async fn replaced(&self, shard: &ShardInfo, node: NodeId) {
+        while self.leader(shard.id()).is_none_or(|leader| leader == node) {
+            sleep(5 * PAUSE).await;
+        }
+    }
+
+    /// As far as is known here.
+    pub(super) fn leader(&self, shard: ShardId) -> Option<NodeId> {
+        match self.shared().host.replica(shard) {
+            Some(replica) => replica.leader().map(|leader| leader.node),
+            None => self.shared().leaders.leader(shard).map(|leader| leader.node),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The node as its door sees it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::{FutureExt as _, future};
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
+use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
+use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse};
+use kv_proto::pb::v1::watch_response::Response as Told;
+use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, start_watch, watch_request};
+use kv_proto::slot::{SLOTS, Slot};
+use kv_redis::Door;
+use kv_redis::node::{Facts, Lane, Node, Pending, Slots};
+use kv_values::rows::{DATABASES, head_key, keyspace};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::{PATIENCE, Redis};
+use crate::access::caller::Caller;
+use crate::catalog::ShardInfo;
+use crate::config::live;
+use crate::peers::STATUS_TIMEOUT;
+use crate::version::VERSION;
+use crate::watch::stream::{UNSENT, run};
+
+struct Behind {
+    redis: Arc<Redis>,
+    /// The keyspace of each database.
+    names: Vec<String>,
+}
+
+impl Redis {
+    /// The door to this node; its connections end after `stop`.
+    #[must_use]
+    pub fn door(self: &Arc<Self>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Door> {
+        Door::new(
+            Arc::new(Behind { redis: Arc::clone(self), names: (0..DATABASES).map(keyspace).collect() }),
+            tasks,
+            stop,
+        )
+    }
+
+    /// The shard in which a slot begins.
+    pub(super) fn shard(&self, database: u32, slot: Slot) -> Option<ShardId> {
+        self.shard_in(&keyspace(database), slot)
+    }
+
+    fn shard_in(&self, keyspace: &str, slot: Slot) -> Option<ShardId> {
+        let view = self.shared().view.load();
+        let mut start = [0; SLOT_PREFIX_BYTES];
+        let (id, own) = start.split_at_mut(size_of::<u32>());
+        id.copy_from_slice(&view.keyspace(keyspace)?.keyspace_id.to_be_bytes());
+        own.copy_from_slice(&slot.get().to_be_bytes());
+        view.shard_of_key(&start).map(|shard| shard.id())
+    }
+}
+
+/// The first slot that begins in a shard; one that was cut belongs to its first part.
+fn first_slot(shard: &ShardInfo) -> u16 {
+    let start = shard.range.start();
+    keys::slot_of(start).map_or(0, |slot| slot.get() + u16::from(start.len() > SLOT_PREFIX_BYTES))
+}
+
+#[tonic::async_trait]
+impl Node for Behind {
+    /// No shard has the number 0: the jobs of a database that does not exist yet wait there while it is made.
+    fn lane(&self, database: u32, slot: Slot) -> Lane {
+        let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
+        Lane { database, shard: Some(shard.map_or(0, |shard| shard.0)) }
+    }
+
+    fn submit(&self, lane: Lane, job: Job) -> Pending {
+        self.redis.submit(lane, job)
+    }
+
+    fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {
+        let Some(feeds) = self.redis.feeds.get().cloned() else { return stream::empty().boxed() };
+        let start = StartWatch {
+            header: Some(RequestHeader { keyspace: keyspace(database), ..RequestHeader::default() }),
+            keys: Some(start_watch::Keys::Key(head_key(key))),
+            keys_only: true,
+            ..StartWatch::default()
+        };
+        let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
+        let (out, told) = mpsc::channel(UNSENT);
+        let runs = run(feeds, Caller::Node, stream::iter([Ok(request)]).chain(stream::pending()), out);
+        stream::select(ReceiverStream::new(told).map(|told| told.response), runs.map(|()| None).into_stream())
+            .take_while(|told| future::ready(matches!(told, Some(Told::Started(_) | Told::Changes(_)))))
+            .filter(|told| future::ready(!matches!(told, Some(Told::Changes(told)) if told.changes.is_empty())))
+            .map(drop)
+            .boxed()
+    }
+
+    fn others(&self) -> Vec<u64> {
+        let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
+        let is_heard = |node: &u64| *node != shared.node().0 && shared.host.context().transport().alive(NodeId(*node));
+        view.members().map(|node| node.node_id).filter(is_heard).collect()
+    }
+
+    async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
+        let peers = &self.redis.shared().peers;
+        let asked = async {
+            let channel = peers.channel(&peers.address(NodeId(node)).ok()?, STATUS_TIMEOUT).await.ok()?;
+            RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX).relay(request).await.ok()
+        };
+        Some(timeout(STATUS_TIMEOUT, asked).await.ok()??.into_inner())
+    }
+
+    async fn slots(&self) -> Result<Vec<Slots>, ServiceError> {
+        let space = self.redis.open(0, Instant::now() + PATIENCE).await?.space;
+        let shards = self.redis.shared().view.load().shards_of(space.id);
+        let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
+        let others = self.others();
+        let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
+            let (leader, own) = (self.redis.leader(shard.id()), self.redis.shared().node());
+            let mut nodes: Vec<_> = shard.nodes().collect();
+            // During an election any replica that lives takes the commands, and holds them until there is a leader.
+            nodes.sort_by_key(|node| (*node != own && !others.contains(&node.0), Some(*node) != leader));
+            let nodes = nodes.into_iter().map(|node| node.0).collect();
+            (first_slot(shard) < end).then(|| Slots { slots: first_slot(shard)..=end - 1, nodes })
+        };
+        Ok(shards.iter().zip(ends).filter_map(slots).collect())
+    }
+
+    fn leader(&self, slot: Slot) -> Option<u64> {
+        Some(self.redis.leader(ShardId(self.lane(0, slot).shard?))?.0)
+    }
+
+    fn databases(&self) -> Vec<u32> {
+        (0..DATABASES).filter(|database| self.redis.space(keyspace(*database)).is_ok()).collect()
+    }
+
+    fn facts(&self) -> Facts {
+        let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
+        let config = live::apply(&shared.config, &view.catalog().settings);
+        let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
+        Facts {
+            node: shared.node().0,
+            cluster: shared.cluster_id().to_owned(),
+            version: VERSION.to_owned(),
+            uptime: shared.started.elapsed(),
+            listen: config.redis_listen,
+            cluster_address: config.redis_cluster_listen.map(|at| format!("{host}:{}", at.port())).unwrap_or_default(),
+            is_closed: view.access().is_required(),
+            replicas: view
+                .keyspace(&keyspace(0))
+                .map(|keyspace| keyspace.replicas)
+                .or(self.redis.replicas())
+                .unwrap_or(1),
+            memory: crate::node::status::resident_bytes(),
+            memory_budget: config.memory_budget,
+            connections_max: config.connections_max,
+            slow: config.slow_request,
+            notifications: config.redis_notifications,
+        }
+    }
+
+    fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
+        Some(Box::new(self.redis.budget.admit(bytes as u64).ok()?))
+    }
+}

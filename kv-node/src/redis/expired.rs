@@ -1,0 +1,44 @@
+//! Tells subscribers of keys that have expired, as their shard's leader removes them, while `redis_notifications` asks for that.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_proto::keys::{self, Layout};
+use kv_redis::Door;
+use kv_values::db::Effects;
+use kv_values::rows::{DATABASES, keyspace, user_key};
+use tokio::sync::broadcast::Receiver;
+
+use super::Redis;
+
+impl Redis {
+    pub(super) async fn tell_expired(self: Arc<Self>, door: Arc<Door>) {
+        let (mut catalog, mut removed) = (self.shared().current.watch(), None);
+        loop {
+            let flags = self.notifications();
+            // Leaders look closer at what they remove only while somebody listens.
+            let listens = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
+            removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
+            tokio::select! {
+                Some(keys) = next(&mut removed) => self.tell(&door, &flags, &keys),
+                changed = catalog.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    fn tell(&self, door: &Door, flags: &str, encoded: &[Bytes]) {
+        for (database, space) in
+            (0..DATABASES).filter_map(|database| Some((database, self.space(keyspace(database)).ok()?)))
+        {
+            let range = keys::keyspace_range(space.id);
+            let own = encoded.iter().filter(|key| range.contains(key));
+            let own = own.filter_map(|key| user_key(&keys::decode(Layout::Hash, key)?));
+            door.publish(own.flat_map(|key| Effects::notifications(flags, database, ('x', "expired"), &key)).collect());
+        }
+    }
+}
+
+/// What was not taken in time is left out.
+async fn next(removed: &mut Option<Receiver<Arc<[Bytes]>>>) -> Option<Arc<[Bytes]>> {
+    Some(removed.as_mut()?.recv().await.unwrap_or_default())
+}

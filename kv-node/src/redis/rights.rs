@@ -1,0 +1,58 @@
+//! What a caller may do in a database. A job carries that to whoever evaluates it, since only running it shows which keys it touches.
+
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::redis::v1::{Job, Rights};
+use kv_proto::pb::v1::UserRange;
+use kv_values::commands::find;
+use kv_values::rows::keyspace;
+use kv_values::spec::Effect;
+
+use super::Redis;
+use crate::access::caller::{Caller, Standing};
+use crate::controller::run::now_ms;
+use crate::serve::Use;
+
+impl Redis {
+    /// None for everything; fails if it is nothing.
+    pub fn rights(&self, caller: &Caller, database: u32) -> Result<Option<Rights>, ServiceError> {
+        let view = self.shared().view.load();
+        let standing = caller.standing(view.access(), now_ms)?;
+        let Standing::Bound(principal) = &standing else { return Ok(None) };
+        let name = keyspace(database);
+        // No keyspace has the id 0: of one that does not exist yet only grants for all keyspaces count.
+        let id = view.keyspace(&name).map_or(0, |keyspace| keyspace.keyspace_id);
+        let [read, write] = [Verb::Read, Verb::Write].map(|verb| {
+            let ranges = principal.rights.ranges(verb, id).iter();
+            ranges.map(|range| UserRange { start: range.start().clone(), end: range.end().clone() }).collect::<Vec<_>>()
+        });
+        if read.is_empty() && write.is_empty() {
+            return Err(ServiceError::PermissionDenied {
+                who: standing.name(),
+                what: format!("use keyspace {name:?}"),
+            });
+        }
+        Ok(Some(Rights { read, write }))
+    }
+
+    /// Counts a job against a tenant's limits and notes it in the audit log, if the database's keyspace asks for that.
+    pub fn admit(&self, caller: &Caller, database: u32, job: &Job) -> Result<(), ServiceError> {
+        let view = self.shared().view.load();
+        if !view.policies().is_any() {
+            return Ok(());
+        }
+        let Some(policy) = view.keyspace(&keyspace(database)).and_then(|own| view.policies().of(own.keyspace_id))
+        else {
+            return Ok(());
+        };
+        let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));
+        let used = Use {
+            does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
+            is_write: known().any(|(spec, _)| spec.effect.writes() || spec.effect == Effect::Script),
+            // Its batch tells.
+            adds: false,
+            keys: &|| known().flat_map(|(spec, words)| spec.keys.of(words)).map(|key| &key[..]).collect(),
+        };
+        self.server.account(caller, &view, policy, &used)
+    }
+}

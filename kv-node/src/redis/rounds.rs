@@ -1,0 +1,223 @@
+//! The rounds of a shard that is led here: read, evaluate, then commit or confirm, and again if something came between.
+//!
+//! A round reads this node's replica as it is, without asking anybody whether that is recent. If it writes, the batch's conditions find
+//! that out. If it does not, the leader confirms afterwards that it still leads and that nothing was applied meanwhile.
+//!
+//! Invariants: nothing is answered before that; a round whose commit may have been applied is not evaluated again.
+//!
+//! Not here: reading rows (rows); sending a batch until it is answered (calls).
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::ShardId;
+use kv_proto::limits::BATCH_OPERATIONS_MAX;
+use kv_raft::replica::{ReadMode, Replica};
+use kv_redis::node::Lane;
+use kv_values::fault::Fault;
+use kv_values::round::{self, Answer, Bundle, Context, Round};
+use kv_values::rows::Rows;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::calls::Database;
+use super::rows::{Home, Reader};
+use super::{PATIENCE, Redis, stopping};
+use crate::errors::{deadline, internal, locked};
+
+/// For each job of a bundle; None of one that is to be sent again.
+pub(super) type Answers = Result<Vec<Option<Answer>>, ServiceError>;
+
+/// Bundles that one round looks at.
+const BUNDLES_MAX: usize = 256;
+
+/// After so many attempts that could not read a value, its job fails alone.
+const READS_MAX: u32 = 4;
+
+/// A keyspace that asks to wait so long has no room.
+const NO_ROOM: Duration = Duration::from_secs(5);
+
+pub(super) struct Waiting {
+    bundle: Arc<Bundle>,
+    answers: oneshot::Sender<Answers>,
+}
+
+/// Why an attempt came to nothing.
+enum Miss {
+    /// What it read was changed.
+    Conflict,
+    /// A row could not be read, or not with its head.
+    Unread,
+    /// The keyspace takes no writes.
+    Closed(ServiceError),
+    Failed(ServiceError),
+}
+
+impl Redis {
+    /// Has a bundle evaluated here. Dropping the future takes it out if its round has not begun.
+    pub(super) async fn evaluate(self: &Arc<Self>, lane: Lane, bundle: Arc<Bundle>) -> Answers {
+        if self.stop.is_cancelled() {
+            return Err(stopping());
+        }
+        if lane.shard.is_none() {
+            return Ok(self.round(lane, [bundle].into()).await?.pop().unwrap_or_default());
+        }
+        let (answers, answered) = oneshot::channel();
+        if self.bundles.push(lane, Waiting { bundle, answers }) {
+            self.spawn(Arc::clone(self).lead(lane));
+        }
+        answered.await.unwrap_or_else(|_| Err(internal("the node stopped", Outcome::Unknown)))
+    }
+
+    async fn lead(self: Arc<Self>, lane: Lane) {
+        let mut left = Vec::new();
+        loop {
+            let mut room = 0..BUNDLES_MAX;
+            let Some(mut taken) = self.bundles.next(lane, left, |_| room.next().is_some()) else { return };
+            taken.retain(|waiting| !waiting.answers.is_closed());
+            let answered = self.round(lane, taken.iter().map(|waiting| Arc::clone(&waiting.bundle)).collect()).await;
+            let mut taken = taken.into_iter();
+            match answered {
+                Ok(all) => all.into_iter().zip(&mut taken).for_each(|(own, one)| drop(one.answers.send(Ok(own)))),
+                Err(error) => taken.by_ref().for_each(|one| drop(one.answers.send(Err(error.clone())))),
+            }
+            left = taken.collect();
+        }
+    }
+
+    async fn round(&self, lane: Lane, bundles: Arc<[Arc<Bundle>]>) -> Result<Vec<Vec<Option<Answer>>>, ServiceError> {
+        let until = Instant::now() + PATIENCE;
+        let mut database = self.open(lane.database, until).await?;
+        let mut context =
+            Context { database: lane.database, notifications: self.notifications(), ..Context::default() };
+        let (mut conflicts, mut unread) = (0, 0);
+        loop {
+            let home = self.home(lane, &database)?;
+            match self.attempt((lane, &database), home, &bundles, context.clone(), conflicts).await {
+                Ok(round) => {
+                    let metrics = &self.server.metrics().redis;
+                    metrics.rounds.inc();
+                    metrics.jobs.inc_by(round.answers.iter().flatten().flatten().count() as u64);
+                    return Ok(round.answers);
+                }
+                Err(Miss::Conflict) => conflicts += 1,
+                Err(Miss::Unread) => unread += 1,
+                // Reads go on. A repeat needs a row of its own to be answered at all.
+                Err(Miss::Closed(why)) if context.read_only.is_none() => {
+                    context.read_only = Some(format!("READONLY You can't write against a read only replica. {why}"));
+                }
+                Err(Miss::Closed(error) | Miss::Failed(error)) => return Err(error),
+            }
+            self.server.metrics().redis.repeated.inc();
+            if Instant::now() >= until {
+                return Err(locked(ShardId(lane.shard.unwrap_or(0))));
+            }
+            // From now on other writers wait a moment for the keys that this round reads elsewhere.
+            (database.reserve, context.is_last_try) = (rand::random_range(1..u64::MAX), unread >= READS_MAX);
+            if conflicts + unread > 1 {
+                sleep(Duration::from_millis(rand::random_range(0..=u64::from(conflicts + unread).min(20)))).await;
+            }
+        }
+    }
+
+    /// This node's replica of the lane's shard, if rows can be read from it; fails if another node is to evaluate.
+    fn home(&self, lane: Lane, database: &Database) -> Result<Option<Arc<Replica>>, ServiceError> {
+        let (shared, view) = (self.shared(), self.shared().view.load());
+        let Some(shard) = lane.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
+        let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
+            return Err(shared.situation(&view).not_leader(shard, self.leader(shard.id())));
+        };
+        // Sealed values are opened on the way of a request.
+        Ok(shared.sealer(database.space.id.0)?.is_none().then_some(replica))
+    }
+
+    async fn attempt(
+        &self,
+        (lane, database): (Lane, &Database),
+        replica: Option<Arc<Replica>>,
+        bundles: &Arc<[Arc<Bundle>]>,
+        mut context: Context,
+        conflicts: u32,
+    ) -> Result<Round, Miss> {
+        let home = match replica {
+            Some(replica) => {
+                let view = replica.read(ReadMode::Stale { max_staleness: None }).await.map_err(|_| Miss::Unread)?;
+                Some(Home { replica, view })
+            }
+            None => None,
+        };
+        let mut reader = Reader::new(database.clone(), home.clone());
+        reader.fetch(bundles, conflicts).await;
+        context.now = self.shared().clock.now().millis();
+        let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
+        let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
+        let evaluated = kv_raft::blocking::spawn_blocking(move || {
+            let (_place, reader) = (place, Rc::new(reader));
+            let round = round::evaluate(&bundles, &(Rc::clone(&reader) as Rc<dyn Rows>), &context);
+            round.map(|round| (round, reader.stayed_home()))
+        });
+        let (mut round, stayed_home) = match evaluated.await {
+            Ok(Ok(evaluated)) => evaluated,
+            Ok(Err(Fault::Torn | Fault::Unreadable | Fault::Defer | Fault::Abort(_) | Fault::Error(_))) => {
+                return Err(Miss::Unread);
+            }
+            Err(_) => return Err(Miss::Failed(stopping())),
+        };
+        let holds = if !round.batch.edits.is_empty() {
+            for ahead in std::mem::take(&mut round.ahead) {
+                // Nothing leads to these rows, whatever became of them.
+                database.commit(ahead).await.map_err(|error| match error.outcome() {
+                    Outcome::NotApplied => refused(error),
+                    Outcome::Unknown => Miss::Conflict,
+                })?;
+            }
+            database.commit(std::mem::take(&mut round.batch)).await.map_err(refused)?
+        } else if lane.shard.is_none() {
+            // A scan promises no moment.
+            true
+        } else {
+            let home = home.filter(|_| stayed_home && !round.saw_expired);
+            confirm(database, home, &mut round).await?
+        };
+        if holds { Ok(round) } else { Err(Miss::Conflict) }
+    }
+}
+
+fn refused(error: ServiceError) -> Miss {
+    let is_full = matches!(error, ServiceError::Overloaded { retry_after, .. } if retry_after >= NO_ROOM);
+    if is_full || matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
+        Miss::Closed(error)
+    } else {
+        Miss::Failed(error)
+    }
+}
+
+/// Whether all that a round without edits has read was so at one moment since its jobs came.
+async fn confirm(database: &Database, home: Option<Home>, round: &mut Round) -> Result<bool, Miss> {
+    if let Some(Home { replica, view }) = home {
+        let confirmed = timeout_at(database.until, replica.read(ReadMode::Linearizable)).await;
+        let Ok(now) = confirmed.map_err(|_| Miss::Failed(deadline("read", Outcome::NotApplied)))? else {
+            return Ok(false);
+        };
+        // In this order: a transaction that is not locked any more has been applied.
+        if replica.is_unlocked() && replica.last_commit() == view.last_commit() && now.range() == view.range() {
+            return Ok(true);
+        }
+    }
+    let conditions = &round.batch.conditions;
+    // A version that is found twice was there in between. A key that is missing twice may have come and gone, which only the log can tell.
+    if (2..=BATCH_OPERATIONS_MAX).contains(&conditions.len()) && conditions.iter().any(|(_, version)| version.is_none())
+    {
+        let batch = round.batch.clone();
+        match database.commit(batch).await.map_err(refused) {
+            Ok(holds) => return Ok(holds),
+            Err(Miss::Closed(_)) => {}
+            Err(Miss::Conflict | Miss::Unread | Miss::Failed(_)) => return Ok(false),
+        }
+    }
+    let found = try_join_all(conditions.iter().map(|(key, _)| database.get(key))).await.map_err(|_| Miss::Unread)?;
+    Ok(found.iter().zip(conditions).all(|(row, (_, version))| row.as_ref().map(|row| row.version) == *version))
+}

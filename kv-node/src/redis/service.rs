@@ -1,0 +1,161 @@
+//! `kv.redis.v1`: commands for callers of gRPC, and what nodes ask each other.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::limits::MESSAGE_BYTES_MAX;
+use kv_proto::pb::redis::v1::redis_peer_service_server::{RedisPeerService, RedisPeerServiceServer};
+use kv_proto::pb::redis::v1::redis_service_server::{RedisService, RedisServiceServer};
+use kv_proto::pb::redis::v1::{
+    EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, RelayRequest, RelayResponse,
+};
+use kv_redis::Door;
+use kv_redis::node::Lane;
+use kv_resp::Reply;
+use kv_values::commands::find;
+use kv_values::fault::Fault;
+use kv_values::round::{Answer, Bundle, bundle_name};
+use kv_values::rows::DATABASES;
+use kv_values::spec::Effect;
+use tokio::time::{Instant, timeout_at};
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use super::Redis;
+use super::deliver::slot_of;
+use super::lanes::bytes;
+use crate::access::caller::{Caller, Standing};
+use crate::controller::run::now_ms;
+use crate::errors::deadline;
+use crate::requests::validate::{self, Faults, GrpcTimeout, grpc_timeout};
+
+/// A bundle ends with a largest transaction of the door.
+const BUNDLE_BYTES_MAX: usize = 8 * MESSAGE_BYTES_MAX;
+
+#[derive(Clone)]
+struct Api {
+    redis: Arc<Redis>,
+    door: Arc<Door>,
+}
+
+/// With both services.
+#[must_use]
+pub fn add(routes: Routes, redis: &Arc<Redis>, door: &Arc<Door>) -> Routes {
+    let api = Api { redis: Arc::clone(redis), door: Arc::clone(door) };
+    routes
+        .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(BUNDLE_BYTES_MAX))
+}
+
+/// How long its caller waits, and what its commands do.
+fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<(Duration, Vec<Effect>), ServiceError> {
+    let (mut faults, mut effects) = (Faults::default(), Vec::new());
+    if request.database >= DATABASES {
+        faults.add("database", format!("is {}; at most {}", request.database, DATABASES - 1));
+    }
+    if request.commands.is_empty() {
+        faults.add("commands", "is empty");
+    }
+    faults.count("commands", request.commands.len());
+    for (at, command) in request.commands.iter().enumerate() {
+        match find(&command.words) {
+            Ok(spec) if spec.name == "watch" => {
+                faults.add(format!("commands[{at}]"), "is WATCH, which takes a connection: use a script")
+            }
+            Ok(spec) => effects.push(spec.effect),
+            Err(Fault::Error(why)) => faults.add(format!("commands[{at}]"), why),
+            Err(Fault::Abort(_) | Fault::Defer | Fault::Torn | Fault::Unreadable) => {
+                faults.add(format!("commands[{at}]"), "is none")
+            }
+        }
+    }
+    Ok((faults.finish(validate::header_of(&request.header), cluster, grpc)?, effects))
+}
+
+impl Api {
+    async fn run(
+        &self,
+        caller: &Caller,
+        request: ExecuteRequest,
+        grpc: GrpcTimeout,
+    ) -> Result<Vec<Reply>, ServiceError> {
+        let (redis, shared) = (&self.redis, self.redis.shared());
+        let (timeout, effects) = check(&request, shared.cluster_id(), grpc)?;
+        let (until, ExecuteRequest { header, database, commands }) = (Instant::now() + timeout, request);
+        let job = Job { commands, is_transaction: true, rights: redis.rights(caller, database)?, ..Job::default() };
+        redis.admit(caller, database, &job)?;
+        let _permit = redis.budget.admit(bytes(&job) as u64)?;
+        let mut bundle = Bundle { jobs: vec![job], ..Bundle::default() };
+        let (slot, writes) =
+            (slot_of(&bundle), effects.iter().any(|effect| effect.writes() || *effect == Effect::Script));
+        if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
+            // Nobody is told the answers of another user.
+            let user = match caller.standing(shared.view.load().access(), now_ms)? {
+                Standing::Bound(principal) => principal.mask,
+                Standing::Free => Default::default(),
+            };
+            let name = bundle_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
+            (bundle.name, bundle.is_repeat) = (Some(name), true);
+        }
+        let is_scan = !writes && effects.contains(&Effect::Scans);
+        let lane = Lane { database, shard: (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)) };
+        loop {
+            let delivered = timeout_at(until, redis.deliver(lane, Arc::new(bundle.clone()), until)).await;
+            let answers = delivered.map_err(|_| deadline("propose", Outcome::Unknown))??;
+            match answers.into_iter().flatten().next() {
+                Some(Answer { reply, publications, .. }) => {
+                    self.door.publish(publications);
+                    return replies(reply);
+                }
+                // An earlier attempt wrote nothing, and took the name: every attempt goes on under the same next one.
+                None => bundle.name = bundle.name.map(|name| [&name[..], b"+"].concat().into()),
+            }
+        }
+    }
+}
+
+/// A transaction that is not answered with an array was not applied.
+fn replies(reply: Reply) -> Result<Vec<Reply>, ServiceError> {
+    if let Reply::Array(replies) = reply {
+        return Ok(replies);
+    }
+    let why = if let Reply::Error(why) = reply { why.into_owned() } else { String::new() };
+    Err(match why.split_once(' ') {
+        Some(("NOPERM", _)) => {
+            ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("do this: {why}") }
+        }
+        Some(("LOADING", _)) => crate::router::creating(&why),
+        Some(_) | None => ServiceError::Refused { why, force: String::new() },
+    })
+}
+
+#[tonic::async_trait]
+impl RedisService for Api {
+    async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
+        let grpc = grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()));
+        let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
+        let replies = self.run(&caller, request.into_inner(), grpc).await?;
+        Ok(Response::new(ExecuteResponse { replies: replies.into_iter().map(Into::into).collect() }))
+    }
+}
+
+#[tonic::async_trait]
+impl RedisPeerService for Api {
+    async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
+        let EvaluateRequest { database, shard_id, jobs, bundle, is_repeat, timeout_ms } = request.into_inner();
+        if database >= DATABASES || !kv_values::round::is_bundle_name(&bundle) {
+            return Err(ServiceError::invalid("bundle", "is not of a database").into());
+        }
+        let _permit = self.redis.budget.admit(jobs.iter().map(bytes).sum::<usize>() as u64)?;
+        let until = Instant::now() + Duration::from_millis(timeout_ms.into());
+        let (lane, bundle) = (Lane { database, shard: Some(shard_id) }, Bundle { jobs, name: Some(bundle), is_repeat });
+        let answers = timeout_at(until, self.redis.evaluate(lane, Arc::new(bundle))).await;
+        let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
+        Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(Answer::to_pb).collect() }))
+    }
+
+    async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
+        Ok(Response::new(self.door.relayed(request.into_inner())))
+    }
+}

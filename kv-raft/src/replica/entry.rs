@@ -1,0 +1,100 @@
+//! One entry, from its leader's hand-over to consensus until it is applied.
+//!
+//! Whether a proposal can still apply, by openraft's own account (0.10.0-alpha.37): `ClientWriteError::ForwardToLeader`
+//! is only sent by `write_entries` before `leader_append_entries`, and for a leader other than expected before
+//! `write_entries` (core/raft_core.rs 659, 1771), so the entry never was in the log; an entry that was in the log and
+//! is truncated or purged below a snapshot gets `LogEntryDiscarded` (2476, 2498), which leaves it open.
+//!
+//! Not here: which commands make an entry (proposals).
+
+use std::time::Instant;
+
+use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::impls::ProgressResponder;
+use openraft::raft::ClientWriteResult;
+
+use super::{ProposeError, ReadError, Replica};
+use crate::command::{CommandBatch, EncodedCommand, Reply};
+use crate::failpoint;
+use crate::metrics::Stage;
+use crate::timeline::Passage;
+use crate::types::ShardRaft;
+
+impl Replica {
+    /// One entry; as many replies as commands.
+    pub(super) async fn propose_entry(&self, commands: &[EncodedCommand]) -> Result<Vec<Reply>, ProposeError> {
+        let begun = Instant::now();
+        let written = match self.write(commands).await? {
+            // The shard slept, or hears from no majority: a quorum round tells which.
+            Err(ClientWriteError::ForwardToLeader(forward)) if forward.reason == ForwardReason::LeaseExpired => {
+                self.quorum_round().await.map_err(not_confirmed)?;
+                self.write(commands).await?
+            }
+            written => written,
+        };
+        let replies = match written {
+            Ok(response) => response.data.0,
+            Err(ClientWriteError::ForwardToLeader(forward)) => {
+                return Err(match forward.reason {
+                    ForwardReason::LeaseExpired => ProposeError::NoQuorum,
+                    ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => {
+                        ProposeError::NotLeader { leader: self.forwarded(&forward) }
+                    }
+                });
+            }
+            Err(ClientWriteError::LogEntryDiscarded(_)) => return Err(ProposeError::OutcomeUnknown),
+            Err(error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_))) => {
+                tracing::error!(shard = %self.shard, %error, "an answer no proposal of commands can have");
+                return Err(ProposeError::OutcomeUnknown);
+            }
+        };
+        self.context.metrics.observe(Stage::Propose, begun);
+        self.count_led(commands);
+        assert_eq!(replies.len(), commands.len(), "apply answers each command of a batch");
+        Ok(replies)
+    }
+
+    async fn write(&self, commands: &[EncodedCommand]) -> Result<ClientWriteResult<ShardRaft>, ProposeError> {
+        self.write_batch(CommandBatch::new(self.context.clock.now(), commands)).await
+    }
+
+    pub(super) async fn write_batch(&self, batch: CommandBatch) -> Result<ClientWriteResult<ShardRaft>, ProposeError> {
+        self.context.count_log_bytes(batch.as_bytes().len());
+        let begun = Instant::now();
+        let (responder, committed, completed) = ProgressResponder::new();
+        failpoint!("replica.propose");
+        if let Err(fatal) = self.raft.client_write_ff(batch, Some(responder)).await {
+            // Consensus had ended before it took the entry.
+            return Err(if self.stopping.is_cancelled() {
+                ProposeError::Stopped
+            } else {
+                ProposeError::Fatal(fatal.to_string())
+            });
+        }
+        let (completed, committed) = tokio::join!(completed, async { committed.await.map(|_| Instant::now()) });
+        if let Ok(committed) = committed {
+            let (metrics, shard, last_commit) = (&self.context.metrics, self.shard, self.last_commit());
+            metrics.observe_duration(Stage::Commit, committed - begun);
+            metrics.timeline.passed(Passage {
+                shard,
+                last_commit,
+                proposed: begun,
+                committed,
+                applied: Instant::now(),
+            });
+        }
+        // The responder is only lost when consensus ends with the entry at hand.
+        completed.map_err(|_| ProposeError::OutcomeUnknown)
+    }
+}
+
+/// Why a quorum round before a write failed; the write was not handed over.
+pub(super) fn not_confirmed(error: ReadError) -> ProposeError {
+    match error {
+        ReadError::NotLeader { leader } => ProposeError::NotLeader { leader },
+        ReadError::NoQuorum | ReadError::TooFarAhead(_) => ProposeError::NoQuorum,
+        ReadError::Overloaded { queue } => ProposeError::Overloaded { queue },
+        ReadError::Stopped => ProposeError::Stopped,
+        ReadError::Fatal(reason) => ProposeError::Fatal(reason),
+    }
+}
