@@ -1,3 +1,186 @@
-//! To come.
+//! Strings as rows of bits. Bit 0 is the highest of the first byte, and all beyond the end are 0.
 
-pub(super) const COMMANDS: &[super::Command] = &[];
+mod fields;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use super::commands;
+use crate::args::{Args, integer};
+use crate::db::{Db, Expiry, STRING_BYTES_MAX};
+use crate::fault::{Result, SYNTAX, TOO_LONG, error};
+use crate::spec::Keys;
+
+commands! {
+    "setbit" 4 Writes Keys::FIRST => set, "key offset value", "Sets or clears a bit, and tells what it was.";
+    "getbit" 3 Reads Keys::FIRST => get, "key offset", "Tells a bit.";
+    "bitcount" -2 Reads Keys::FIRST => count, "key [start end [BYTE|BIT]]", "Counts the bits that are set.";
+    "bitpos" -3 Reads Keys::FIRST => position, "key bit [start [end [BYTE|BIT]]]", "Finds the first bit that is 1, or 0.";
+    "bitop" -4 Writes Keys::Range(2, -1, 1) => combine,
+        "<AND|OR|XOR|NOT> destination key [key ...]", "Combines strings bit by bit, and stores the result.";
+    "bitfield" -2 Writes Keys::FIRST => fields::run,
+        "key [GET encoding offset|OVERFLOW <WRAP|SAT|FAIL>|SET encoding offset value|INCRBY encoding offset increment ...]",
+        "Reads, sets and adds to whole numbers of any width within a string.";
+    "bitfield_ro" -2 Reads Keys::FIRST => fields::run,
+        "key [GET encoding offset ...]", "Reads whole numbers of any width within a string.";
+}
+
+/// Redis takes offsets below this. All can be read here, and those written that a string has room for.
+const OFFSETS: u64 = 1 << 32;
+
+/// A number of so many bits each.
+fn offset(word: &[u8], width: i64) -> Result<u64> {
+    let offset = integer(word).and_then(|index| u64::try_from(index.checked_mul(width)?).ok());
+    offset.filter(|offset| *offset < OFFSETS).ok_or(error("ERR bit offset is not an integer or out of range"))
+}
+
+fn bit(string: &[u8], offset: u64) -> bool {
+    string.get((offset / 8) as usize).is_some_and(|byte| byte & 0x80 >> (offset % 8) != 0)
+}
+
+fn set_bit(string: &mut [u8], offset: u64, is_set: bool) {
+    if let Some(byte) = string.get_mut((offset / 8) as usize) {
+        let mask = 0x80 >> (offset % 8);
+        *byte = if is_set { *byte | mask } else { *byte & !mask };
+    }
+}
+
+/// A copy that has at least so many bits.
+fn grown(string: &[u8], bits: u64) -> Result<Vec<u8>> {
+    let length = string.len().max(bits.div_ceil(8) as usize);
+    if length > STRING_BYTES_MAX {
+        return Err(TOO_LONG);
+    }
+    let mut copy = Vec::with_capacity(length);
+    copy.extend_from_slice(string);
+    copy.resize(length, 0);
+    Ok(copy)
+}
+
+fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, offset) = (args.take()?, offset(args.take()?, 1)?);
+    let Some(value @ 0..=1) = integer(args.take()?) else {
+        return Err(error("ERR bit is not an integer or out of range"));
+    };
+    let before = db.string(key)?.unwrap_or_default();
+    let mut string = grown(&before, offset + 1)?;
+    set_bit(&mut string, offset, value == 1);
+    if string != before {
+        db.set_string(key, string.into(), Expiry::Keep)?;
+        db.notify('$', "setbit", key);
+    }
+    Ok(bit(&before, offset).into())
+}
+
+fn get(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, offset) = (args.take()?, offset(args.take()?, 1)?);
+    Ok(bit(&db.string(key)?.unwrap_or_default(), offset).into())
+}
+
+/// How many bits the positions of a range count by.
+fn unit(args: &mut Args<'_>) -> Result<i64> {
+    let unit = if !args.keyword("BYTE") && args.keyword("BIT") { 1 } else { 8 };
+    args.end().map(|()| unit)
+}
+
+/// The bits from one position through another. Unlike in a list, a last one that lies before the start means the first.
+fn span(string: &[u8], first: i64, last: i64, unit: i64) -> Range<u64> {
+    let length = string.len() as i64 * 8 / unit;
+    let from_start = |index: i64| (if index < 0 { length + index } else { index }).clamp(0, length);
+    let (start, end) = (from_start(first), length.min(from_start(last) + 1));
+    (start * unit).unsigned_abs()..(end.max(start) * unit).unsigned_abs()
+}
+
+/// These bits as the whole bytes among them, and the single bits before and after those.
+fn split(string: &[u8], Range { start, end }: Range<u64>) -> (Range<u64>, &[u8], Range<u64>) {
+    let first = start.next_multiple_of(8).min(end);
+    let last = (end / 8 * 8).max(first);
+    (start..first, string.get((first / 8) as usize..(last / 8) as usize).unwrap_or_default(), last..end)
+}
+
+fn count(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let Some(string) = db.string(args.take()?)? else { return Ok(Reply::Integer(0)) };
+    let (first, last) = match args.rest().len() {
+        0 => (0, -1),
+        2 | 3 => (args.integer()?, args.integer()?),
+        _ => return Err(SYNTAX),
+    };
+    if last < first && first < 0 {
+        return Ok(Reply::Integer(0));
+    }
+    let (before, bytes, after) = split(&string, span(&string, first, last, unit(&mut args)?));
+    let single = before.chain(after).filter(|at| bit(&string, *at)).count();
+    Ok((single + bytes.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()).into())
+}
+
+fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let key = args.take()?;
+    let wanted @ 0..=1 = args.integer()? else { return Err(error("ERR The bit argument must be 1 or 0.")) };
+    let Some(string) = db.string(key)? else { return Ok(Reply::Integer(-wanted)) };
+    if args.rest().len() > 3 {
+        return Err(SYNTAX);
+    }
+    let first = if args.is_empty() { 0 } else { args.integer()? };
+    let mut last = Args::new(args.name(), args.take_many(args.rest().len().min(1))?);
+    let (unit, has_end) = (unit(&mut args)?, !last.is_empty());
+    let bits = span(&string, first, if has_end { last.integer()? } else { -1 }, unit);
+    let (before, bytes, _) = split(&string, bits.clone());
+    let unwanted = if wanted == 1 { 0 } else { 0xff };
+    let resumed = before.end + 8 * bytes.iter().take_while(|byte| **byte == unwanted).count() as u64;
+    let found = before.chain(resumed..bits.end).find(|at| bit(&string, *at) == (wanted == 1));
+    let beyond = (wanted == 0 && !has_end && !bits.is_empty()).then_some(bits.end);
+    Ok(found.or(beyond).map_or(Reply::Integer(-1), Reply::from))
+}
+
+fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let operation = ["AND", "OR", "XOR", "NOT"].into_iter().find(|word| args.keyword(word)).ok_or(SYNTAX)?;
+    let destination = args.take()?;
+    if operation == "NOT" && args.rest().len() != 1 {
+        return Err(error("ERR BITOP NOT must be called with a single source key."));
+    }
+    let sources = args.rest().iter().map(|key| Ok(db.string(key)?.unwrap_or_default())).collect::<Result<Vec<_>>>()?;
+    // One long string may be named very often.
+    db.hold(sources.iter().map(|source| source.len()).sum())?;
+    let lengths = sources.iter().map(|source| source.len());
+    let (shortest, longest) = (lengths.clone().min().unwrap_or(0), lengths.max().unwrap_or(0));
+    let mut result = match operation {
+        "AND" => folded(vec![0xff; shortest], &sources, |left, right| left & right),
+        "OR" => folded(vec![0; longest], &sources, |left, right| left | right),
+        "XOR" => folded(vec![0; longest], &sources, |left, right| left ^ right),
+        _ => folded(vec![0; longest], &sources, |_, only| !only),
+    };
+    result.resize(longest, 0);
+    if longest > 0 {
+        db.set_string(destination, result.into(), Expiry::Never)?;
+        db.notify('$', "set", destination);
+    } else if db.delete(destination)? {
+        db.notify('g', "del", destination);
+    }
+    Ok(longest.into())
+}
+
+fn folded(mut result: Vec<u8>, sources: &[Bytes], with: impl Fn(u8, u8) -> u8) -> Vec<u8> {
+    for source in sources {
+        result.iter_mut().zip(source.iter()).for_each(|(left, right)| *left = with(*left, *right));
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::Memory;
+
+    #[test]
+    fn bits_are_written_as_far_as_a_string_goes_and_read_beyond() {
+        let (memory, bits) = (Memory::default(), STRING_BYTES_MAX * 8);
+        assert_eq!(memory.run(&format!("SETBIT k {} 1", bits - 1)), Reply::Integer(0));
+        for line in [format!("SETBIT k {bits} 1"), format!("BITFIELD k SET u8 0 1 SET u2 {} 0", bits - 1)] {
+            assert!(matches!(memory.run(&line), Reply::Error(text) if text.contains("maximum allowed size")));
+        }
+        assert_eq!(memory.run("BITPOS k 1"), (bits - 1).into());
+        assert_eq!(memory.run("GETBIT k 4294967295"), Reply::Integer(0));
+    }
+}

@@ -1,0 +1,122 @@
+//! BITFIELD: whole numbers of any width at any bit of a string.
+
+use kv_resp::Reply;
+
+use super::{bit, grown, offset, set_bit};
+use crate::args::{Args, integer};
+use crate::db::{Db, Expiry};
+use crate::fault::{Result, SYNTAX, error};
+
+const BAD_TYPE: &str =
+    "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
+
+/// What becomes of a number that its field cannot hold.
+#[derive(Clone, Copy)]
+enum Overflow {
+    Wrap,
+    Saturate,
+    Fail,
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Get,
+    Set(i64, Overflow),
+    Add(i64, Overflow),
+}
+
+#[derive(Clone, Copy)]
+struct Field {
+    is_signed: bool,
+    width: u64,
+    offset: u64,
+}
+
+impl Field {
+    fn parse(args: &mut Args<'_>) -> Result<Self> {
+        let (is_signed, width) = match args.take()?.split_first().map(|(sign, width)| (sign, integer(width))) {
+            Some((b'i', Some(width @ 1..=64))) => (true, width),
+            Some((b'u', Some(width @ 1..=63))) => (false, width),
+            _ => return Err(error(BAD_TYPE)),
+        };
+        let word = args.take()?;
+        let offset = word.strip_prefix(b"#").map_or_else(|| offset(word, 1), |index| offset(index, width))?;
+        Ok(Self { is_signed, width: width.unsigned_abs(), offset })
+    }
+
+    fn end(self) -> u64 {
+        self.offset + self.width
+    }
+
+    fn least(self) -> i128 {
+        if self.is_signed { -(1 << (self.width - 1)) } else { 0 }
+    }
+
+    fn wrapped(self, number: i128) -> i64 {
+        ((number - self.least()).rem_euclid(1 << self.width) + self.least()) as i64
+    }
+
+    fn fitted(self, number: i128, overflow: Overflow) -> Option<i64> {
+        let nearest = number.clamp(self.least(), self.least() + (1 << self.width) - 1);
+        match overflow {
+            Overflow::Wrap => Some(self.wrapped(number)),
+            Overflow::Saturate => Some(nearest as i64),
+            Overflow::Fail => (nearest == number).then_some(nearest as i64),
+        }
+    }
+
+    fn read(self, string: &[u8]) -> i64 {
+        self.wrapped((self.offset..self.end()).fold(0, |number, at| number << 1 | i128::from(bit(string, at))))
+    }
+
+    /// What the action answers; None if it overflows and is to fail then.
+    fn apply(self, action: Action, string: &mut [u8]) -> Option<i64> {
+        let before = self.read(string);
+        let after = match action {
+            Action::Get => return Some(before),
+            Action::Set(number, overflow) if self.is_signed => self.fitted(number.into(), overflow)?,
+            // To an unsigned field, a negative number is a very large one.
+            Action::Set(number, overflow) => self.fitted(number.cast_unsigned().into(), overflow)?,
+            Action::Add(number, overflow) => self.fitted(i128::from(before) + i128::from(number), overflow)?,
+        };
+        (0..self.width).for_each(|at| set_bit(string, self.end() - 1 - at, after >> at & 1 == 1));
+        Some(if matches!(action, Action::Set(..)) { before } else { after })
+    }
+}
+
+fn parse(mut args: Args<'_>) -> Result<Vec<(Field, Action)>> {
+    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+    while let Some(following) = args.rest().len().checked_sub(1) {
+        if following >= 2 && args.keyword("GET") {
+            steps.push((Field::parse(&mut args)?, Action::Get));
+        } else if following >= 3 && args.keyword("SET") {
+            steps.push((Field::parse(&mut args)?, Action::Set(args.integer()?, overflow)));
+        } else if following >= 3 && args.keyword("INCRBY") {
+            steps.push((Field::parse(&mut args)?, Action::Add(args.integer()?, overflow)));
+        } else if following >= 1 && args.keyword("OVERFLOW") {
+            let known = [("WRAP", Overflow::Wrap), ("SAT", Overflow::Saturate), ("FAIL", Overflow::Fail)];
+            let found = known.into_iter().find(|(word, _)| args.keyword(word));
+            overflow = found.ok_or(error("ERR Invalid OVERFLOW type specified"))?.1;
+        } else {
+            return Err(SYNTAX);
+        }
+    }
+    Ok(steps)
+}
+
+pub(super) fn run(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (key, steps) = (args.take()?, parse(args)?);
+    let written = steps.iter().filter(|(_, action)| !matches!(action, Action::Get)).map(|(field, _)| field.end()).max();
+    if written.is_some() && args.name() == "bitfield_ro" {
+        return Err(error("ERR BITFIELD_RO only supports the GET subcommand"));
+    }
+    let before = db.string(key)?.unwrap_or_default();
+    let Some(bits) = written else { return Ok(Reply::array(steps.iter().map(|(field, _)| field.read(&before)))) };
+    let mut string = grown(&before, bits)?;
+    let reply = Reply::array(steps.into_iter().map(|(field, action)| field.apply(action, &mut string)));
+    if string != before {
+        db.set_string(key, string.into(), Expiry::Keep)?;
+        db.notify('$', "setbit", key);
+    }
+    Ok(reply)
+}

@@ -1,0 +1,48 @@
+"""HyperLogLog, whose strings are compared byte by byte.
+
+Redis writes the count of a single key into it and we do not, so only a copy is counted by itself.
+"""
+
+import random
+
+from compare import Command, Table
+
+HEADER = b"HYLL\1\0\0\0" + b"\0" * 7 + b"\x80"
+STRINGS = [
+    b"HYLL\1\0\0\0\5" + b"\0" * 7 + b"\x7f\xff",
+    HEADER + b"\x7f\xff\x80",
+    HEADER + b"\x7f\xfe\x83",
+    HEADER + b"\x83" * 4096,
+    b"HYLL\0" + HEADER[5:] + b"\1" * 100,
+    b"HYLL\2" + HEADER[5:] + b"\x7f\xff",
+    b"HYLL",
+]
+
+
+def begin(chance: random.Random) -> list[Command]:
+    commands = [[b"SET", b"odd", chance.choice(STRINGS)]]
+    for key in (b"a", b"b"):
+        size = chance.choice([0, 5, 100, 100, 900, 1650, 4000])
+        commands.append([b"PFADD", key, *(chance.randbytes(chance.randrange(20)) for _ in range(size))])
+    for key in (b"a", b"odd", b"string"):
+        commands += [[b"COPY", key, b"copy"], [b"PFCOUNT", b"copy"], [b"DEL", b"copy"]]
+    return commands
+
+
+TABLE = Table(
+    lines=[
+        "PFADD {key} [{element}]...",
+        "PFADD {key} {element}...",
+        "PFCOUNT {key} {key}...",
+        "PFCOUNT (missing|hash)",
+        "PFMERGE {key} [{key}]...",
+        "GET {key}",
+        "EXPIRE {key} 1000",
+    ],
+    words={
+        "key": ["a", "b", "c", "d"] * 4 + ["odd", "odd", "string", "hash"],
+        "element": ["", b"\xff" * 8, *(f"e{at}" * (at % 7 + 1) for at in range(60))],
+    },
+    skips=lambda command: command[0] == b"PFCOUNT" and len(command) == 2 and command[1] not in (b"missing", b"hash"),
+    begin=begin,
+)
