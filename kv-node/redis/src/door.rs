@@ -1,56 +1,51 @@
-//! What all connections of a node share.
+//! Where connections and the messages of other nodes come in.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kv_proto::pb::redis::v1::{Publication, RelayRequest, RelayResponse};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::client::Port;
+use crate::connection::{self, Stream};
 use crate::node::{Caller, Node};
-
-/// Which clients a connection is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
-    /// Any key on any node.
-    Ordinary,
-    /// Those that route by slots.
-    Cluster,
-}
-
-/// A connection, in the clear or secured.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+use crate::session::Shared;
 
 /// One for each node, also for one that listens on no Redis port: `Execute` publishes through it.
-pub struct Door;
+pub struct Door(Arc<Shared>);
 
 impl Door {
     /// Its tasks run on `tasks`. After `stop` connections end once they have answered what they were asked, and so do the tasks.
     #[must_use]
-    pub fn new(_node: Arc<dyn Node>, _tasks: TaskTracker, _stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self)
+    pub fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Self> {
+        Arc::new(Self(Arc::new(Shared::new(node, tasks, stop, crate::commands::all().len()))))
     }
 
     /// Serves a connection until it ends; `addresses` are the client's and the one that it connected to.
     pub fn serve(
         self: Arc<Self>,
-        _stream: Box<dyn Stream>,
-        (_port, _addresses): (Port, (SocketAddr, SocketAddr)),
-        _caller: Arc<dyn Caller>,
+        stream: Box<dyn Stream>,
+        (port, addresses): (Port, (SocketAddr, SocketAddr)),
+        caller: Arc<dyn Caller>,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(async {})
+        Box::pin(async move { connection::serve(stream, self.0.enter(port, addresses, caller)).await })
     }
 
     /// Sends messages to their subscribers on all nodes, in order, without waiting for that.
-    pub fn publish(&self, _publications: Vec<Publication>) {}
+    pub fn publish(&self, publications: Vec<Publication>) {
+        self.0.publish(publications);
+    }
 
     /// Answers another node's door.
     #[must_use]
-    pub fn relayed(&self, _request: RelayRequest) -> RelayResponse {
-        RelayResponse::default()
+    pub fn relayed(&self, request: RelayRequest) -> RelayResponse {
+        let Shared { channels, relay, .. } = &*self.0;
+        RelayResponse {
+            receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),
+            subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
+            cluster_address: relay.own_address(),
+        }
     }
 }

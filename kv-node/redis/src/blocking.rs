@@ -1,0 +1,69 @@
+//! Commands that wait for keys: try, wait, try again. Nothing waits in replicated state.
+//!
+//! Invariants: a try that has begun is awaited, since it may have taken something; none begins for a client that has gone.
+//!
+//! Not here: whose turn it is (waits).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_resp::Reply;
+use kv_values::round::Answer;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+
+use crate::client::Client;
+use crate::failure::{Failure, Result, error};
+use crate::session::Session;
+
+/// A longer timeout is this one; timers do not reach much further.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Shows a client as blocked.
+struct Blocked<'c>(&'c Client);
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().unblock = None;
+    }
+}
+
+/// `group` is the type that the command is for.
+pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes>) -> Result<Reply> {
+    let (client, waits) = (&session.client, &session.shared.waits);
+    let (database, began, ticket) = (client.settings().database, Instant::now(), waits.ticket());
+    let Answer { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
+    let Some(wait) = wait else { return Ok(nothing) };
+    let mut waiter = waits.join(ticket, (database, &wait.keys), wait.consumes.then(|| line(group, &words)))?;
+    let mut words = wait.retry.map_or(words, |retry| retry.words);
+    let deadline = began + Duration::from_millis(wait.timeout_ms).min(TIMEOUT_MAX);
+    let ((unblock, mut unblocked), _blocked) = (oneshot::channel(), Blocked(client));
+    client.state.lock().unblock = Some(unblock);
+    loop {
+        tokio::select! {
+            biased;
+            () = client.gone.cancelled() => return Err(Failure::Close),
+            is_error = &mut unblocked => {
+                return if is_error == Ok(true) { Err(error("UNBLOCKED client unblocked via CLIENT UNBLOCK")) } else { Ok(nothing) };
+            }
+            () = sleep_until(deadline), if wait.timeout_ms > 0 => return Ok(nothing),
+            () = waiter.woken() => {}
+        }
+        let Answer { reply, wait, .. } = session.ask(database, words.clone()).await?;
+        let is_hindered = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
+        if wait.is_none() && !is_hindered {
+            return Ok(reply);
+        }
+        words = wait.and_then(|wait| wait.retry).map_or(words, |retry| retry.words);
+        waiter.rest(is_hindered);
+    }
+}
+
+/// Names those who take the same from a key. What one group of a stream has read is still there for another.
+fn line(group: &'static str, words: &[Bytes]) -> Bytes {
+    let mut named = words.iter().skip(1).skip_while(|word| !word.eq_ignore_ascii_case(b"GROUP"));
+    match named.nth(1).filter(|_| group == "stream") {
+        Some(readers) => [b"group ", readers.as_ref()].concat().into(),
+        None => group.into(),
+    }
+}

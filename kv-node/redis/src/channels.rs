@@ -1,0 +1,186 @@
+//! The subscribers of this node, and bringing them messages.
+//!
+//! Invariants: a subscription is confirmed before its first message, and its end after the last; the table is locked before a client.
+//!
+//! Not here: other nodes (relay).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_proto::glob::Glob;
+use kv_proto::pb::redis::v1::{Publication, Subscription};
+use kv_resp::Reply;
+use parking_lot::RwLock;
+
+use crate::client::{ByKind, Client, DATABASES, Kind, State, reads_all};
+use crate::failure::{Result, error};
+
+/// Room for the longest key behind the prefix of its notifications. With the next it bounds the time that matching takes.
+pub(crate) const CHANNEL_BYTES_MAX: usize = 8 << 10;
+const PATTERN_BYTES_MAX: usize = 1 << 10;
+/// What the subscriptions of one client may take, and what each does beside its name.
+const SUBSCRIPTION_BYTES: (usize, usize) = (32 << 20, 256);
+/// A node tells others of no more subscriptions than fit a message.
+const TOLD_BYTES_MAX: usize = 3 << 20;
+
+#[derive(Default)]
+pub(crate) struct Channels(RwLock<ByKind<BTreeMap<Bytes, Audience>>>);
+
+struct Audience {
+    glob: Option<Glob>,
+    clients: BTreeMap<u64, Arc<Client>>,
+}
+
+pub(crate) fn glob(pattern: &[u8]) -> Result<Glob> {
+    (pattern.len() <= PATTERN_BYTES_MAX).then(|| Glob::new(pattern)).ok_or(error("ERR a pattern has at most 1 KiB"))
+}
+
+impl Channels {
+    /// Confirms each name by a push of this `word`.
+    pub(crate) fn subscribe(
+        &self,
+        client: &Arc<Client>,
+        (kind, word): (Kind, &'static str),
+        names: &[Bytes],
+    ) -> Result<()> {
+        let longest = if kind == Kind::Pattern { PATTERN_BYTES_MAX } else { CHANNEL_BYTES_MAX };
+        if names.iter().any(|name| name.len() > longest) {
+            return Err(error("ERR a channel has at most 8 KiB, and a pattern 1 KiB"));
+        }
+        let (mut all, mut state) = (self.0.write(), client.state.lock());
+        if state.subscription_bytes + names.iter().map(weight).sum::<usize>() > SUBSCRIPTION_BYTES.0 {
+            return Err(error("ERR this connection has too many subscriptions"));
+        }
+        for name in names {
+            // A slice would keep all that was read with it.
+            let name = Bytes::copy_from_slice(name);
+            if state.subscriptions.of(kind).insert(name.clone()) {
+                state.subscription_bytes += weight(&name);
+                let glob = (kind == Kind::Pattern).then(|| Glob::new(&name));
+                let audience = all.of(kind).entry(name.clone()).or_insert(Audience { glob, clients: BTreeMap::new() });
+                audience.clients.insert(client.id, Arc::clone(client));
+            }
+            confirm(client, &mut state, (kind, word), Some(name));
+        }
+        Ok(())
+    }
+
+    /// Of all of this kind if none is named. Confirms each by a push of `word`, if there is one.
+    pub(crate) fn unsubscribe(&self, client: &Client, (kind, word): (Kind, Option<&'static str>), names: &[Bytes]) {
+        let (mut all, mut state) = (self.0.write(), client.state.lock());
+        let names =
+            if names.is_empty() { state.subscriptions.of(kind).iter().cloned().collect() } else { names.to_vec() };
+        if let Some(word) = word.filter(|_| names.is_empty()) {
+            confirm(client, &mut state, (kind, word), None);
+        }
+        for name in names {
+            if state.subscriptions.of(kind).remove(&name) {
+                state.subscription_bytes -= weight(&name);
+            }
+            if let Some(audience) = all.of(kind).get_mut(&name) {
+                audience.clients.remove(&client.id);
+                if audience.clients.is_empty() {
+                    all.of(kind).remove(&name);
+                }
+            }
+            if let Some(word) = word {
+                confirm(client, &mut state, (kind, word), Some(name));
+            }
+        }
+    }
+
+    /// Ends all its subscriptions, without a word.
+    pub(crate) fn forget(&self, client: &Client) {
+        if client.settings().is_subscribed {
+            for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
+                self.unsubscribe(client, (kind, None), &[]);
+            }
+            client.state.lock().settings.is_subscribed = false;
+        }
+    }
+
+    /// Tells how many got it.
+    pub(crate) fn deliver(&self, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
+        let (all, about) = (self.0.read(), notified_database(channel));
+        let (named, word) = if *is_sharded { (&all.shards, "smessage") } else { (&all.channels, "message") };
+        let mut count = named
+            .get(channel)
+            .map_or(0, |audience| audience.send(about, &[word.into(), channel.clone().into(), payload.clone().into()]));
+        for (pattern, audience) in all.patterns.iter().take_while(|_| !is_sharded && channel.len() <= CHANNEL_BYTES_MAX)
+        {
+            if audience.glob.as_ref().is_some_and(|glob| glob.matches(channel)) {
+                let words = [&Bytes::from("pmessage"), pattern, channel, payload];
+                count += audience.send(about, &words.map(|word| word.clone().into()));
+            }
+        }
+        count
+    }
+
+    pub(crate) fn subscriptions(&self) -> Vec<Subscription> {
+        let (all, mut bytes) = (self.0.read(), 0);
+        let kinds = [(&all.patterns, true, false), (&all.channels, false, false), (&all.shards, false, true)];
+        let told = kinds.into_iter().flat_map(|(names, is_pattern, is_sharded)| {
+            names.iter().map(move |(name, audience)| Subscription {
+                name: name.clone(),
+                is_pattern,
+                is_sharded,
+                subscribers: audience.clients.len() as u64,
+            })
+        });
+        told.take_while(|one| {
+            bytes += one.name.len() + 16;
+            bytes <= TOLD_BYTES_MAX
+        })
+        .collect()
+    }
+
+    /// How many names have subscribers here.
+    pub(crate) fn counts(&self) -> ByKind<usize> {
+        let all = self.0.read();
+        ByKind { channels: all.channels.len(), patterns: all.patterns.len(), shards: all.shards.len() }
+    }
+}
+
+impl Audience {
+    /// Rights are looked at for each message, since they can be taken away.
+    fn send(&self, about: Option<u32>, items: &[Reply]) -> u64 {
+        let mut count = 0;
+        for client in self.clients.values() {
+            let mut state = client.state.lock();
+            let may_hear = match about {
+                Some(database) => reads_all(&*state.caller, database),
+                None => may_listen(&state).is_ok(),
+            };
+            if may_hear && !client.is_killed() {
+                client.push(&mut state, items);
+                count += 1;
+            }
+        }
+        count
+    }
+}
+
+/// Listening takes some right to read the selected database.
+pub(crate) fn may_listen(state: &State) -> Result<()> {
+    let rights = state.caller.rights(state.settings.database)?;
+    let may = rights.is_none_or(|rights| !rights.read.is_empty());
+    may.then_some(()).ok_or(error("NOPERM this user has no permissions to subscribe"))
+}
+
+/// The database of whose keys a channel tells.
+pub(crate) fn notified_database(channel: &[u8]) -> Option<u32> {
+    let rest = channel.strip_prefix(b"__keyspace@").or_else(|| channel.strip_prefix(b"__keyevent@"))?;
+    (0..DATABASES).find(|database| rest.starts_with(format!("{database}__:").as_bytes()))
+}
+
+fn weight(name: &Bytes) -> usize {
+    name.len() + SUBSCRIPTION_BYTES.1
+}
+
+fn confirm(client: &Client, state: &mut State, (kind, word): (Kind, &'static str), name: Option<Bytes>) {
+    let ByKind { channels, patterns, shards } = &state.subscriptions;
+    let (ordinary, sharded) = (channels.len() + patterns.len(), shards.len());
+    state.settings.is_subscribed = ordinary + sharded > 0;
+    client.push(state, &[word.into(), name.into(), if kind == Kind::Shard { sharded } else { ordinary }.into()]);
+}

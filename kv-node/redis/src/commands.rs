@@ -1,0 +1,194 @@
+//! All commands in one table: those that kv-values evaluates, and those about connections and nodes, which are answered here.
+//!
+//! Invariants: a command that touches no key is answered also while no shard has a leader.
+
+mod session;
+mod clients;
+mod pubsub;
+mod parts;
+mod info;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kv_resp::Reply;
+use kv_values::args::Args;
+use kv_values::spec::{Spec, Table};
+
+pub(crate) use self::pubsub::publish;
+pub(crate) use self::session::reset;
+use crate::failure::Result;
+use crate::session::Session;
+
+/// The version of Redis whose commands these are.
+const VERSION: &str = "7.2.4";
+
+type Now = fn(&Session, Args<'_>) -> Result<Reply>;
+type Later = for<'a> fn(&'a Session, Args<'a>) -> BoxFuture<'a, Result<Reply>>;
+
+/// Who works on a command.
+#[derive(Clone, Copy)]
+pub(crate) enum Run {
+    /// The node.
+    Job,
+    /// The door, whatever is before it.
+    Quick(Now),
+    /// The door, once all before it are answered.
+    Now(Now),
+    /// The same, and it takes time.
+    Later(Later),
+    // The rest is the connection's own.
+    Publish,
+    Multi,
+    Exec,
+    Discard,
+    Watch,
+    Unwatch,
+    Reset,
+    Quit,
+}
+
+impl Run {
+    /// Whether it is not queued after MULTI.
+    pub(crate) fn acts_in_transaction(self) -> bool {
+        matches!(self, Self::Multi | Self::Exec | Self::Discard | Self::Watch | Self::Reset | Self::Quit)
+    }
+}
+
+/// Who may use a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    Anyone,
+    User,
+    Observer,
+    Operator,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Command {
+    pub(crate) spec: Spec,
+    /// As COMMAND DOCS names it.
+    pub(crate) group: &'static str,
+    pub(crate) run: Run,
+    /// Its place among all.
+    pub(crate) number: usize,
+    /// Whether kv-values knows it, so that it can be part of a job.
+    pub(crate) is_evaluated: bool,
+    access: Access,
+}
+
+/// `group: name arity access => run, syntax, summary; ...`
+macro_rules! commands {
+    ($group:literal: $($name:literal $arity:literal $access:ident => $run:expr, $syntax:literal, $summary:literal;)+) => {
+        pub(super) const COMMANDS: &[$crate::commands::Command] = &[$($crate::commands::Command {
+            spec: kv_values::spec::Spec {
+                name: $name,
+                arity: $arity,
+                effect: kv_values::spec::Effect::None,
+                keys: kv_values::spec::Keys::None,
+                syntax: $syntax,
+                summary: $summary,
+            },
+            group: $group,
+            run: $run,
+            number: 0,
+            is_evaluated: false,
+            access: $crate::commands::Access::$access,
+        },)+];
+    };
+}
+use commands;
+
+/// Of an `async fn`.
+macro_rules! later {
+    ($function:path) => {
+        $crate::commands::Run::Later(|session, args| Box::pin($function(session, args)))
+    };
+}
+use later;
+
+const OWN: &[&[Command]] = &[session::COMMANDS, clients::COMMANDS, pubsub::COMMANDS, parts::COMMANDS, info::COMMANDS];
+
+static ALL: LazyLock<Vec<Command>> = LazyLock::new(|| {
+    let mut all: BTreeMap<_, _> = OWN.iter().copied().flatten().map(|own| (own.spec.name, *own)).collect();
+    for (group, &spec) in kv_values::commands::specs() {
+        let (run, group) = match spec.name {
+            "ping" => (Run::Quick(session::ping), "connection"),
+            "echo" => (Run::Quick(|_, mut args| Ok(args.take()?.clone().into())), "connection"),
+            "time" => (Run::Now(session::time), group),
+            "publish" | "spublish" => (Run::Publish, "pubsub"),
+            "watch" => (Run::Watch, "transactions"),
+            _ => (Run::Job, group),
+        };
+        all.insert(spec.name, Command { spec, group, run, number: 0, is_evaluated: true, access: Access::User });
+    }
+    all.into_values().enumerate().map(|(number, command)| Command { number, ..command }).collect()
+});
+
+static TABLE: LazyLock<Table<&Command>> =
+    LazyLock::new(|| all().iter().map(|command| (command.spec, command)).collect());
+
+/// In the order of their names.
+pub(crate) fn all() -> &'static [Command] {
+    &ALL
+}
+
+pub(crate) fn find(words: &[Bytes]) -> Result<&'static Command> {
+    Ok(TABLE.find(words)?.1)
+}
+
+/// What runs in place of a command that is usually one job.
+pub(crate) fn instead(_session: &Session, command: &Command, words: &[Bytes]) -> Option<Later> {
+    match command.spec.name {
+        "del" | "unlink" if words.len() > parts::KEYS_MAX + 1 => {
+            Some(|session, args| Box::pin(parts::delete(session, args)))
+        }
+        "flushdb" => Some(|session, args| Box::pin(parts::flush(session, args))),
+        _ => None,
+    }
+}
+
+impl Command {
+    pub(crate) fn args<'a>(&self, words: &'a [Bytes]) -> Args<'a> {
+        Args::new(self.spec.name, words.get(self.spec.name_words()..).unwrap_or_default())
+    }
+
+    pub(crate) fn permit(&self, session: &Session) -> Result<()> {
+        let may = match self.access {
+            Access::Anyone => true,
+            Access::User => session.standing().map(|_| true)?,
+            Access::Observer => session.standing()?.may_observe,
+            Access::Operator => session.standing()?.may_operate,
+        };
+        if may { Ok(()) } else { Err(denied(session, self.spec.name)) }
+    }
+
+    /// Runs it while no other command of its connection does.
+    pub(crate) async fn run(&self, session: &Session, words: &[Bytes]) -> Result<Reply> {
+        match (self.run, instead(session, self, words)) {
+            (Run::Quick(run) | Run::Now(run), _) => run(session, self.args(words)),
+            (Run::Later(run), _) | (_, Some(run)) => run(session, self.args(words)).await,
+            // EXEC forgets the keys anyway.
+            (Run::Unwatch, _) => Ok(Reply::OK),
+            (_, None) => Ok(session.ask(session.client.settings().database, words.to_vec()).await?.reply),
+        }
+    }
+}
+
+fn denied(session: &Session, name: &str) -> crate::failure::Failure {
+    let user = session.standing().unwrap_or_default().user;
+    format!("NOPERM User {user} has no permissions to run the '{name}' command").into()
+}
+
+/// Lists the subcommands beside the one that was called.
+fn help(_: &Session, args: Args<'_>) -> Result<Reply> {
+    let container = args.name().trim_end_matches("help");
+    let lines = all().iter().filter_map(|Command { spec, .. }| {
+        let usage = format!("{} {}", spec.name.strip_prefix(container)?.to_uppercase(), spec.syntax);
+        Some([usage.trim_end().to_owned(), format!("    {}", spec.summary)])
+    });
+    let head = format!("{} takes these subcommands:", container.trim_end_matches('|').to_uppercase());
+    Ok(Reply::array(std::iter::once(head).chain(lines.flatten()).map(|line| Reply::Status(line.into()))))
+}

@@ -1,0 +1,200 @@
+//! CLIENT: the connections of this node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_resp::{Protocol, Reply};
+use kv_values::args::{Args, integer, quoted};
+
+use super::Run::Now;
+use super::{commands, help};
+use crate::client::{ByKind, Client, Replies};
+use crate::failure::{Failure, Result, SYNTAX, error};
+use crate::session::Session;
+
+commands! { "connection":
+    "client|id" 2 User => Now(|session, _| Ok(session.client.id.into())), "", "Tells the number of this connection on its node.";
+    "client|setname" 3 User => Now(set_name), "connection-name", "Names this connection.";
+    "client|getname" 2 User => Now(get_name), "", "Tells the name of this connection.";
+    "client|setinfo" 4 User => Now(set_info), "<LIB-NAME libname|LIB-VER libver>", "Notes which library this connection is of.";
+    "client|info" 2 User => Now(|session, _| Ok(Reply::Text(describe(&session.client)))), "", "Describes this connection.";
+    "client|list" -2 User => Now(list), "[TYPE <NORMAL|PUBSUB>] [ID client-id [client-id ...]]", "Describes the connections of this node; only the user's own without the right to observe.";
+    "client|kill" -3 User => Now(kill), "[ID client-id] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [SKIPME <YES|NO>]", "Ends connections of this node; only the user's own without the right to operate.";
+    "client|unblock" -3 User => Now(unblock), "client-id [TIMEOUT|ERROR]", "Ends the wait of a blocked connection of this node.";
+    "client|reply" 3 User => Now(reply), "<ON|OFF|SKIP>", "Says whether commands are answered.";
+    "client|no-evict" 3 User => Now(switch), "<ON|OFF>", "Changes nothing: no connection is evicted.";
+    "client|no-touch" 3 User => Now(switch), "<ON|OFF>", "Changes nothing: reading a key leaves no trace.";
+    "client|help" 2 User => Now(help), "", "Lists these subcommands.";
+}
+
+const LABEL_BYTES_MAX: usize = 1024;
+
+/// What can stand in a line of CLIENT LIST.
+pub(super) fn label(what: &str, text: &[u8]) -> Result<String> {
+    if !text.iter().all(u8::is_ascii_graphic) {
+        return Err(format!("ERR {what} cannot contain spaces, newlines or special characters.").into());
+    }
+    if text.len() > LABEL_BYTES_MAX {
+        return Err(format!("ERR {what} cannot be longer than {LABEL_BYTES_MAX} bytes.").into());
+    }
+    Ok(String::from_utf8_lossy(text).into_owned())
+}
+
+fn set_name(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    session.client.state.lock().name = label("Client names", args.take()?)?;
+    Ok(Reply::OK)
+}
+
+fn get_name(session: &Session, _: Args<'_>) -> Result<Reply> {
+    Ok(Some(session.client.state.lock().name.clone()).filter(|name| !name.is_empty()).into())
+}
+
+fn set_info(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let (option, mut state) = (quoted(args.take()?), session.client.state.lock());
+    let field = match option.to_lowercase().as_str() {
+        "lib-name" => &mut state.library,
+        "lib-ver" => &mut state.library_version,
+        _ => return Err(format!("ERR Unrecognized option '{option}'").into()),
+    };
+    *field = label(&option, args.take()?)?;
+    Ok(Reply::OK)
+}
+
+fn user(client: &Client) -> Option<String> {
+    client.caller().standing().ok().map(|standing| standing.user)
+}
+
+fn describe(client: &Client) -> String {
+    let (user, state) = (user(client).unwrap_or_default(), client.state.lock());
+    let (settings, ByKind { channels, patterns, shards }) = (state.settings, &state.subscriptions);
+    let flags = [
+        (settings.is_subscribed, 'P'),
+        (state.queued.is_some(), 'x'),
+        (state.unblock.is_some(), 'b'),
+        (settings.reads_anywhere, 'r'),
+    ];
+    let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
+    let fields: [(&str, &dyn ToString); 17] = [
+        ("id", &client.id),
+        ("addr", &client.address),
+        ("laddr", &client.local),
+        ("name", &state.name),
+        ("age", &client.since.elapsed().as_secs()),
+        ("idle", &state.last.1.elapsed().as_secs()),
+        ("flags", &if flags.is_empty() { "N" } else { &flags }),
+        ("db", &settings.database),
+        ("sub", &channels.len()),
+        ("psub", &patterns.len()),
+        ("ssub", &shards.len()),
+        ("multi", &state.queued.map_or(-1, |count| count as i64)),
+        ("cmd", &state.last.0),
+        ("user", &user),
+        ("resp", &if settings.protocol == Protocol::Resp3 { 3 } else { 2 }),
+        ("lib-name", &state.library),
+        ("lib-ver", &state.library_version),
+    ];
+    fields.map(|(name, value)| format!("{name}={}", value.to_string())).join(" ") + "\n"
+}
+
+/// All clients if the caller `may`, else those of its own user.
+fn reachable(session: &Session, may: bool) -> Vec<Arc<Client>> {
+    let (mut clients, own) = (session.shared.clients(), user(&session.client));
+    clients.retain(|client| may || user(client) == own);
+    clients
+}
+
+fn keep_type(clients: &mut Vec<Arc<Client>>, name: &Bytes) -> Result<()> {
+    let is_subscribed = match quoted(name).to_lowercase().as_str() {
+        "normal" => Some(false),
+        "pubsub" => Some(true),
+        "master" | "replica" | "slave" => None,
+        _ => return Err(format!("ERR Unknown client type '{}'", quoted(name)).into()),
+    };
+    clients.retain(|client| Some(client.settings().is_subscribed) == is_subscribed);
+    Ok(())
+}
+
+fn list(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let mut clients = reachable(session, session.standing()?.may_observe);
+    if args.keyword("TYPE") {
+        keep_type(&mut clients, args.take()?)?;
+        args.end()?;
+    } else if args.rest().len() > 1 && args.keyword("ID") {
+        let ids: Option<std::collections::BTreeSet<_>> = args.rest().iter().map(|id| integer(id)).collect();
+        let ids = ids.ok_or(error("ERR Invalid client ID"))?;
+        clients.retain(|client| ids.contains(&(client.id as i64)));
+    } else {
+        args.end()?;
+    }
+    Ok(Reply::Text(clients.iter().map(|client| describe(client)).collect()))
+}
+
+fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let mut clients = reachable(session, session.standing()?.may_operate);
+    let (is_by_address, mut skips_own) = (args.rest().len() == 1, args.rest().len() > 1);
+    // Each filter goes over all clients.
+    if args.rest().len() > 32 {
+        return Err(SYNTAX);
+    }
+    while !args.is_empty() {
+        if is_by_address || args.keyword("ADDR") {
+            let address = args.take()?;
+            clients.retain(|client| client.address.to_string() == *address);
+        } else if args.keyword("LADDR") {
+            let address = args.take()?;
+            clients.retain(|client| client.local.to_string() == *address);
+        } else if args.keyword("ID") {
+            let id = args.at_least(1, "ERR client-id should be greater than 0")?;
+            clients.retain(|client| client.id == id);
+        } else if args.keyword("USER") {
+            let name = args.take()?;
+            clients.retain(|client| user(client).is_some_and(|user| user == *name));
+        } else if args.keyword("TYPE") {
+            keep_type(&mut clients, args.take()?)?;
+        } else if args.keyword("SKIPME") {
+            skips_own = choice(&mut args, ["NO", "YES"]).ok_or(SYNTAX)?;
+        } else {
+            return Err(SYNTAX);
+        }
+    }
+    clients.retain(|client| !skips_own || client.id != session.client.id);
+    for client in &clients {
+        if client.id == session.client.id { client.state.lock().settings.is_quitting = true } else { client.kill() }
+    }
+    match (is_by_address, clients.len()) {
+        (true, 0) => Err(error("ERR No such client")),
+        (true, _) => Ok(Reply::OK),
+        (false, count) => Ok(count.into()),
+    }
+}
+
+/// Whether the next word is the second of these.
+fn choice(args: &mut Args<'_>, [no, yes]: [&str; 2]) -> Option<bool> {
+    if args.keyword(no) { Some(false) } else { args.keyword(yes).then_some(true) }
+}
+
+fn unblock(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let id = args.integer()?;
+    let is_error = if args.is_empty() { Some(false) } else { choice(&mut args, ["TIMEOUT", "ERROR"]) };
+    let is_error = is_error.ok_or(error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"))?;
+    args.end()?;
+    let client = reachable(session, session.standing()?.may_operate).into_iter().find(|client| client.id as i64 == id);
+    let unblock = client.and_then(|client| client.state.lock().unblock.take());
+    Ok(unblock.is_some_and(|unblock| unblock.send(is_error).is_ok()).into())
+}
+
+fn reply(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let replies = &mut session.client.state.lock().settings.replies;
+    *replies = match choice(&mut args, ["OFF", "ON"]) {
+        Some(true) => Replies::On,
+        Some(false) => Replies::Off,
+        None if !args.keyword("SKIP") => return Err(SYNTAX),
+        None if *replies == Replies::Off => Replies::Off,
+        None => Replies::Skip,
+    };
+    if *replies == Replies::On { Ok(Reply::OK) } else { Err(Failure::Silent) }
+}
+
+fn switch(_: &Session, mut args: Args<'_>) -> Result<Reply> {
+    choice(&mut args, ["OFF", "ON"]).map(|_| Reply::OK).ok_or(SYNTAX)
+}

@@ -1,0 +1,213 @@
+//! INFO, and what else clients ask about replicas and disks. A figure of Redis that means nothing here is left out.
+
+use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
+
+use kv_resp::Reply;
+use kv_values::args::{Args, integer, quoted};
+
+use super::Run::Now;
+use super::session::mode;
+use super::{VERSION, all, commands, later};
+use crate::client::{Port, State, reads_all};
+use crate::counts::since_1970;
+use crate::failure::{Result, error};
+use crate::node::Facts;
+use crate::session::Session;
+
+commands! { "server":
+    "info" -1 User => later!(info), "[section [section ...]]", "Tells of this node, its clients and the databases.";
+    "role" 1 User => Now(role), "", "Answers master: every node takes writes.";
+    "wait" 3 User => Now(wait), "numreplicas timeout", "Tells how many replicas beside the leader have each write before it is answered.";
+    "waitaof" 4 User => Now(wait), "numlocal numreplicas timeout", "Tells how many disks have each write before it is answered.";
+    "lastsave" 1 User => Now(|_, _| Ok(since_1970().as_secs().into())), "", "Tells the time: all that was answered is on disk.";
+    "save" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Does nothing: all that was answered is on disk.";
+    "bgsave" -1 User => Now(save), "[SCHEDULE]", "Does nothing: all that was answered is on disk.";
+    "bgrewriteaof" 1 User => Now(|_, _| Ok(Reply::Status("Background append only file rewriting started".into()))), "", "Does nothing: logs are kept short by themselves.";
+}
+
+type Fields = Vec<(String, String)>;
+
+macro_rules! fields {
+    ($($name:literal: $value:expr),+ $(,)?) => { vec![$(($name.to_owned(), $value.to_string())),+] };
+}
+
+type Section = fn(&Session, &Facts) -> Fields;
+
+/// Each with whether it is told without being asked for. That of the keys follows them.
+const SECTIONS: [(&str, bool, Section); 9] = [
+    ("Server", true, server),
+    ("Clients", true, clients),
+    ("Memory", true, memory),
+    ("Persistence", true, persistence),
+    ("Stats", true, stats),
+    ("Replication", true, replication),
+    ("Commandstats", false, command_stats),
+    ("Errorstats", true, error_stats),
+    ("Cluster", true, |session, _| fields!["cluster_enabled": u8::from(session.client.port == Port::Cluster)]),
+];
+
+async fn info(session: &Session, args: Args<'_>) -> Result<Reply> {
+    let names: Vec<String> = args.rest().iter().map(|name| quoted(name).to_lowercase()).collect();
+    let has = |name: &str| names.iter().any(|asked| asked.eq_ignore_ascii_case(name));
+    let is_asked = |name, is_usual| {
+        has(name) || has("all") || has("everything") || (is_usual && (names.is_empty() || has("default")))
+    };
+    let (facts, asked) =
+        (session.shared.node.facts(), SECTIONS.iter().filter(|(name, is_usual, _)| is_asked(*name, *is_usual)));
+    let mut sections: Vec<_> = asked.map(|(name, _, fields)| text(name, &fields(session, &facts))).collect();
+    if is_asked("Keyspace", true) {
+        sections.push(text("Keyspace", &keyspace(session).await?));
+    }
+    Ok(Reply::Text(sections.join("\r\n")))
+}
+
+fn text(name: &str, fields: &Fields) -> String {
+    fields.iter().fold(format!("# {name}\r\n"), |mut text, (name, value)| {
+        let _ = write!(text, "{name}:{value}\r\n");
+        text
+    })
+}
+
+fn server(session: &Session, facts: &Facts) -> Fields {
+    fields![
+        "redis_version": VERSION,
+        "redis_mode": mode(session),
+        "kv_version": facts.version,
+        "kv_cluster": facts.cluster,
+        "kv_node": facts.node,
+        "os": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
+        "arch_bits": usize::BITS,
+        "process_id": std::process::id(),
+        "run_id": format!("{:040x}", session.shared.run),
+        "tcp_port": session.client.local.port(),
+        "server_time_usec": since_1970().as_micros(),
+        "uptime_in_seconds": facts.uptime.as_secs(),
+        "uptime_in_days": facts.uptime.as_secs() / 86_400,
+    ]
+}
+
+fn clients(session: &Session, facts: &Facts) -> Fields {
+    let clients = session.shared.clients();
+    let count = |is_so: fn(&State) -> bool| clients.iter().filter(|client| is_so(&client.state.lock())).count();
+    fields![
+        "connected_clients": clients.len(),
+        "maxclients": facts.connections_max,
+        "blocked_clients": count(|state| state.unblock.is_some()),
+        "pubsub_clients": count(|state| state.settings.is_subscribed),
+        "tracking_clients": 0,
+        "total_blocking_keys": session.shared.waits.keys(),
+    ]
+}
+
+fn memory(session: &Session, facts: &Facts) -> Fields {
+    let peak = session.shared.counts.memory_peak.fetch_max(facts.memory, Ordering::Relaxed).max(facts.memory);
+    fields![
+        "used_memory": facts.memory,
+        "used_memory_human": human(facts.memory),
+        "used_memory_rss": facts.memory,
+        "used_memory_rss_human": human(facts.memory),
+        "used_memory_peak": peak,
+        "used_memory_peak_human": human(peak),
+        "maxmemory": facts.memory_budget,
+        "maxmemory_human": human(facts.memory_budget),
+        "maxmemory_policy": "noeviction",
+    ]
+}
+
+fn human(bytes: u64) -> String {
+    let unit = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')].into_iter().find(|(shift, _)| bytes >> shift > 0);
+    unit.map_or(format!("{bytes}B"), |(shift, unit)| format!("{:.2}{unit}", bytes as f64 / (1_u64 << shift) as f64))
+}
+
+fn persistence(_: &Session, _: &Facts) -> Fields {
+    fields![
+        "loading": 0,
+        "async_loading": 0,
+        "rdb_changes_since_last_save": 0,
+        "rdb_bgsave_in_progress": 0,
+        "rdb_last_save_time": since_1970().as_secs(),
+        "rdb_last_bgsave_status": "ok",
+        "aof_enabled": 1,
+        "aof_rewrite_in_progress": 0,
+        "aof_rewrite_scheduled": 0,
+        "aof_last_bgrewrite_status": "ok",
+    ]
+}
+
+fn stats(Session { shared, .. }: &Session, _: &Facts) -> Fields {
+    let (counts, names, (total, rate)) = (&shared.counts, shared.channels.counts(), shared.counts.total_and_rate());
+    fields![
+        "total_connections_received": counts.connections.get(),
+        "total_commands_processed": total,
+        "instantaneous_ops_per_sec": rate,
+        "total_net_input_bytes": counts.bytes_in.get(),
+        "total_net_output_bytes": counts.bytes_out.get(),
+        "evicted_keys": 0,
+        "pubsub_channels": names.channels,
+        "pubsub_patterns": names.patterns,
+        "pubsubshard_channels": names.shards,
+        "kv_pubsub_lost_messages": shared.relay.lost.load(Ordering::Relaxed),
+        "total_error_replies": counts.errors.lock().values().sum::<u64>(),
+    ]
+}
+
+/// Redisson compares this with what WAIT answers.
+fn replication(_: &Session, facts: &Facts) -> Fields {
+    fields!["role": "master", "connected_slaves": followers(facts), "master_failover_state": "no-failover"]
+}
+
+/// A majority without the leader.
+fn followers(facts: &Facts) -> u64 {
+    (facts.replicas / 2).into()
+}
+
+fn command_stats(session: &Session, _: &Facts) -> Fields {
+    let told = session.shared.counts.called().filter_map(|(number, calls)| {
+        let (count, micros, rejected, failed) =
+            (calls.count(), calls.micros.get(), calls.rejected.get(), calls.failed.get());
+        let mean = micros as f64 / count.max(1) as f64;
+        let figures = format!(
+            "calls={count},usec={micros},usec_per_call={mean:.2},rejected_calls={rejected},failed_calls={failed}"
+        );
+        Some((format!("cmdstat_{}", all().get(number)?.spec.name), figures))
+    });
+    told.collect()
+}
+
+fn error_stats(session: &Session, _: &Facts) -> Fields {
+    let errors = session.shared.counts.errors.lock();
+    errors.iter().map(|(kind, count)| (format!("errorstat_{kind}"), format!("count={count}"))).collect()
+}
+
+async fn keyspace(session: &Session) -> Result<Fields> {
+    let (shared, may_observe, caller) = (&session.shared, session.standing()?.may_observe, session.client.caller());
+    let mut sizes = shared.sizes.get(&shared.node, &shared.tasks, &shared.stop).await;
+    sizes.retain(|database, size| size.keys > 0 && (may_observe || reads_all(&*caller, *database)));
+    let told = sizes.iter().map(|(database, size)| {
+        (format!("db{database}"), format!("keys={},expires={},avg_ttl={}", size.keys, size.expiring, size.mean_ttl_ms))
+    });
+    Ok(told.collect())
+}
+
+fn role(_: &Session, _: Args<'_>) -> Result<Reply> {
+    Ok(Reply::Array(vec!["master".into(), Reply::Integer(0), Reply::Array(Vec::new())]))
+}
+
+fn wait(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let timeout = args.take_last()?;
+    while !args.is_empty() {
+        args.integer()?;
+    }
+    if integer(timeout).ok_or(error("ERR timeout is not an integer or out of range"))? < 0 {
+        return Err(error("ERR timeout is negative"));
+    }
+    let followers = followers(&session.shared.node.facts());
+    Ok(if args.name() == "wait" { followers.into() } else { Reply::array([1, followers]) })
+}
+
+fn save(_: &Session, mut args: Args<'_>) -> Result<Reply> {
+    args.keyword("SCHEDULE");
+    args.end()?;
+    Ok(Reply::Status("Background saving started".into()))
+}

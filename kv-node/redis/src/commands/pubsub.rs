@@ -1,0 +1,98 @@
+//! Subscribing, publishing, and asking who listens on any node.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kv_proto::pb::redis::v1::Publication;
+use kv_resp::Reply;
+use kv_values::args::Args;
+
+use super::Run::Now;
+use super::{commands, help, later};
+use crate::channels::{glob, may_listen, notified_database};
+use crate::client::{Kind, reads_all};
+use crate::failure::{Failure, Result, TOO_LONG, error};
+use crate::relay::{RELAY_BYTES_MAX, weight};
+use crate::session::{Session, job};
+
+commands! { "pubsub":
+    "subscribe" -2 User => Now(subscribe), "channel [channel ...]", "Listens on channels.";
+    "psubscribe" -2 User => Now(subscribe), "pattern [pattern ...]", "Listens on the channels that match patterns.";
+    "ssubscribe" -2 User => Now(subscribe), "shardchannel [shardchannel ...]", "Listens on shard channels.";
+    "unsubscribe" -1 User => Now(unsubscribe), "[channel [channel ...]]", "Stops listening on these channels, or on all.";
+    "punsubscribe" -1 User => Now(unsubscribe), "[pattern [pattern ...]]", "Stops listening by these patterns, or by all.";
+    "sunsubscribe" -1 User => Now(unsubscribe), "[shardchannel [shardchannel ...]]", "Stops listening on these shard channels, or on all.";
+    "pubsub|channels" -2 User => later!(channels), "[pattern]", "Lists the channels that have subscribers on any node.";
+    "pubsub|shardchannels" -2 User => later!(channels), "[pattern]", "Lists the shard channels that have subscribers on any node.";
+    "pubsub|numsub" -2 User => later!(subscribers), "[channel [channel ...]]", "Counts the subscribers of channels on all nodes.";
+    "pubsub|shardnumsub" -2 User => later!(subscribers), "[shardchannel [shardchannel ...]]", "Counts the subscribers of shard channels on all nodes.";
+    "pubsub|numpat" 2 User => later!(patterns), "", "Counts the patterns that have subscribers on any node.";
+    "pubsub|help" 2 User => Now(help), "", "Lists these subcommands.";
+}
+
+fn kind(args: &Args<'_>) -> Kind {
+    match args.name() {
+        "psubscribe" | "punsubscribe" | "pubsub|numpat" => Kind::Pattern,
+        "ssubscribe" | "sunsubscribe" | "spublish" | "pubsub|shardchannels" | "pubsub|shardnumsub" => Kind::Shard,
+        _ => Kind::Channel,
+    }
+}
+
+fn subscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<Reply> {
+    may_listen(&client.state.lock())?;
+    shared.channels.subscribe(client, (kind(&args), args.name()), args.rest())?;
+    Err(Failure::Silent)
+}
+
+fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<Reply> {
+    shared.channels.unsubscribe(client, (kind(&args), Some(args.name())), args.rest());
+    Err(Failure::Silent)
+}
+
+/// Publishes at once; the result is the reply.
+pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture<'static, Result<Reply>>> {
+    let (channel, payload) = (args.take()?.clone(), args.take()?.clone());
+    let as_job = job(vec![args.name().into(), channel.clone(), payload.clone()]);
+    let message = Publication { channel, payload, is_sharded: kind(&args) == Kind::Shard };
+    if weight(&message) > RELAY_BYTES_MAX {
+        return Err(TOO_LONG);
+    }
+    if session.admit(session.client.settings().database, as_job)?.rights.is_some_and(|rights| rights.write.is_empty()) {
+        return Err(error("NOPERM this user has no permissions to publish"));
+    }
+    let sum = session.shared.publish_counted(&message);
+    Ok(Box::pin(async { Ok(sum.await.unwrap_or(0).into()) }))
+}
+
+/// The subscribers of each name on all nodes. Channels that name keys are only for those who may read them.
+async fn gather(session: &Session, kind: Kind) -> Result<BTreeMap<Bytes, u64>> {
+    may_listen(&session.client.state.lock())?;
+    let others = session.shared.relay.ask_all(true).await.into_iter().flat_map(|response| response.subscriptions);
+    let (mut sums, caller) = (BTreeMap::<Bytes, u64>::new(), session.client.caller());
+    for one in others.chain(session.shared.channels.subscriptions()) {
+        if (one.is_pattern, one.is_sharded) == (kind == Kind::Pattern, kind == Kind::Shard)
+            && notified_database(&one.name).is_none_or(|database| reads_all(&*caller, database))
+        {
+            let sum = sums.entry(one.name).or_default();
+            *sum = sum.saturating_add(one.subscribers);
+        }
+    }
+    Ok(sums)
+}
+
+async fn channels(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let glob = glob(args.take().map_or(b"*", |pattern| pattern))?;
+    args.end()?;
+    Ok(Reply::array(gather(session, kind(&args)).await?.into_keys().filter(|name| glob.matches(name))))
+}
+
+async fn subscribers(session: &Session, args: Args<'_>) -> Result<Reply> {
+    let sums = gather(session, kind(&args)).await?;
+    let pair = |name: &Bytes| [Reply::from(name.clone()), sums.get(name).copied().unwrap_or(0).into()];
+    Ok(Reply::array(args.rest().iter().flat_map(pair)))
+}
+
+async fn patterns(session: &Session, args: Args<'_>) -> Result<Reply> {
+    Ok(gather(session, kind(&args)).await?.len().into())
+}

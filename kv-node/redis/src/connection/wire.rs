@@ -1,0 +1,178 @@
+//! The bytes of a connection, in both directions, and what they count against the node's memory.
+
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use kv_resp::{Protocol, Reply};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::{Sleep, sleep, timeout};
+
+use crate::node::Node;
+use crate::request::{Decoded, Decoder};
+use crate::session::Session;
+
+/// So much in each direction is not counted, and counting goes in such steps.
+const STEP_BYTES: usize = 256 << 10;
+/// Read beyond a request that cannot begin yet, in order to see a client hang up.
+const AHEAD_BYTES_MAX: usize = 64 << 10;
+/// Many libraries send all of a pipeline before they read any reply; they would wait for ever if reading stopped much earlier.
+const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
+/// A buffer for replies that has grown beyond this is given back once it is empty.
+const KEPT_BYTES_MAX: usize = 64 << 10;
+/// How long a connection that ends waits for its client to take more.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// A connection, in the clear or secured.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// A share of the node's memory.
+#[derive(Default)]
+struct Held(Vec<Box<dyn Send + Sync>>);
+
+impl Held {
+    /// Grows or shrinks; tells whether there was room.
+    fn fit(&mut self, node: &dyn Node, bytes: usize) -> bool {
+        let steps = bytes / STEP_BYTES;
+        self.0.truncate(steps);
+        self.0.extend((self.0.len()..steps).map_while(|_| node.hold(STEP_BYTES)));
+        self.0.len() == steps
+    }
+}
+
+pub(super) struct Wire {
+    stream: Box<dyn Stream>,
+    session: Session,
+    input: Decoder,
+    output: BytesMut,
+    held: (Held, Held),
+    /// Whether the node has no room for more input, and for more output.
+    is_short: (bool, bool),
+    is_reading: bool,
+    is_flushed: bool,
+    is_large: bool,
+    is_broken: bool,
+    linger: Option<Pin<Box<Sleep>>>,
+}
+
+impl Wire {
+    pub(super) fn new(stream: Box<dyn Stream>, session: Session) -> Self {
+        let (input, output, held, is_short, linger) = Default::default();
+        let (is_reading, is_flushed, is_large, is_broken) = (true, true, false, false);
+        Self { stream, session, input, output, held, is_short, is_reading, is_flushed, is_large, is_broken, linger }
+    }
+
+    /// Reads once; `queued` bytes of earlier requests are still kept. Tells whether anything has happened.
+    pub(super) fn read(&mut self, context: &mut Context<'_>, is_stalled: bool, queued: usize) -> bool {
+        self.is_short.0 = !self.held.0.fit(&*self.session.shared.node, self.input.bytes() + queued);
+        if self.is_short.0 && !is_stalled && self.input.bytes() > AHEAD_BYTES_MAX {
+            self.input.refuse();
+        }
+        if !self.is_reading || (is_stalled && self.input.bytes() >= AHEAD_BYTES_MAX) {
+            return false;
+        }
+        let Poll::Ready(read) = pin!(self.stream.read_buf(self.input.room())).poll(context) else { return false };
+        match read {
+            Ok(bytes @ 1..) => self.session.shared.counts.bytes_in.add(self.session.client.id, bytes as u64),
+            Ok(0) | Err(_) => {
+                self.is_reading = false;
+                self.session.client.gone.cancel();
+            }
+        }
+        true
+    }
+
+    pub(super) fn request(&mut self) -> Option<Decoded> {
+        self.input.next(&|| self.session.standing().is_ok())
+    }
+
+    pub(super) fn stop_reading(&mut self) {
+        self.is_reading = false;
+    }
+
+    pub(super) fn is_reading(&self) -> bool {
+        self.is_reading
+    }
+
+    /// Whether the node had no room for what was read and queued.
+    pub(super) fn is_short(&self) -> bool {
+        self.is_short.0
+    }
+
+    pub(super) fn reply(&mut self, reply: &Reply, protocol: Protocol) {
+        reply.encode(protocol, &mut self.output);
+        self.count_output();
+    }
+
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.output.extend_from_slice(bytes);
+        self.count_output();
+    }
+
+    fn count_output(&mut self) {
+        self.is_large |= self.output.len() > KEPT_BYTES_MAX;
+        self.is_short.1 = !self.held.1.fit(&*self.session.shared.node, self.output.len());
+    }
+
+    pub(super) fn unwritten(&self) -> usize {
+        self.output.len()
+    }
+
+    /// Whether the client has to read before it gets more.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_short.1 || self.output.len() >= UNWRITTEN_BYTES_MAX
+    }
+
+    pub(super) fn is_written(&self) -> bool {
+        self.output.is_empty() && self.is_flushed
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.is_broken
+    }
+
+    /// Writes once. Tells whether anything has happened.
+    pub(super) fn write(&mut self, context: &mut Context<'_>) -> bool {
+        if self.is_written() {
+            return false;
+        }
+        let stream = Pin::new(&mut self.stream);
+        let done = if self.output.is_empty() {
+            stream.poll_flush(context).map_ok(|()| self.is_flushed = true)
+        } else {
+            stream.poll_write(context, &self.output).map_ok(|bytes| self.wrote(bytes))
+        };
+        let has_moved = done.is_ready();
+        match done {
+            Poll::Ready(result) => self.is_broken |= result.is_err(),
+            Poll::Pending if self.is_reading => {}
+            Poll::Pending => {
+                let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(LINGER)));
+                self.is_broken |= linger.as_mut().poll(context).is_ready();
+            }
+        }
+        has_moved
+    }
+
+    fn wrote(&mut self, bytes: usize) {
+        self.output.advance(bytes);
+        (self.is_flushed, self.linger) = (false, None);
+        self.is_broken |= bytes == 0;
+        if self.output.is_empty() && std::mem::take(&mut self.is_large) {
+            self.output = BytesMut::new();
+        }
+        self.count_output();
+        self.session.shared.counts.bytes_out.add(self.session.client.id, bytes as u64);
+    }
+
+    pub(super) async fn close(&mut self) {
+        if !self.is_broken && self.is_written() {
+            let _ = timeout(LINGER, self.stream.shutdown()).await;
+        }
+        (self.input, self.output, self.held) = Default::default();
+        self.stream = Box::new(tokio::io::empty());
+    }
+}

@@ -1,0 +1,217 @@
+//! What a door has served: figures for each command, slow commands, and the worst delay of each second.
+//!
+//! Invariants: a command that is not slow takes no lock here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::client::Client;
+use crate::node::Node;
+
+/// Connections count in so many places, so that processors do not fight for one.
+const STRIPES: usize = 8;
+/// Powers of two of microseconds; the last takes all above.
+const BUCKETS: usize = 25;
+pub(crate) const SLOW_MAX: usize = 128;
+const SECONDS_MAX: usize = 160;
+/// Of a slow command so many words are kept, and so many bytes of each.
+const SHOWN: (usize, usize) = (32, 128);
+/// Scripts can make up kinds of errors.
+const ERROR_KINDS_MAX: usize = 128;
+
+/// A figure that many connections add to.
+#[derive(Default)]
+pub(crate) struct Sum([Padded; STRIPES]);
+
+#[derive(Default)]
+#[repr(align(64))]
+struct Padded(AtomicU64);
+
+impl Sum {
+    pub(crate) fn add(&self, client: u64, amount: u64) {
+        if let Some(stripe) = self.0.get(client as usize % STRIPES) {
+            stripe.0.fetch_add(amount, Relaxed);
+        }
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.iter().map(|stripe| stripe.0.load(Relaxed)).fold(0, u64::wrapping_add)
+    }
+
+    fn reset(&self) {
+        self.0.iter().for_each(|stripe| stripe.0.store(0, Relaxed));
+    }
+}
+
+/// Of one command.
+#[derive(Default)]
+pub(crate) struct Calls {
+    pub(crate) micros: Sum,
+    /// Refused before they ran.
+    pub(crate) rejected: Sum,
+    pub(crate) failed: Sum,
+    buckets: [Sum; BUCKETS],
+}
+
+impl Calls {
+    pub(crate) fn ran(&self, client: u64, took: Duration) {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        self.micros.add(client, micros);
+        let bucket = (u64::BITS - micros.saturating_sub(1).leading_zeros()) as usize;
+        self.buckets.get(bucket.min(BUCKETS - 1)).iter().for_each(|bucket| bucket.add(client, 1));
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.buckets.iter().map(Sum::get).sum()
+    }
+
+    /// Microseconds, and how many calls took no longer.
+    pub(crate) fn histogram(&self) -> Vec<(u64, u64)> {
+        let filled = self.buckets.iter().map(Sum::get).enumerate().filter(|(_, count)| *count > 0);
+        let summed = filled.scan(0, |sum, (power, count)| {
+            *sum += count;
+            Some((1 << power, *sum))
+        });
+        summed.collect()
+    }
+
+    pub(crate) fn reset(&self) {
+        self.buckets.iter().chain([&self.micros, &self.rejected, &self.failed]).for_each(Sum::reset);
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Slow {
+    pub(crate) id: u64,
+    /// Seconds since 1970.
+    pub(crate) at: u64,
+    pub(crate) took: Duration,
+    pub(crate) words: Vec<Bytes>,
+    pub(crate) address: String,
+    pub(crate) name: String,
+}
+
+#[derive(Default)]
+pub(crate) struct Delays {
+    /// The latest first.
+    pub(crate) slow: VecDeque<Slow>,
+    next_id: u64,
+    /// Seconds since 1970, each with the milliseconds of its slowest command; the latest last.
+    pub(crate) seconds: VecDeque<(u64, u64)>,
+    pub(crate) worst_ms: u64,
+}
+
+pub(crate) struct Counts {
+    since: Instant,
+    /// By the numbers of the commands.
+    calls: Vec<OnceLock<Box<Calls>>>,
+    pub(crate) connections: Sum,
+    pub(crate) bytes_in: Sum,
+    pub(crate) bytes_out: Sum,
+    pub(crate) errors: Mutex<BTreeMap<String, u64>>,
+    pub(crate) delays: Mutex<Delays>,
+    /// The most that INFO has seen.
+    pub(crate) memory_peak: AtomicU64,
+    /// From how many microseconds on a command is slow, and the second until which that is taken to hold.
+    slow: (AtomicU64, AtomicU64),
+    /// When the rate was asked for last, the commands until then, and the rate.
+    rate: Mutex<(Instant, u64, u64)>,
+}
+
+pub(crate) fn since_1970() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+impl Counts {
+    pub(crate) fn new(commands: usize) -> Self {
+        let (since, calls) = (Instant::now(), (0..commands).map(|_| OnceLock::new()).collect());
+        let (connections, bytes_in, bytes_out, errors, delays, memory_peak, slow) = Default::default();
+        Self {
+            since,
+            calls,
+            connections,
+            bytes_in,
+            bytes_out,
+            errors,
+            delays,
+            memory_peak,
+            slow,
+            rate: Mutex::new((since, 0, 0)),
+        }
+    }
+
+    pub(crate) fn of(&self, command: usize) -> Option<&Calls> {
+        Some(self.calls.get(command)?.get_or_init(Box::default))
+    }
+
+    /// Those that were called, with their numbers.
+    pub(crate) fn called(&self) -> impl Iterator<Item = (usize, &Calls)> {
+        let known = self.calls.iter().enumerate().filter_map(|(number, calls)| Some((number, &**calls.get()?)));
+        known.filter(|(_, calls)| calls.count() + calls.rejected.get() > 0)
+    }
+
+    /// All commands, and those of a second since this was asked before.
+    pub(crate) fn total_and_rate(&self) -> (u64, u64) {
+        let (total, mut rate) = (self.called().map(|(_, calls)| calls.count()).sum::<u64>(), self.rate.lock());
+        let seconds = rate.0.elapsed().as_secs_f64();
+        if seconds >= 0.5 {
+            *rate = (Instant::now(), total, (total.saturating_sub(rate.1) as f64 / seconds) as u64);
+        }
+        (total, rate.2)
+    }
+
+    pub(crate) fn error(&self, text: &str) {
+        let kind = text.split(' ').next().filter(|kind| (1..32).contains(&kind.len()));
+        let kind = kind.filter(|kind| kind.bytes().all(|byte| byte.is_ascii_uppercase())).unwrap_or("ERR");
+        let mut errors = self.errors.lock();
+        let kind = if errors.len() < ERROR_KINDS_MAX || errors.contains_key(kind) { kind } else { "ERR" };
+        *errors.entry(kind.to_owned()).or_default() += 1;
+    }
+
+    /// The setting can change, and is asked for once in a second.
+    pub(crate) fn is_slow(&self, node: &dyn Node, now: Instant, took: Duration) -> bool {
+        let ((micros, until), second) = (&self.slow, now.duration_since(self.since).as_secs());
+        if second >= until.load(Relaxed) {
+            micros.store(u64::try_from(node.facts().slow.as_micros()).unwrap_or(u64::MAX), Relaxed);
+            until.store(second + 1, Relaxed);
+        }
+        took >= Duration::from_micros(micros.load(Relaxed))
+    }
+
+    pub(crate) fn note_slow(&self, client: &Client, words: &[Bytes], took: Duration) {
+        let (at, ms) = (since_1970().as_secs(), u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
+        let (words, address, name) = (shortened(words), client.address.to_string(), client.state.lock().name.clone());
+        let delays = &mut *self.delays.lock();
+        delays.slow.push_front(Slow { id: delays.next_id, at, took, words, address, name });
+        delays.slow.truncate(SLOW_MAX);
+        (delays.next_id, delays.worst_ms) = (delays.next_id + 1, delays.worst_ms.max(ms));
+        match delays.seconds.back_mut() {
+            Some((second, worst)) if *second == at => *worst = ms.max(*worst),
+            Some(_) | None => delays.seconds.push_back((at, ms)),
+        }
+        if delays.seconds.len() > SECONDS_MAX {
+            delays.seconds.pop_front();
+        }
+    }
+
+    pub(crate) fn reset(&self) {
+        self.called().for_each(|(_, calls)| calls.reset());
+        [&self.connections, &self.bytes_in, &self.bytes_out].into_iter().for_each(Sum::reset);
+        self.errors.lock().clear();
+    }
+}
+
+fn shortened(words: &[Bytes]) -> Vec<Bytes> {
+    let kept = if words.len() > SHOWN.0 { SHOWN.0 - 1 } else { words.len() };
+    let short = |word: &Bytes| match word.split_at_checked(SHOWN.1) {
+        Some((head, rest @ [_, ..])) => [head, format!("... ({} more bytes)", rest.len()).as_bytes()].concat().into(),
+        Some(_) | None => Bytes::copy_from_slice(word),
+    };
+    let more = (kept < words.len()).then(|| format!("... ({} more arguments)", words.len() - kept).into());
+    words.iter().take(kept).map(short).chain(more).collect()
+}

@@ -1,0 +1,147 @@
+//! What all connections of a node share, and how one of them has jobs evaluated.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use kv_proto::pb::redis::v1::{Command, Job, Publication};
+use kv_proto::slot::Slot;
+use kv_values::commands::find;
+use kv_values::round::{Answer, first_key};
+use kv_values::spec::Effect;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::channels::Channels;
+use crate::client::{Client, Port};
+use crate::counts::Counts;
+use crate::failure::{Failure, Result, refusal};
+use crate::node::{Caller, Lane, Node, Pending, Standing};
+use crate::relay::{Relay, Tally};
+use crate::sizes::Sizes;
+use crate::waits::Waits;
+
+pub(crate) struct Shared {
+    pub(crate) node: Arc<dyn Node>,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) stop: CancellationToken,
+    pub(crate) clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    pub(crate) channels: Channels,
+    pub(crate) relay: Arc<Relay>,
+    pub(crate) waits: Arc<Waits>,
+    pub(crate) counts: Counts,
+    pub(crate) sizes: Sizes,
+    /// Tells this start of the node from others.
+    pub(crate) run: u128,
+    last_id: AtomicU64,
+}
+
+/// One connection.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) client: Arc<Client>,
+}
+
+impl Shared {
+    /// For so many commands.
+    pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken, commands: usize) -> Self {
+        let relay = Arc::new(Relay::new(Arc::clone(&node), tasks.clone()));
+        let waits = Arc::new(Waits::new(Arc::clone(&node), tasks.clone(), stop.clone()));
+        let ((clients, channels, sizes, last_id), counts) = (Default::default(), Counts::new(commands));
+        Self { node, tasks, stop, clients, channels, relay, waits, counts, sizes, run: rand::random(), last_id }
+    }
+
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        port: Port,
+        addresses: (SocketAddr, SocketAddr),
+        caller: Arc<dyn Caller>,
+    ) -> Session {
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let client = Arc::new(Client::new((id, port), addresses, caller, self.stop.child_token()));
+        self.clients.lock().insert(id, Arc::clone(&client));
+        self.counts.connections.add(id, 1);
+        if port == Port::Cluster && !self.relay.knows_all() {
+            // The client may have learnt the slots from another node, and MOVED needs addresses.
+            let relay = Arc::clone(&self.relay);
+            self.tasks.spawn(async move { relay.ask_all(false).await });
+        }
+        Session { shared: Arc::clone(self), client }
+    }
+
+    pub(crate) fn leave(&self, client: &Client) {
+        self.channels.forget(client);
+        self.clients.lock().remove(&client.id);
+    }
+
+    /// In the order of their ids.
+    pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
+        self.clients.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn publish(&self, messages: Vec<Publication>) {
+        if !messages.is_empty() {
+            let others = self.node.others();
+            for message in &messages {
+                self.channels.deliver(message);
+                self.relay.send(&others, message, None);
+            }
+        }
+    }
+
+    /// Publishes at once; the result tells later how many got it.
+    pub(crate) fn publish_counted(&self, message: &Publication) -> oneshot::Receiver<u64> {
+        let (tally, sum) = Tally::new(self.channels.deliver(message));
+        self.relay.send(&self.node.others(), message, Some(&tally));
+        sum
+    }
+
+    /// For a job with this first key.
+    pub(crate) fn lane(&self, database: u32, key: Option<&Bytes>) -> Lane {
+        // The empty key has slot 0.
+        self.node.lane(database, Slot::of(key.map_or(&[], |key| key)))
+    }
+}
+
+/// Of one command.
+pub(crate) fn job(words: Vec<Bytes>) -> Job {
+    Job { commands: vec![Command { words }], ..Job::default() }
+}
+
+impl Session {
+    pub(crate) fn standing(&self) -> Result<Standing> {
+        self.client.caller().standing().map_err(|failed| refusal(&failed))
+    }
+
+    /// Gives a job the rights of the caller, and counts it against its limits.
+    pub(crate) fn admit(&self, database: u32, mut job: Job) -> Result<Job> {
+        let state = self.client.state.lock();
+        job.connection = self.client.id;
+        job.rights = state.caller.rights(database).map_err(|failed| refusal(&failed))?;
+        state.caller.admit(database, &job).map_err(|failed| refusal(&failed))?;
+        Ok(job)
+    }
+
+    pub(crate) fn submit(&self, lane: Lane, job: Job) -> Result<Pending> {
+        Ok(self.shared.node.submit(lane, self.admit(lane.database, job)?))
+    }
+
+    /// Has an admitted job evaluated while no other of this connection is. Its messages are still to be published.
+    pub(crate) async fn evaluate(&self, database: u32, job: Job) -> Result<Answer> {
+        let scans = job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect == Effect::Scans));
+        let lane = if scans { Lane { database, shard: None } } else { self.shared.lane(database, first_key(&job)) };
+        Ok(self.shared.node.submit(lane, job).await.map_err(|_| Failure::Close)??)
+    }
+
+    /// Admits a command, has it evaluated, and publishes its messages.
+    pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<Answer> {
+        let mut answer = self.evaluate(database, self.admit(database, job(words))?).await?;
+        self.shared.publish(std::mem::take(&mut answer.publications));
+        Ok(answer)
+    }
+}

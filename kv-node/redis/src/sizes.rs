@@ -1,0 +1,108 @@
+//! How many keys the databases have, for INFO. Clients ask for that whenever they connect, so it is remembered and never waited for long.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use kv_proto::pb::redis::v1::{Command, Job};
+use kv_proto::slot::Slot;
+use kv_resp::Reply;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::node::{Lane, Node};
+
+const REMEMBERED: Duration = Duration::from_secs(10);
+/// After so long from the beginning of a count, the one before is told.
+const PATIENCE: Duration = Duration::from_millis(250);
+/// So many keys tell which share of all expires, and when.
+const SAMPLE: usize = 100;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) keys: u64,
+    pub(crate) expiring: u64,
+    pub(crate) mean_ttl_ms: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Sizes {
+    /// When the last count began; the channel closes when it ends.
+    counting: Mutex<Option<(Instant, watch::Receiver<()>)>>,
+    known: Arc<Mutex<BTreeMap<u32, Size>>>,
+}
+
+impl Sizes {
+    pub(crate) async fn get(
+        &self,
+        node: &Arc<dyn Node>,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> BTreeMap<u32, Size> {
+        let (began, mut ended) = {
+            let mut counting = self.counting.lock();
+            counting.take_if(|(began, ended)| began.elapsed() >= REMEMBERED && ended.has_changed().is_err());
+            let begin = || {
+                let (running, ended) = watch::channel(());
+                let count = count_all(Arc::clone(node), Arc::clone(&self.known), running);
+                tasks.spawn(stop.clone().run_until_cancelled_owned(count));
+                (Instant::now(), ended)
+            };
+            counting.get_or_insert_with(begin).clone()
+        };
+        if let Some(left) = PATIENCE.checked_sub(began.elapsed()) {
+            let _ = timeout(left, ended.changed()).await;
+        }
+        self.known.lock().clone()
+    }
+}
+
+async fn count_all(node: Arc<dyn Node>, known: Arc<Mutex<BTreeMap<u32, Size>>>, _running: watch::Sender<()>) {
+    let databases = node.databases();
+    known.lock().retain(|database, _| databases.contains(database));
+    for database in databases {
+        if let Some(size) = count(&*node, database).await {
+            known.lock().insert(database, size);
+        }
+    }
+}
+
+async fn count(node: &dyn Node, database: u32) -> Option<Size> {
+    let alone = Lane { database, shard: None };
+    let keys = number(ask(node, alone, vec!["DBSIZE".into()]).await).filter(|keys| *keys > 0);
+    let Some(keys) = keys else { return Some(Size::default()) };
+    let scan = vec!["SCAN".into(), "0".into(), "COUNT".into(), SAMPLE.to_string().into()];
+    let (_, mut sample) = page(ask(node, alone, scan).await?)?;
+    sample.truncate(SAMPLE);
+    let asked =
+        sample.iter().map(|key| ask(node, node.lane(database, Slot::of(key)), vec!["PTTL".into(), key.clone()]));
+    let ttls: Vec<u64> = join_all(asked).await.into_iter().filter_map(number).collect();
+    let (expiring, sum) = (ttls.len() as u64, ttls.iter().copied().fold(0, u64::saturating_add));
+    let share = keys.saturating_mul(expiring) / sample.len().max(1) as u64;
+    Some(Size { keys, expiring: share, mean_ttl_ms: sum / expiring.max(1) })
+}
+
+async fn ask(node: &dyn Node, lane: Lane, words: Vec<Bytes>) -> Option<Reply> {
+    let job = Job { commands: vec![Command { words }], ..Job::default() };
+    Some(node.submit(lane, job).await.ok()?.ok()?.reply)
+}
+
+/// What a reply counts.
+pub(crate) fn number(reply: Option<Reply>) -> Option<u64> {
+    if let Some(Reply::Integer(number)) = reply { number.try_into().ok() } else { None }
+}
+
+/// The cursor and the keys in a reply of SCAN.
+pub(crate) fn page(reply: Reply) -> Option<(Bytes, Vec<Bytes>)> {
+    let Reply::Array(parts) = reply else { return None };
+    let Ok([Reply::Bulk(cursor), Reply::Array(keys)]) = <[Reply; 2]>::try_from(parts) else { return None };
+    Some((
+        cursor,
+        keys.into_iter().filter_map(|key| if let Reply::Bulk(key) = key { Some(key) } else { None }).collect(),
+    ))
+}

@@ -1,0 +1,176 @@
+//! What a connection gathers from WATCH and MULTI on, and EXEC.
+//!
+//! The commands about keys are one job. Those that the door answers run after it, and their replies are put in their places.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Watched};
+use kv_resp::Reply;
+use kv_values::args::integer;
+use kv_values::spec::Effect;
+
+use crate::commands::{Command, Run};
+use crate::failure::{Failure, Result, error};
+use crate::request::{REQUEST_BYTES_MAX, WORD_BYTES};
+use crate::session::Session;
+
+const TOO_LARGE: Failure = error("ERR a transaction has at most 16 MiB");
+const ABORTED: Failure = error("EXECABORT Transaction discarded because of previous errors.");
+
+#[derive(Default)]
+pub(crate) struct Transaction {
+    /// Set from MULTI on.
+    queued: Option<Vec<(&'static Command, Vec<Bytes>)>>,
+    /// A command was refused, so none will run.
+    is_spoilt: bool,
+    /// It takes more than a job in a lane.
+    is_mixed: bool,
+    /// Versions by database and key.
+    watched: BTreeMap<(u32, Bytes), u64>,
+    bytes: usize,
+}
+
+impl Transaction {
+    /// How many commands it has, if it is open.
+    pub(crate) fn queued(&self) -> Option<usize> {
+        self.queued.as_ref().map(Vec::len)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether EXEC is a job and no more.
+    pub(crate) fn is_plain(&self) -> bool {
+        !self.is_mixed && self.queued().is_some_and(|count| count > 0)
+    }
+
+    pub(crate) fn first_key(&self) -> Option<&Bytes> {
+        let named = self.queued.iter().flatten().find_map(|(command, words)| command.spec.keys.first(words));
+        named.or(self.watched.keys().next().map(|(_, key)| key))
+    }
+
+    pub(crate) fn open(&mut self) -> Result<Reply> {
+        if self.queued.is_some() {
+            return Err(error("ERR MULTI calls can not be nested"));
+        }
+        self.queued = Some(Vec::new());
+        Ok(Reply::OK)
+    }
+
+    pub(crate) fn spoil(&mut self) {
+        self.is_spoilt |= self.queued.is_some();
+    }
+
+    /// Notes the versions with which WATCH was answered. A key that is watched already keeps its version.
+    pub(crate) fn watch(&mut self, database: u32, keys: &[Bytes], reply: Reply) -> Result<Reply> {
+        let Reply::Array(versions) = reply else { return Ok(reply) };
+        if self.bytes + weight(keys) > REQUEST_BYTES_MAX {
+            return Err(TOO_LARGE);
+        }
+        for (key, version) in keys.iter().zip(versions) {
+            let Reply::Bulk(version) = version else { return Err(Failure::Close) };
+            let version = u64::from_be_bytes(version.as_ref().try_into().map_err(|_| Failure::Close)?);
+            self.watched.entry((database, Bytes::copy_from_slice(key))).or_insert_with(|| {
+                self.bytes += key.len() + WORD_BYTES;
+                version
+            });
+        }
+        Ok(Reply::OK)
+    }
+
+    pub(crate) fn queue(
+        &mut self,
+        session: &Session,
+        mut command: &'static Command,
+        mut words: Vec<Bytes>,
+    ) -> Result<Reply> {
+        let database = session.client.settings().database;
+        let is_other = |word: &Bytes| integer(word).is_some_and(|number| number != i64::from(database));
+        match (command.spec.name, words.as_mut_slice()) {
+            ("select", [_, number]) if is_other(number) => {
+                return Err(error("ERR a transaction stays in one database"));
+            }
+            ("flushall", [name, ..]) if session.shared.node.databases().iter().all(|other| *other == database) => {
+                *name = "FLUSHDB".into();
+                command = crate::commands::find(&words)?;
+            }
+            ("flushall", _) => return Err(error("ERR a transaction stays in one database")),
+            (name, _) if name.ends_with("subscribe") || name == "client|reply" => {
+                return Err(error("ERR Command not allowed inside a transaction"));
+            }
+            _ => {}
+        }
+        if self.bytes + weight(&words) > REQUEST_BYTES_MAX {
+            return Err(TOO_LARGE);
+        }
+        if let Some(queued) = self.queued.as_mut().filter(|_| !self.is_spoilt) {
+            self.bytes += weight(&words);
+            self.is_mixed |= !command.is_evaluated || matches!(command.run, Run::Publish);
+            self.is_mixed |= command.spec.effect == Effect::Scans;
+            queued.push((command, words));
+        }
+        Ok(Reply::Status("QUEUED".into()))
+    }
+
+    /// Ends it, and gives what is to run.
+    pub(crate) fn close(&mut self, database: u32) -> Result<Self> {
+        self.queued.as_ref().ok_or(error("ERR EXEC without MULTI"))?;
+        let closed = std::mem::take(self);
+        if closed.watched.keys().any(|(other, _)| *other != database) {
+            return Err(error("EXECABORT Transaction discarded because of: keys of another database are watched"));
+        }
+        if closed.is_spoilt { Err(ABORTED) } else { Ok(closed) }
+    }
+
+    pub(crate) fn into_job(self) -> Job {
+        let evaluated = self.queued.into_iter().flatten().filter(|(command, _)| command.is_evaluated);
+        Job {
+            commands: evaluated.map(|(_, words)| pb::Command { words }).collect(),
+            is_transaction: true,
+            watched: self.watched.into_iter().map(|((_, key), version)| Watched { key, version }).collect(),
+            ..Job::default()
+        }
+    }
+
+    /// Runs one that is not plain.
+    pub(crate) async fn run(self, session: &Session) -> Result<Reply> {
+        let (queued, database) = (self.queued.clone().unwrap_or_default(), session.client.settings().database);
+        let job = self.into_job();
+        let answer = if job.commands.is_empty() && job.watched.is_empty() {
+            Reply::Array(Vec::new()).into()
+        } else {
+            session.evaluate(database, session.admit(database, job)?).await?
+        };
+        let counted =
+            answer.publications.into_iter().map(|message| (session.shared.publish_counted(&message), message));
+        let mut counted = counted.collect::<Vec<_>>().into_iter();
+        let Reply::Array(evaluated) = answer.reply else { return Ok(answer.reply) };
+        let (mut evaluated, mut replies) = (evaluated.into_iter(), Vec::with_capacity(queued.len()));
+        for (command, words) in queued {
+            let reply = if command.is_evaluated {
+                evaluated.next().ok_or(Failure::Close)
+            } else {
+                command.run(session, &words).await
+            };
+            replies.push(match (reply, command.run) {
+                (Ok(Reply::Integer(_)), Run::Publish) => {
+                    let is_it = |message: &Publication| {
+                        [&message.channel, &message.payload].into_iter().eq(words.iter().skip(1))
+                    };
+                    let (sum, _) = counted.find(|(_, message)| is_it(message)).ok_or(Failure::Close)?;
+                    sum.await.unwrap_or(0).into()
+                }
+                (Ok(reply), _) => reply,
+                (Err(Failure::Error(text)), _) => Reply::Error(text),
+                (Err(failure), _) => return Err(failure),
+            });
+        }
+        Ok(Reply::Array(replies))
+    }
+}
+
+fn weight(words: &[Bytes]) -> usize {
+    words.iter().map(|word| word.len() + WORD_BYTES).sum()
+}
