@@ -62,7 +62,9 @@ fn set_new(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 fn get_all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
-    args.rest().iter().map(|field| Ok(get(db, key, field)?.into())).collect::<Result<_>>().map(Reply::Array)
+    let reply = Reply::array(args.rest().iter().map(|field| get(db, key, field)).collect::<Result<Vec<_>>>()?);
+    // A long value may be named again and again.
+    db.hold(reply.bytes()).map(|()| reply)
 }
 
 fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {

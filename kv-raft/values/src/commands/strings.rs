@@ -154,7 +154,9 @@ fn get_and_expire(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 fn get_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let get = |key| Ok(if db.kind(key)? == Some(Kind::String) { db.string(key)?.into() } else { Reply::Null });
-    args.rest().iter().map(get).collect::<Result<_>>().map(Reply::Array)
+    let reply = Reply::Array(args.rest().iter().map(get).collect::<Result<_>>()?);
+    // A long string may be named again and again.
+    db.hold(reply.bytes()).map(|()| reply)
 }
 
 fn set_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {

@@ -1,0 +1,74 @@
+"""Keys of any type, and when they end."""
+
+import random
+
+from compare import Command, Table, sort
+from wire import Reply
+
+LARGEST, SMALLEST = str(2**63 - 1), str(-(2**63))
+PATTERNS = ["*", "s*", "*t", "?ist", "[hl]*", "[^s]*", "[a-m]*", "[z-s]et", "*\\**", "\\[*", "*[", "[]", "[^]", "[s"]
+PATTERNS += ["", "set", "s?t*", "*e*e*", "{tag}*", "*\\", "[\\]]", "[\\[]*", "SET", "?", "[^a-z]*", "[-a]*"]
+
+
+def normal(command: Command, reply: Reply) -> Reply:
+    name = command[0]
+    if reply.kind == "-":
+        # Redis goes on to explain how it changes its policy, and quotes bytes that are not text as they are.
+        return Reply("-", reply.text.split(b" Please note")[0].decode(errors="replace").encode())
+    if name == b"KEYS":
+        return sort(reply)
+    if name == b"SCAN":
+        return Reply(reply.kind, reply.text, (reply.items[0], sort(reply.items[1])))
+    if name in (b"RANDOMKEY", b"OBJECT", b"MEMORY"):
+        return Reply(reply.kind, b"some" if reply.text not in (b"", b"-1") or reply.kind == "$" else b"")
+    # Only the fixed moments, which begin with 4 or 5, do not go by the clock.
+    if name.endswith(b"TTL") or (name.endswith(b"TIME") and reply.text[:1] not in b"45"):
+        return Reply(":", b"%.1e" % int(reply.text))
+    return reply
+
+
+def skips(command: Command) -> bool:
+    """Cursors are each server's own, and which of two equal times from now is later goes by the clock."""
+    if command[0] == b"SCAN":
+        return b"1000" not in command
+    if command[0] == b"PEXPIREAT" and LARGEST.encode() in command:
+        return True  # No key lives beyond the year 9999.
+    return command[0] in (b"EXPIRE", b"PEXPIRE") and b"784000" in command and bool({b"GT", b"LT"} & set(command))
+
+
+def begin(chance: random.Random) -> list[Command]:
+    many = [b"element %d" % number for number in range(chance.choice([2, 600]))]
+    return [[b"RPUSH", b"long", *many], [b"HSET", b"wide", *many], [b"MSET", b"a*b", b"1", b"[x]", b"2", b"]", b"3"]]
+
+
+TABLE = Table(
+    lines=[
+        "(DEL|UNLINK) {key} [{key}]",
+        "(EXISTS|TOUCH) {key}...",
+        "TYPE {key}",
+        "(RENAME|RENAMENX) {key} {key}",
+        "COPY {key} {key} [DB (0|0|-1|x)] [REPLACE]",
+        "(RPUSH|HSET) {key} a b",
+        "KEYS {pattern}",
+        "SCAN (0|0|0|x|18446744073709551616) [MATCH {pattern}] COUNT 1000 [TYPE {type}] [COUNT (0|-1|x)|MATCH]",
+        "RANDOMKEY",
+        "OBJECT (ENCODING|REFCOUNT|IDLETIME|FREQ|nothing) {key}",
+        "MEMORY USAGE {key} [SAMPLES {count}]",
+        "(EXPIRE|PEXPIRE) {key} {span} [NX|XX|GT|LT]",
+        "EXPIREAT {key} {seconds} [NX|XX|GT|LT|xx GT]",
+        "PEXPIREAT {key} {ms} [NX|XX|GT|LT]...",
+        "(TTL|PTTL|EXPIRETIME|PEXPIRETIME) {key}",
+        "PERSIST {key}",
+    ],
+    words={
+        "key": ["string", "list", "hash", "set", "zset", "stream", "none", "", b"\xffk", "{tag}a", "long", "wide"],
+        "pattern": [*PATTERNS, b"\xff*"],
+        "type": ["string", "LIST", "hash", "set", "zset", "stream", "nothing"],
+        "span": ["784000"] * 8 + ["0", "-1", "x", "1.5", LARGEST, SMALLEST],
+        "seconds": ["40000000000", "50000000000"] * 4 + ["1", "0", "-1", "x", LARGEST, SMALLEST],
+        "ms": ["40000000000000", "40000000000500", "50000000000000"] * 3 + ["1", "-1", "", LARGEST, SMALLEST],
+    },
+    normal=normal,
+    skips=skips,
+    begin=begin,
+)
