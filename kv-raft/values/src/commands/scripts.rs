@@ -1,3 +1,129 @@
-//! To come.
+//! Scripts in Lua 5.1: running them, and keeping their texts.
+//!
+//! A script is part of its job, so it is atomic, may touch keys that it did not name, and can be ended at any time without a trace.
+//!
+//! Not here: what keeps scripts apart and within bounds (sandbox); where texts lie (db).
 
-pub(super) const COMMANDS: &[super::Command] = &[];
+mod sandbox;
+mod redis;
+mod replies;
+mod json;
+mod message_pack;
+mod structs;
+mod numbers;
+mod strings;
+mod pattern;
+mod native;
+
+use bytes::Bytes;
+use kv_resp::Reply;
+
+use self::sandbox::Script;
+use super::commands;
+use super::streams::help;
+use crate::args::{Args, quoted};
+use crate::db::Db;
+use crate::fault::{Fault, Result, error};
+use crate::spec::Keys;
+
+const KEYS: Keys = Keys::Counted { before: 0, at: 2 };
+const NO_SCRIPT: Fault = error("NOSCRIPT No matching script. Please use EVAL.");
+/// Of a SHA-1 in hexadecimal.
+const NAME_BYTES: usize = 40;
+
+commands! {
+    "eval" -3 Script KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a Lua script as one step.";
+    "evalsha" -3 Script KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a script that is stored.";
+    "eval_ro" -3 Script KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]",
+        "Runs a Lua script that may only read.";
+    "evalsha_ro" -3 Script KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]",
+        "Runs a script that is stored, and may only read.";
+    "script|load" 3 Script Keys::None => load, "script", "Stores a script, and tells its SHA-1.";
+    "script|exists" -3 Script Keys::None => exists, "sha1 [sha1 ...]", "Tells which of these scripts are stored.";
+    "script|flush" -2 Script Keys::None => flush, "[ASYNC|SYNC]", "Deletes all scripts of the database.";
+    "script|kill" 2 Script Keys::None => |_, _| Err(error("NOTBUSY No scripts in execution right now.")), "",
+        "Ends nothing: a script that runs for five seconds is ended anyway.";
+    "script|help" 2 Script Keys::None => |_, _| Ok(help(COMMANDS, "script|")), "", "Lists the subcommands.";
+}
+
+fn sha1(text: &[u8]) -> String {
+    sha1_smol::Sha1::from(text).digest().to_string()
+}
+
+/// A script's name and text, if it is stored.
+fn stored(db: &mut Db, name: &[u8]) -> Result<Option<(String, Bytes)>> {
+    let Some(name) = str::from_utf8(name).ok().filter(|name| name.len() == NAME_BYTES) else { return Ok(None) };
+    let name = name.to_ascii_lowercase();
+    Ok(db.script(&name)?.map(|text| (name, text)))
+}
+
+/// Reads the line `#!lua flags=...` that a script may begin with.
+fn parse<'a>(name: &'a str, text: &'a [u8]) -> Result<Script<'a>> {
+    let mut script = Script { name, text, code: text, may_write: true };
+    if !text.starts_with(b"#!") {
+        return Ok(script);
+    }
+    // The line break stays, so that lines keep their numbers.
+    let (line, code) =
+        text.split_at(text.iter().position(|byte| *byte == b'\n').ok_or(error("ERR Invalid script shebang"))?);
+    script.code = code;
+    let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    if let Some(engine) = words.next().filter(|engine| engine != b"#!lua") {
+        return Err(format!("ERR Unexpected engine in script shebang: {}", quoted(engine)).into());
+    }
+    for word in words {
+        let flags =
+            word.strip_prefix(b"flags=").ok_or_else(|| format!("ERR Unknown lua shebang option: {}", quoted(word)))?;
+        for flag in flags.split(|byte| *byte == b',').filter(|_| !flags.is_empty()) {
+            match flag {
+                b"no-writes" => script.may_write = false,
+                b"allow-oom" | b"allow-stale" | b"no-cluster" | b"allow-cross-slot-keys" => {}
+                _ => return Err(format!("ERR Unexpected flag in script shebang: {}", quoted(flag)).into()),
+            }
+        }
+    }
+    Ok(script)
+}
+
+fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let (given, is_by_name) = (args.take()?, args.name().starts_with("evalsha"));
+    if is_by_name && given.len() != NAME_BYTES {
+        return Err(NO_SCRIPT);
+    }
+    let count = usize::try_from(args.integer()?).map_err(|_| error("ERR Number of keys can't be negative"))?;
+    let keys = args.take_many(count).map_err(|_| error("ERR Number of keys can't be greater than number of args"))?;
+    let (name, text) = if is_by_name { stored(db, given)?.ok_or(NO_SCRIPT)? } else { (sha1(given), given.clone()) };
+    let mut script = parse(&name, &text)?;
+    sandbox::with(|sandbox| {
+        let function = sandbox.compiled(&script)?;
+        if !is_by_name {
+            db.keep_script(&name, &text, false)?;
+        }
+        if args.name().ends_with("_ro") && std::mem::take(&mut script.may_write) && text.starts_with(b"#!") {
+            return Err(error("ERR Can not execute a script with write flag using *_ro command."));
+        }
+        sandbox.run(db, &script, function, [keys, args.rest()])
+    })
+}
+
+fn load(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let text = args.take()?;
+    let name = sha1(text);
+    sandbox::with(|sandbox| sandbox.compiled(&parse(&name, text)?).map(drop))?;
+    db.keep_script(&name, text, true)?;
+    Ok(name.into())
+}
+
+fn exists(db: &mut Db, args: Args<'_>) -> Result<Reply> {
+    args.rest().iter().map(|name| Ok(stored(db, name)?.is_some().into())).collect::<Result<_>>().map(Reply::Array)
+}
+
+fn flush(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+    let _ = args.keyword("ASYNC") || args.keyword("SYNC");
+    args.end().map_err(|_| error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"))?;
+    db.forget_scripts()?;
+    Ok(Reply::OK)
+}
+
+#[cfg(test)]
+mod tests;

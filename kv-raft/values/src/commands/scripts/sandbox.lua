@@ -1,0 +1,266 @@
+-- Builds the world that scripts see, once for each state. What is not named here is out of their reach.
+--
+-- All tables that scripts share are empty fronts of the real ones. Whatever catches an error, or loops in C where no
+-- hook is called, asks `check`, which fails once the script is to end.
+
+local host = ...
+local check, line, explain, step = host.check, host.line, host.explain, host.step
+local error, pcall, xpcall, select, tonumber, type, unpack = error, pcall, xpcall, select, tonumber, type, unpack
+local byte, sub, rep, replace = string.byte, string.sub, string.rep, string.gsub
+local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
+local create, resume = coroutine.create, coroutine.resume
+
+-- No table has more elements than fit the memory, though one with gaps may tell any length.
+local ELEMENTS_MAX = host.memory / 16
+-- The compiler is given so many bytes between two looks at the clock.
+local PIECE = 1024
+local READ_ONLY = "Attempt to modify a readonly table"
+
+local world, behind = {}, {}
+
+local function refuse()
+  error(READ_ONLY, 2)
+end
+
+local function front(real)
+  local empty = setmetatable({}, { __index = real, __newindex = refuse, __metatable = false })
+  behind[empty] = real
+  return empty
+end
+
+local globals = front(world)
+
+local function text_of(value, at, name)
+  if type(value) == "number" then return value .. "" end
+  if type(value) == "string" then return value end
+  error("bad argument #" .. at .. " to '" .. name .. "' (string expected, got " .. type(value) .. ")", 3)
+end
+
+-- Whether C may count to it.
+local function is_near(index, most)
+  index = tonumber(index)
+  return not index or (index >= -most and index <= most)
+end
+
+-- Compiling.
+
+local function compile(text, name)
+  if byte(text) == 27 then return nil, "binary chunks are not loaded" end
+  local at = 1
+  local function piece()
+    check()
+    at = at + PIECE
+    return sub(text, at - PIECE, at - 1)
+  end
+  -- The parser does not anchor the name of the chunk, which a collection would free (CVE-2025-49844).
+  collectgarbage("stop")
+  local _, compiled, why = pcall(load, piece, name)
+  collectgarbage("restart")
+  check()
+  if type(compiled) ~= "function" then return nil, why or compiled end
+  return setfenv(compiled, globals)
+end
+
+function world.loadstring(text, name)
+  text = text_of(text, 1, "loadstring")
+  return compile(text, name or text)
+end
+
+function world.load(reader, name)
+  local pieces = {}
+  for piece in function() return (reader()) end do
+    if piece == "" then break end
+    pieces[#pieces + 1] = piece
+  end
+  return compile(concat(pieces), name or "=(load)")
+end
+
+-- Catching errors.
+
+local function caught(is_ok, ...)
+  if is_ok then return true, ... end
+  check()
+  return false, (explain((...)))
+end
+
+function world.pcall(...)
+  return caught(pcall(...))
+end
+
+-- The handler runs after the stack is unwound: for an error of the hook, it would else run with hooks switched off.
+local function handled(handler, is_ok, ...)
+  if is_ok then return true, ... end
+  check()
+  local text, is_reply = explain((...))
+  local problem = is_reply and { err = text } or (type((...)) == "table" and (...)) or text
+  return false, (select(2, caught(pcall(handler, problem))))
+end
+
+function world.xpcall(body, handler)
+  return handled(handler, pcall(body))
+end
+
+local function passed(is_ok, ...)
+  if is_ok then return ... end
+  error((...), 0)
+end
+
+-- A new coroutine counts its instructions from nothing, so many short ones would never meet the hook.
+function coroutine.create(body)
+  check()
+  return create(body)
+end
+
+function coroutine.resume(...)
+  return caught(resume(...))
+end
+
+function coroutine.wrap(body)
+  local thread = coroutine.create(body)
+  return function(...) return passed(resume(thread, ...)) end
+end
+
+-- Tables.
+
+function world.rawset(target, key, value)
+  if behind[target] then error(READ_ONLY, 2) end
+  return rawset(target, key, value)
+end
+
+function world.rawget(target, key)
+  return rawget(behind[target] or target, key)
+end
+
+function world.unpack(list, first, last)
+  if last == nil and type(list) == "table" then last = #list end
+  if not (is_near(first, 2 ^ 29) and is_near(last, 2 ^ 29)) then error("too many results to unpack", 2) end
+  return unpack(list, first, last)
+end
+
+local function before_shifting(list, position)
+  if type(list) == "table" and not (#list <= ELEMENTS_MAX and is_near(position, ELEMENTS_MAX)) then
+    error("position out of bounds", 3)
+  end
+end
+
+function table.insert(list, ...)
+  if behind[list] then error(READ_ONLY, 2) end
+  if select("#", ...) > 1 then before_shifting(list, (...)) end
+  insert(list, ...)
+end
+
+function table.remove(list, position)
+  if position then before_shifting(list, position) end
+  return remove(list, position)
+end
+
+local function is_less(one, other)
+  return one < other
+end
+
+-- Every comparison passes through Lua, where the hook sees it.
+function table.sort(list, order)
+  sort(list, order and function(one, other) return order(one, other) end or is_less)
+end
+
+local function visit(visitor, ...)
+  for key, value in ... do
+    local result = visitor(key, value)
+    if result ~= nil then return result end
+  end
+end
+
+function table.foreach(list, visitor) return visit(visitor, pairs(list)) end
+function table.foreachi(list, visitor) return visit(visitor, ipairs(list)) end
+
+-- The collector's settings would outlast the script.
+function world.collectgarbage(option)
+  check()
+  if option == nil or option == "collect" or option == "count" or option == "step" then
+    return collectgarbage(option)
+  end
+  return 0
+end
+
+-- Strings. `step` tells where the next match begins and ends, and its captures.
+
+function string.rep(text, count)
+  if text == "" and tonumber(count) then return "" end
+  if not is_near(count, host.memory) then
+    if tonumber(count) > 0 then error("not enough memory", 0) end
+    return ""
+  end
+  check()
+  return rep(text, count)
+end
+
+function string.gmatch(text, pattern)
+  text, pattern = text_of(text, 1, "gmatch"), text_of(pattern, 2, "gmatch")
+  if byte(pattern) == 94 then pattern = "%" .. pattern end
+  local at = 1
+  local function found(first, last, ...)
+    if not first then return end
+    at = (last < first and first or last) + 1
+    return ...
+  end
+  return function() return found(step(text, pattern, at)) end
+end
+
+function string.gsub(text, pattern, with, most)
+  if type(with) ~= "function" and type(with) ~= "table" then return replace(text, pattern, with, most) end
+  text, pattern, most = text_of(text, 1, "gsub"), text_of(pattern, 2, "gsub"), tonumber(most) or math.huge
+  if byte(pattern) == 94 and most > 1 then most = 1 end
+  local pieces, count, copied, at = {}, 0, 0, 1
+  local function found(first, last, ...)
+    if not first then return false end
+    local new
+    if type(with) == "table" then new = with[(...)] else new = with(...) end
+    if new and type(new) ~= "string" and type(new) ~= "number" then
+      error("invalid replacement value (a " .. type(new) .. ")", 3)
+    end
+    pieces[#pieces + 1] = sub(text, copied + 1, first - 1)
+    pieces[#pieces + 1] = new or sub(text, first, last)
+    copied, at = last, (last < first and first or last) + 1
+    return true
+  end
+  while count + 1 <= most and found(step(text, pattern, at)) do count = count + 1 end
+  return concat(pieces) .. sub(text, copied + 1), count
+end
+
+string.gfind, string.dump = string.gmatch, nil
+
+-- The world.
+
+for _, name in ipairs({
+  "_VERSION", "assert", "error", "gcinfo", "getmetatable", "ipairs", "next", "pairs", "rawequal", "select",
+  "setmetatable", "tonumber", "tostring", "type",
+}) do
+  world[name] = _G[name]
+end
+for _, name in ipairs({ "bit", "cjson", "cmsgpack", "coroutine", "math", "os", "redis", "string", "struct", "table" }) do
+  world[name] = front(_G[name])
+end
+world._G = globals
+getmetatable("").__metatable = front({ __index = world.string })
+setmetatable(world, {
+  __index = function(_, name)
+    error("Script attempted to access nonexistent global variable '" .. text_of(name, 2, "__index") .. "'", 2)
+  end,
+})
+
+local failed_at
+
+local function note_line(problem)
+  failed_at = line()
+  return problem
+end
+
+-- Whether it came to its end; its result or its error; the line of that.
+local function run(script, keys, arguments, call, protected_call)
+  world.KEYS, world.ARGV, redis.call, redis.pcall, failed_at = keys, arguments, call, protected_call, nil
+  local is_ok, result = xpcall(script, note_line)
+  world.KEYS, world.ARGV = false, false
+  return is_ok, result, failed_at
+end
+
+return compile, run

@@ -1,0 +1,183 @@
+//! The table `struct`: numbers and strings as C lays them out on a little-endian machine of 64 bits.
+
+use mlua::{LuaString, MultiValue, Result, Value};
+
+use super::native::{Call, Library, RESULTS_MAX, as_number, fail};
+
+const INTEGER_BYTES_MAX: usize = 32;
+const TOO_SHORT: &str = "data string too short";
+
+pub(super) fn add(library: &Library<'_>) -> Result<()> {
+    library.add("pack", pack)?;
+    library.add("unpack", unpack)?;
+    library.add("size", size)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Sort {
+    Signed,
+    Unsigned,
+    Float,
+    Padding,
+    /// Of so many bytes; with none, as long as it is, or as the number before it says.
+    Counted,
+    /// With a zero after it.
+    Ended,
+}
+
+/// What is left of a format, and what it has set so far.
+struct Format<'a> {
+    call: &'a Call<'a>,
+    rest: &'a [u8],
+    is_big_endian: bool,
+    alignment: usize,
+}
+
+impl<'a> Format<'a> {
+    fn new(call: &'a Call<'a>, rest: &'a [u8]) -> Self {
+        Self { call, rest, is_big_endian: false, alignment: 1 }
+    }
+
+    /// The next field after so many bytes: its sort, where it begins and how many bytes it has.
+    fn next(&mut self, offset: usize) -> Result<Option<(Sort, usize, usize)>> {
+        while let Some(&letter) = self.rest.split_off_first() {
+            self.call.run.spend_value(0)?;
+            let whole = if letter.is_ascii_lowercase() { Sort::Signed } else { Sort::Unsigned };
+            let (sort, bytes) = match letter {
+                b'b' | b'B' => (whole, 1),
+                b'h' | b'H' => (whole, 2),
+                b'l' | b'L' | b'T' => (whole, 8),
+                b'i' | b'I' => match self.number(4)? {
+                    bytes @ ..=INTEGER_BYTES_MAX => (whole, bytes),
+                    bytes => return fail(format!("integral size {bytes} is larger than limit of {INTEGER_BYTES_MAX}")),
+                },
+                b'f' => (Sort::Float, 4),
+                b'd' => (Sort::Float, 8),
+                b'x' => (Sort::Padding, 1),
+                b'c' => (Sort::Counted, self.number(1)?),
+                b's' => (Sort::Ended, 0),
+                _ => {
+                    self.set(letter)?;
+                    continue;
+                }
+            };
+            let mask = if sort == Sort::Counted { 0 } else { bytes.clamp(1, self.alignment) - 1 };
+            return Ok(Some((sort, offset + ((mask + 1 - (offset & mask)) & mask), bytes)));
+        }
+        Ok(None)
+    }
+
+    fn set(&mut self, letter: u8) -> Result<()> {
+        match letter {
+            b' ' => {}
+            b'<' | b'>' => self.is_big_endian = letter == b'>',
+            b'!' => match self.number(8)? {
+                alignment if alignment.is_power_of_two() => self.alignment = alignment,
+                other => return fail(format!("alignment {other} is not a power of 2")),
+            },
+            _ => return self.call.bad(1, &format!("invalid format option '{}'", char::from(letter))),
+        }
+        Ok(())
+    }
+
+    fn number(&mut self, otherwise: usize) -> Result<usize> {
+        let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let Some(digits @ [_, ..]) = self.rest.split_off(..digits) else { return Ok(otherwise) };
+        let number = str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i32>().ok());
+        number.map_or_else(|| fail("integral size overflow"), |number| Ok(number as usize))
+    }
+
+    /// From the order of the format to the least byte first, or back.
+    fn turned(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+        if self.is_big_endian {
+            bytes.reverse();
+        }
+        bytes
+    }
+}
+
+fn pack(call: &Call<'_>) -> Result<LuaString> {
+    let text = call.string(1)?.as_bytes();
+    let (mut format, mut out, mut at) = (Format::new(call, &text), Vec::new(), 1);
+    while let Some((sort, start, bytes)) = format.next(out.len())? {
+        call.run.spend_value(start)?;
+        out.resize(start, 0);
+        at += usize::from(sort != Sort::Padding);
+        match sort {
+            Sort::Padding => out.push(0),
+            Sort::Counted | Sort::Ended => {
+                let string = call.string(at)?.as_bytes();
+                let part = if bytes == 0 { Some(&*string) } else { string.get(..bytes) };
+                out.extend_from_slice(part.map_or_else(|| call.bad(at + 1, "string too short"), Ok)?);
+                out.extend((sort == Sort::Ended).then_some(0));
+            }
+            Sort::Signed | Sort::Unsigned | Sort::Float => {
+                let bits = match (call.number(at)?, sort == Sort::Float) {
+                    (number, true) if bytes == 4 => (number as f32).to_bits().into(),
+                    (number, true) => number.to_bits(),
+                    (number @ ..0.0, false) => (number as i64).cast_unsigned(),
+                    (number, false) => number as u64,
+                };
+                out.extend(
+                    format.turned(bits.to_le_bytes().into_iter().chain(std::iter::repeat(0)).take(bytes).collect()),
+                );
+            }
+        }
+    }
+    call.lua.create_string(out)
+}
+
+fn unpack(call: &Call<'_>) -> Result<MultiValue> {
+    let (text, data) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
+    let (mut format, mut values) = (Format::new(call, &text), MultiValue::new());
+    let Ok(position @ 1..) = usize::try_from(call.integer_or(3, 1)?) else {
+        return call.bad(3, "offset must be 1 or greater");
+    };
+    let mut offset = position - 1;
+    while let Some((sort, start, mut bytes)) = format.next(offset)? {
+        let Some(rest) = data.get(start..) else { return call.bad(2, TOO_SHORT) };
+        if sort == Sort::Ended {
+            bytes = rest.iter().position(|byte| *byte == 0).map_or_else(|| fail("unfinished string in data"), Ok)?;
+        } else if (sort, bytes) == (Sort::Counted, 0) {
+            let length = values.pop_back().as_ref().and_then(as_number);
+            bytes = length.map_or_else(|| fail("format 'c0' needs a previous size"), Ok)? as usize;
+        }
+        let Some(field) = rest.get(..bytes) else { return call.bad(2, TOO_SHORT) };
+        offset = start + bytes + usize::from(sort == Sort::Ended);
+        match sort {
+            _ if values.len() == RESULTS_MAX => return fail("too many results"),
+            Sort::Padding => {}
+            Sort::Counted | Sort::Ended => values.push_back(Value::String(call.lua.create_string(field)?)),
+            Sort::Signed | Sort::Unsigned | Sort::Float => {
+                values.push_back(number(sort, &format.turned(field.to_vec())))
+            }
+        }
+    }
+    values.push_back(Value::Number(offset as f64 + 1.0));
+    Ok(values)
+}
+
+/// From its bytes, the least first.
+fn number(sort: Sort, bytes: &[u8]) -> Value {
+    let bits = bytes.iter().rev().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
+    let unused = 64 - 8 * bytes.len().clamp(1, 8);
+    Value::Number(match (sort, bytes.len()) {
+        (Sort::Float, 4) => f32::from_bits(bits as u32).into(),
+        (Sort::Float, _) => f64::from_bits(bits),
+        (Sort::Signed, _) => ((bits << unused).cast_signed() >> unused) as f64,
+        _ => bits as f64,
+    })
+}
+
+fn size(call: &Call<'_>) -> Result<usize> {
+    let text = call.string(1)?.as_bytes();
+    let (mut format, mut offset) = (Format::new(call, &text), 0);
+    while let Some((sort, start, bytes)) = format.next(offset)? {
+        offset = match (sort, bytes) {
+            (Sort::Ended, _) => return call.bad(1, "option 's' has no fixed size"),
+            (Sort::Counted, 0) => return call.bad(1, "option 'c0' has no fixed size"),
+            _ => start + bytes,
+        };
+    }
+    Ok(offset)
+}

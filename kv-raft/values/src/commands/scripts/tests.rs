@@ -1,0 +1,197 @@
+//! What a comparison with Redis does not show: that scripts are kept apart, and within bounds.
+
+use kv_proto::pb::redis::v1::{Command, Job, Rights};
+use kv_resp::Reply;
+
+use super::sha1;
+use crate::memory::Memory;
+use crate::round::Context;
+
+fn eval_as(memory: &Memory, rights: Option<Rights>, script: &str) -> Reply {
+    let words = ["EVAL", script, "0"].map(|word| word.to_owned().into()).to_vec();
+    memory.execute(Job { commands: vec![Command { words }], rights, ..Job::default() }, &Context::default()).reply
+}
+
+fn eval(script: &str) -> Reply {
+    eval_as(&Memory::default(), None, script)
+}
+
+#[track_caller]
+fn assert_fails(script: &str, part: &str) {
+    let reply = eval(script);
+    assert!(matches!(&reply, Reply::Error(text) if text.contains(part)), "{script}: {reply:?}");
+}
+
+#[test]
+fn what_scripts_share_cannot_be_changed() {
+    for script in [
+        "x = 1",
+        "tostring = 1",
+        "_G.x = 1",
+        "string.len = 1",
+        "redis.call = 1",
+        "cjson.null = 1",
+        "rawset(_G, 'x', 1)",
+        "rawset(math, 'pi', 3)",
+        "table.insert(bit, 1)",
+        "getmetatable('').__index = {}",
+        "getmetatable('').__index.len = 1",
+        "rawget(_G, 'string').len = 1",
+        "loadstring('x = 1')()",
+        "coroutine.wrap(function() x = 1 end)()",
+    ] {
+        assert_fails(script, "Attempt to modify a readonly table");
+    }
+    assert_fails("setmetatable(_G, {})", "protected metatable");
+    assert_eq!(
+        eval("return {getmetatable(_G), getmetatable(redis), ('ab'):len()}"),
+        Reply::array([None, None, Some(2_i64)])
+    );
+}
+
+#[test]
+fn a_script_leaves_no_seed_no_protocol_and_no_arguments() {
+    let draw = "return {math.random(2^30), math.random(2^30)}";
+    let after_seed = || [eval("math.randomseed(1) redis.setresp(3) KEYS[1] = 'left'"), eval(draw)];
+    assert_ne!(after_seed(), after_seed());
+    assert_eq!(eval("return {#KEYS, true}"), Reply::array([0_i64, 1]));
+}
+
+#[test]
+fn nothing_leads_out_of_lua() {
+    for name in "io debug require package module loadfile dofile print newproxy getfenv setfenv host".split(' ') {
+        assert_fails(&format!("return {name}"), "nonexistent global variable");
+    }
+    let kinds = eval("return {type(string.dump), type(('').dump), type(os.execute), type(os.clock())}");
+    assert_eq!(kinds, Reply::array(["nil", "nil", "nil", "number"]));
+}
+
+#[test]
+fn only_text_is_compiled() {
+    assert_fails("\x1bLuaQ", "binary chunks");
+    assert_fails("assert(loadstring('\\27LuaQ'))", "binary chunks");
+    assert_fails(
+        "local parts = {'LuaQ', '\\27'} assert(load(function() return table.remove(parts) end))",
+        "binary chunks",
+    );
+}
+
+#[test]
+fn a_reader_that_collects_does_not_run_while_lua_parses() {
+    let script = "local parts = {'error(\"here\") end f()', 'local function f() '}
+        load(function() collectgarbage() return table.remove(parts) end, '=' .. 'name')()";
+    assert_fails(script, "name:1: here");
+}
+
+#[test]
+fn memory_is_limited_and_is_there_again_for_the_next() {
+    for script in [
+        "local all = {} for i = 1, 100 do all[i] = ('x'):rep(1024):rep(1024) .. i end",
+        "return ('x'):rep(2^31)",
+        "return ('x'):rep(1024):rep(2^20)",
+        "return (('x'):rep(1024):rep(1024):gsub('^.*', ('%0'):rep(100)))",
+        "local s, all = ('x'):rep(1024):rep(1024), {} for i = 1, 100 do all[i] = s end return cmsgpack.pack(all)",
+    ] {
+        assert_fails(script, "not enough memory");
+        assert_eq!(eval("return #('x'):rep(1024):rep(8192)"), Reply::Integer(8 << 20));
+    }
+}
+
+#[test]
+fn a_script_that_runs_too_long_is_ended_and_has_changed_nothing() {
+    let endless = [
+        "while true do pcall(function() while true do end end) end",
+        "local function spin() while true do end end while true do xpcall(spin, spin) end",
+        "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
+        "local function f(n) if n > 0 then coroutine.wrap(f)(n - 1) coroutine.wrap(f)(n - 1) end end f(60)",
+        "while true do pcall(string.find, ('a'):rep(99), ('a*'):rep(30) .. 'b') end",
+        "while true do loadstring('local a return ' .. ('a and '):rep(60000) .. 'a') end",
+        "local t = {} for i = 1, 9 do t[i] = t end while true do pcall(cmsgpack.pack, t) end",
+    ];
+    std::thread::scope(|threads| {
+        for script in endless {
+            threads.spawn(move || {
+                let memory = Memory::default();
+                let reply = eval_as(&memory, None, &format!("redis.call('XADD', 's', '1', 'a', 'b') {script}"));
+                assert!(matches!(&reply, Reply::Error(text) if text.contains("5 seconds")), "{script}: {reply:?}");
+                assert_eq!(eval_as(&memory, None, "return redis.call('XLEN', 's')"), Reply::Integer(0));
+            });
+        }
+    });
+}
+
+#[test]
+fn a_script_whose_job_has_failed_does_not_go_on() {
+    let script = "while true do pcall(redis.pcall, 'XLEN', 's') end";
+    let reply = eval_as(&Memory::default(), Some(Rights::default()), script);
+    assert_eq!(reply, Reply::error("NOPERM this user has no permissions to access the 's' key"));
+}
+
+#[test]
+fn extreme_arguments_are_errors() {
+    for (script, part) in [
+        ("return ('a'):rep(300000):find(('a?'):rep(300000))", "pattern too complex"),
+        ("return unpack({}, -2^31, 2^31 - 1)", "too many results"),
+        ("return unpack({}, 0, 2^31 - 1)", "too many results"),
+        ("table.insert({}, -2^31, 1)", "out of bounds"),
+        ("local function f() return 1 + f() end f()", "stack overflow"),
+        ("local function f() assert(pcall(f)) end f()", "stack overflow"),
+        ("return struct.pack('i2147483648', 1)", "overflow"),
+        ("return struct.unpack('c2147483647', 'a', 2^63)", "too short"),
+        ("return cmsgpack.unpack(('\\161a'):rep(9000))", "too many"),
+        ("error({})", "ERR table"),
+        ("error(setmetatable({}, {__tostring = function() while true do end end}))", "ERR table"),
+    ] {
+        assert_fails(script, part);
+    }
+    assert_eq!(eval("return {(''):rep(2^31 - 1), bit.tohex(255, -2^31)}"), Reply::array(["", "000000FF"]));
+}
+
+#[test]
+fn a_command_takes_thousands_of_arguments() {
+    let script = "local t = {} for i = 1, 7800 do t[i] = 'f' .. i end return redis.call('XADD', 's', '1', unpack(t))";
+    assert_eq!(eval(script), "1-0".into());
+}
+
+#[test]
+fn nesting_is_bounded() {
+    let nested = |depth| format!("local t = 1 for i = 1, {depth} do t = {{t}} end return t");
+    assert!(matches!(eval(&nested(30)), Reply::Array(_)));
+    assert_fails(&nested(31), "stack limit");
+    assert_fails("local t = {} t.map = {[t] = t} return t", "stack limit");
+    assert_fails("local t = {} t[1] = t return cjson.encode(t)", "excessive nesting");
+    assert_fails("return cjson.decode(('['):rep(100000))", "too many nested");
+    assert_fails("return cmsgpack.unpack(('\\145'):rep(100000))", "too many nested");
+    let deep =
+        "local function f(n) if n > 0 then assert(pcall(f, n - 1)) else cjson.decode(('['):rep(999)) end end f(190)";
+    assert_fails(deep, "too many nested");
+}
+
+#[test]
+fn one_string_that_is_named_many_times_counts_each_time() {
+    let many = "local s, t = ('x'):rep(1024):rep(4096), {} for i = 1, 5000 do t[i] = s end";
+    assert_fails(&format!("{many} return t"), "MiB");
+    assert_fails(&format!("{many} redis.pcall('ECHO', unpack(t))"), "MiB");
+}
+
+#[test]
+fn what_was_written_before_an_error_stays() {
+    let (memory, script) = (Memory::default(), "redis.call('XADD', 's', '1', 'a', 'b')\nerror('late')");
+    let error = format!("ERR user_script:2: late script: {}, on @user_script:2.", sha1(script.as_bytes()));
+    assert_eq!([eval_as(&memory, None, script), memory.run("XLEN s")], [Reply::error(error), Reply::Integer(1)]);
+}
+
+#[test]
+fn a_script_that_is_compiled_is_known_only_where_it_is_stored() {
+    let (memory, call) = (Memory::default(), format!("EVALSHA {} 0", sha1(b"return(1)")));
+    assert_eq!([memory.run("EVAL return(1) 0"), memory.run(&call)], [1, 1].map(Reply::Integer));
+    let unknown = Reply::error("NOSCRIPT No matching script. Please use EVAL.");
+    assert_eq!(Memory::default().run(&call), unknown);
+    assert_eq!([memory.run("SCRIPT FLUSH"), memory.run(&call)], [Reply::OK, unknown]);
+}
+
+#[test]
+fn numbers_are_passed_with_as_few_digits_as_mean_them() {
+    let echoed = eval("local t = {0.1, 1e17, 1e30, -3} for i = 1, #t do t[i] = redis.call('ECHO', t[i]) end return t");
+    assert_eq!(echoed, Reply::array(["0.1", "100000000000000000", "1e+30", "-3"]));
+}
