@@ -2,11 +2,16 @@
 //!
 //! Invariants: a command that touches no key is answered also while no shard has a leader.
 
+mod info;
 mod session;
 mod clients;
 mod pubsub;
+mod cluster;
 mod parts;
-mod info;
+mod settings;
+mod delays;
+mod describe;
+mod syntax;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -19,7 +24,8 @@ use kv_values::spec::{Spec, Table};
 
 pub(crate) use self::pubsub::publish;
 pub(crate) use self::session::reset;
-use crate::failure::Result;
+use crate::client::Port;
+use crate::failure::{Failure, Result};
 use crate::session::Session;
 
 /// The version of Redis whose commands these are.
@@ -109,7 +115,17 @@ macro_rules! later {
 }
 use later;
 
-const OWN: &[&[Command]] = &[session::COMMANDS, clients::COMMANDS, pubsub::COMMANDS, parts::COMMANDS, info::COMMANDS];
+const OWN: &[&[Command]] = &[
+    session::COMMANDS,
+    clients::COMMANDS,
+    pubsub::COMMANDS,
+    parts::COMMANDS,
+    info::COMMANDS,
+    cluster::COMMANDS,
+    settings::COMMANDS,
+    delays::COMMANDS,
+    describe::COMMANDS,
+];
 
 static ALL: LazyLock<Vec<Command>> = LazyLock::new(|| {
     let mut all: BTreeMap<_, _> = OWN.iter().copied().flatten().map(|own| (own.spec.name, *own)).collect();
@@ -136,16 +152,30 @@ pub(crate) fn all() -> &'static [Command] {
 }
 
 pub(crate) fn find(words: &[Bytes]) -> Result<&'static Command> {
-    Ok(TABLE.find(words)?.1)
+    let found = TABLE.find(words).or_else(|fault| match words {
+        [name] if name.eq_ignore_ascii_case(b"COMMAND") => TABLE.find(&[name.clone(), "INFO".into()]),
+        [name, other, ..]
+            if name.eq_ignore_ascii_case(b"ACL") && TABLE.find(&[name.clone(), other.clone()]).is_err() =>
+        {
+            Err(kv_values::fault::error("ERR users and their rights are the cluster's: manage them with `kvctl user`"))
+        }
+        _ => Err(fault),
+    });
+    Ok(found?.1)
 }
 
 /// What runs in place of a command that is usually one job.
-pub(crate) fn instead(_session: &Session, command: &Command, words: &[Bytes]) -> Option<Later> {
+pub(crate) fn instead(session: &Session, command: &Command, words: &[Bytes]) -> Option<Later> {
+    let is_cluster = session.client.port == Port::Cluster;
     match command.spec.name {
         "del" | "unlink" if words.len() > parts::KEYS_MAX + 1 => {
             Some(|session, args| Box::pin(parts::delete(session, args)))
         }
         "flushdb" => Some(|session, args| Box::pin(parts::flush(session, args))),
+        // Cluster clients ask all primaries, and add up what they say.
+        "keys" if is_cluster => Some(|session, args| Box::pin(cluster::keys(session, args))),
+        "scan" if is_cluster => Some(|session, args| Box::pin(cluster::scan(session, args))),
+        "dbsize" if is_cluster => Some(|session, args| Box::pin(cluster::count(session, args))),
         _ => None,
     }
 }
@@ -177,7 +207,7 @@ impl Command {
     }
 }
 
-fn denied(session: &Session, name: &str) -> crate::failure::Failure {
+fn denied(session: &Session, name: &str) -> Failure {
     let user = session.standing().unwrap_or_default().user;
     format!("NOPERM User {user} has no permissions to run the '{name}' command").into()
 }

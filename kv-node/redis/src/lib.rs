@@ -22,3 +22,6 @@ pub mod node;
 pub use client::Port;
 pub use connection::Stream;
 pub use door::Door;
+
+#[cfg(test)]
+mod tests;

@@ -77,3 +77,6 @@ impl Order {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

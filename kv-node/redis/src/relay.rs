@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_proto::pb::redis::v1::{Publication, RelayRequest, RelayResponse};
@@ -20,6 +21,8 @@ use crate::node::Node;
 pub(crate) const RELAY_BYTES_MAX: usize = 4 << 20;
 /// What waits for one node. Beyond it messages are dropped: a node that is slow must not hold up writes that notify.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
+/// An address is asked for again after so long: a node can come back with another.
+const REMEMBERED: Duration = Duration::from_secs(5);
 
 pub(crate) struct Relay {
     node: Arc<dyn Node>,
@@ -28,15 +31,20 @@ pub(crate) struct Relay {
     queues: Mutex<BTreeMap<u64, Queue>>,
     addresses: RwLock<BTreeMap<u64, String>>,
     own_address: OnceLock<String>,
+    /// When all were asked for their addresses last.
+    asked: Mutex<Option<Instant>>,
     /// Messages that a node was not sent, or has not confirmed.
     pub(crate) lost: AtomicU64,
 }
 
 #[derive(Default)]
 struct Queue {
-    messages: VecDeque<(Publication, Option<Arc<Tally>>)>,
+    messages: VecDeque<(Publication, Counted)>,
     bytes: usize,
 }
+
+/// Set if a publisher waits for the count.
+type Counted = Option<Arc<Tally>>;
 
 /// Adds up who got a message, and tells that when the last node is done with it.
 pub(crate) struct Tally(AtomicU64, Option<oneshot::Sender<u64>>);
@@ -60,8 +68,8 @@ pub(crate) fn weight(message: &Publication) -> usize {
 
 impl Relay {
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker) -> Self {
-        let (queues, addresses, own_address, lost) = Default::default();
-        Self { node, tasks, queues, addresses, own_address, lost }
+        let (queues, addresses, own_address, asked, lost) = Default::default();
+        Self { node, tasks, queues, addresses, own_address, asked, lost }
     }
 
     pub(crate) fn send(self: &Arc<Self>, others: &[u64], message: &Publication, tally: Option<&Arc<Tally>>) {
@@ -93,7 +101,7 @@ impl Relay {
     }
 
     /// What one relay takes. None ends the queue.
-    fn next(&self, other: u64) -> Option<(Vec<Publication>, Vec<Option<Arc<Tally>>>)> {
+    fn next(&self, other: u64) -> Option<(Vec<Publication>, Vec<Counted>)> {
         let mut queues = self.queues.lock();
         let (queue, mut bytes) = (queues.get_mut(&other)?, 0);
         let fitting = queue.messages.iter().take_while(|(message, _)| {
@@ -124,9 +132,21 @@ impl Relay {
         join_all(self.node.others().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Whether every node that is heard of has told its address, or that it has none.
-    pub(crate) fn knows_all(&self) -> bool {
-        self.node.others().iter().all(|other| self.addresses.read().contains_key(other))
+    /// Has the addresses asked for, if that was not done lately.
+    pub(crate) fn refresh(self: &Arc<Self>) {
+        let mut asked = self.asked.lock();
+        if asked.is_none_or(|asked| asked.elapsed() >= REMEMBERED) {
+            *asked = Some(Instant::now());
+            let relay = Arc::clone(self);
+            self.tasks.spawn(async move { relay.ask_all(false).await });
+        }
+    }
+
+    /// The same, and waits for those nodes that have never told theirs.
+    pub(crate) async fn learn(self: &Arc<Self>) {
+        self.refresh();
+        let unknown = self.node.others().into_iter().filter(|other| !self.addresses.read().contains_key(other));
+        join_all(unknown.map(|other| self.ask(other, RelayRequest::default()))).await;
     }
 
     /// Where cluster clients reach another node, as it said last.

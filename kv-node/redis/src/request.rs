@@ -90,7 +90,7 @@ impl Decoder {
             self.buffer.reserve(ROOM.start);
         } else if spare < ROOM.start / 4 {
             self.buffer.reserve(if spare == 0 && length > 0 { ROOM.end.max(length) } else { ROOM.start });
-            self.is_large |= self.buffer.capacity() > ROOM.end;
+            self.is_large |= self.buffer.capacity() > 2 * ROOM.end;
         }
         &mut self.buffer
     }
@@ -116,7 +116,7 @@ impl Decoder {
     fn request(&mut self, is_known: &dyn Fn() -> bool) -> Step<Decoded> {
         while self.missing == 0 {
             let Some(&kind) = self.buffer.first() else { return Ok(None) };
-            if self.buffer.len() > STRANGER_BYTES_MAX && self.searched > STRANGER_BYTES_MAX && !is_known() {
+            if self.searched > STRANGER_BYTES_MAX && !is_known() {
                 return Err(broken("too big inline request"));
             }
             let what = if kind == b'*' { "too big mbulk count string" } else { "too big inline request" };
@@ -186,7 +186,7 @@ impl Decoder {
         let length = length.filter(|length| *length <= ANNOUNCED_BYTES_MAX);
         let length = length.ok_or_else(|| broken("invalid bulk length"))?;
         let end = self.at + length;
-        // Once for each request, where it grows beyond the limit; its head may have done that already.
+        // Once for each request, where it grows beyond the limit.
         let began = self.words.last().map_or(0, |word| word.end);
         if began <= STRANGER_BYTES_MAX && end > STRANGER_BYTES_MAX && !is_known() {
             return Err(broken("unauthenticated bulk length"));
@@ -228,3 +228,6 @@ impl Decoder {
         self.words = Vec::new();
     }
 }
+
+#[cfg(test)]
+mod tests;

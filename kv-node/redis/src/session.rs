@@ -66,10 +66,9 @@ impl Shared {
         let client = Arc::new(Client::new((id, port), addresses, caller, self.stop.child_token()));
         self.clients.lock().insert(id, Arc::clone(&client));
         self.counts.connections.add(id, 1);
-        if port == Port::Cluster && !self.relay.knows_all() {
+        if port == Port::Cluster {
             // The client may have learnt the slots from another node, and MOVED needs addresses.
-            let relay = Arc::clone(&self.relay);
-            self.tasks.spawn(async move { relay.ask_all(false).await });
+            self.relay.refresh();
         }
         Session { shared: Arc::clone(self), client }
     }

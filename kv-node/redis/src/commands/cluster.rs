@@ -1,0 +1,208 @@
+//! CLUSTER, and the commands about all keys as the cluster port answers them.
+//!
+//! Every node is a primary without replicas: Redis has no node that leads some slots and follows others, and clients that were told
+//! of one would leave it out when they ask all primaries.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_proto::slot::{SLOTS, Slot};
+use kv_resp::Reply;
+use kv_values::args::{Args, integer};
+use tokio::time::timeout;
+
+use super::Run::Now;
+use super::parts::succeeded;
+use super::{commands, help, later};
+use crate::client::Port;
+use crate::failure::{Failure, Result, error, refusal};
+use crate::session::Session;
+use crate::sizes::{number, page};
+
+commands! { "cluster":
+    "cluster|info" 2 User => later!(info), "", "Tells whether all slots are served, and by how many nodes.";
+    "cluster|slots" 2 User => later!(slots), "", "Tells which node leads which slots.";
+    "cluster|shards" 2 User => later!(shards), "", "Tells the nodes, each with the slots that it leads.";
+    "cluster|nodes" 2 User => later!(nodes), "", "Tells the nodes and their slots, a line for each.";
+    "cluster|myid" 2 User => Now(own_id), "", "Tells the id of this node.";
+    "cluster|keyslot" 3 User => Now(key_slot), "key", "Tells the slot of a key.";
+    "cluster|help" 2 User => Now(|session, args| enabled(session).and_then(|()| help(session, args))), "", "Lists these subcommands.";
+    "readonly" 1 User => Now(read_anywhere), "", "Has this node answer reads of slots that others lead.";
+    "readwrite" 1 User => Now(read_anywhere), "", "Ends what READONLY began.";
+    "asking" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Does nothing: no client is sent on by ASK.";
+}
+
+/// CLUSTER INFO waits no longer for the slots.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// Up to so many keys DBSIZE counts them.
+const COUNTED_MAX: u64 = 100_000;
+
+struct Primary {
+    node: u64,
+    is_own: bool,
+    host: String,
+    port: i64,
+    /// In order.
+    slots: Vec<RangeInclusive<u16>>,
+}
+
+fn enabled(session: &Session) -> Result<()> {
+    (session.client.port == Port::Cluster).then_some(()).ok_or(error("ERR This instance has cluster support disabled"))
+}
+
+fn id(node: u64) -> String {
+    format!("{node:040x}")
+}
+
+/// The nodes that cluster clients reach. Slots whose leader is not among them go to another, the same on all nodes.
+async fn primaries(session: &Session) -> Result<Vec<Primary>> {
+    enabled(session)?;
+    let (shared, facts) = (&session.shared, session.shared.node.facts());
+    shared.relay.learn().await;
+    let own = Some(facts.cluster_address).filter(|own| !own.is_empty()).unwrap_or(session.client.local.to_string());
+    let others = shared.node.others().into_iter().filter_map(|other| Some((other, shared.relay.address(other)?)));
+    let primary = |(node, address): (u64, String)| {
+        let (host, port) = address.rsplit_once(':')?;
+        let (host, port) = (host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?);
+        Some((node, Primary { node, is_own: node == facts.node, host, port, slots: Vec::new() }))
+    };
+    let mut all: BTreeMap<_, _> = others.chain([(facts.node, own)]).filter_map(primary).collect();
+    for shard in shared.node.slots().await.map_err(|failed| refusal(&failed))? {
+        let leader = shard.nodes.iter().chain(all.keys()).copied().find(|node| all.contains_key(node));
+        let Some(Primary { slots, .. }) = leader.and_then(|leader| all.get_mut(&leader)) else { continue };
+        let before = slots.pop_if(|last| last.end().checked_add(1) == Some(*shard.slots.start()));
+        slots.push(*before.as_ref().unwrap_or(&shard.slots).start()..=*shard.slots.end());
+    }
+    Ok(all.into_values().collect())
+}
+
+async fn info(session: &Session, _: Args<'_>) -> Result<Reply> {
+    enabled(session)?;
+    let all = timeout(PATIENCE, primaries(session)).await.ok().and_then(Result::ok).unwrap_or_default();
+    let assigned: usize = all.iter().flat_map(|one| &one.slots).map(ExactSizeIterator::len).sum();
+    let state = if assigned == usize::from(SLOTS) { "ok" } else { "fail" };
+    let (known, size) = (all.len().max(1), all.iter().filter(|one| !one.slots.is_empty()).count());
+    Ok(Reply::Text(format!(
+        "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{assigned}\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{known}\r\ncluster_size:{size}\r\n\
+         cluster_current_epoch:0\r\ncluster_my_epoch:0\r\n"
+    )))
+}
+
+fn ends(slots: &RangeInclusive<u16>) -> [Reply; 2] {
+    [slots.start(), slots.end()].map(|slot| Reply::Integer((*slot).into()))
+}
+
+async fn slots(session: &Session, _: Args<'_>) -> Result<Reply> {
+    let all = primaries(session).await?;
+    let mut ranges: Vec<_> = all.iter().flat_map(|one| one.slots.iter().map(move |slots| (slots, one))).collect();
+    ranges.sort_by_key(|(slots, _)| slots.start());
+    Ok(Reply::array(ranges.into_iter().map(|(slots, one)| {
+        let node = vec![one.host.clone().into(), one.port.into(), id(one.node).into(), Reply::Map(Vec::new())];
+        Reply::array(ends(slots).into_iter().chain([Reply::Array(node)]))
+    })))
+}
+
+async fn shards(session: &Session, _: Args<'_>) -> Result<Reply> {
+    Ok(Reply::array(primaries(session).await?.into_iter().map(|one| {
+        let node = Reply::record([
+            ("id", id(one.node).into()),
+            ("port", one.port.into()),
+            ("ip", one.host.clone().into()),
+            ("endpoint", one.host.into()),
+            ("role", "master".into()),
+            ("replication-offset", Reply::Integer(0)),
+            ("health", "online".into()),
+        ]);
+        Reply::record([("slots", Reply::array(one.slots.iter().flat_map(ends))), ("nodes", Reply::array([node]))])
+    })))
+}
+
+async fn nodes(session: &Session, _: Args<'_>) -> Result<Reply> {
+    let line = |Primary { node, is_own, host, port, slots }| {
+        let range = |slots: &RangeInclusive<u16>| match (slots.start(), slots.end()) {
+            (first, last) if first == last => format!(" {first}"),
+            (first, last) => format!(" {first}-{last}"),
+        };
+        let (flags, slots) =
+            (if is_own { "myself,master" } else { "master" }, slots.iter().map(range).collect::<String>());
+        format!("{} {host}:{port}@0 {flags} - 0 0 {node} connected{slots}\n", id(node))
+    };
+    Ok(Reply::Text(primaries(session).await?.into_iter().map(line).collect()))
+}
+
+fn own_id(session: &Session, _: Args<'_>) -> Result<Reply> {
+    enabled(session).map(|()| id(session.shared.node.facts().node).into())
+}
+
+fn key_slot(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    enabled(session)?;
+    Ok(Reply::Integer(Slot::of(args.take()?).get().into()))
+}
+
+fn read_anywhere(session: &Session, args: Args<'_>) -> Result<Reply> {
+    session.client.state.lock().settings.reads_anywhere = args.name() == "readonly";
+    Ok(Reply::OK)
+}
+
+/// The slots that this node leads.
+struct Own(Vec<RangeInclusive<u16>>);
+
+impl Own {
+    async fn of(session: &Session) -> Result<Self> {
+        Ok(Self(primaries(session).await?.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect()))
+    }
+
+    /// The first of them from this slot on.
+    fn from(&self, slot: u16) -> Option<u16> {
+        self.0.get(self.0.partition_point(|slots| *slots.end() < slot)).map(|slots| slot.max(*slots.start()))
+    }
+
+    fn holds(&self, key: &[u8]) -> bool {
+        let slot = Slot::of(key).get();
+        self.from(slot) == Some(slot)
+    }
+
+    /// A cursor of SCAN is a slot, so those of other nodes can be leapt over.
+    async fn page(&self, session: &Session, cursor: &Bytes, options: &[Bytes]) -> Result<(u16, Vec<Bytes>)> {
+        let onward = |cursor: &[u8]| self.from(integer(cursor)?.try_into().ok()?);
+        let cursor = onward(cursor).map_or(cursor.clone(), |slot| slot.to_string().into());
+        let words = [&["SCAN".into(), cursor], options].concat();
+        let (next, mut keys) = page(succeeded(session.ask(0, words).await?.reply)?).ok_or(Failure::Close)?;
+        keys.retain(|key| self.holds(key));
+        Ok((onward(&next).filter(|_| next != "0").unwrap_or(0), keys))
+    }
+}
+
+pub(super) async fn scan(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let (next, keys) = Own::of(session).await?.page(session, args.take()?, args.rest()).await?;
+    Ok(Reply::Array(vec![next.to_string().into(), Reply::array(keys)]))
+}
+
+pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+    let (own, mut reply) =
+        (Own::of(session).await?, session.ask(0, vec!["KEYS".into(), args.take()?.clone()]).await?.reply);
+    if let Reply::Array(keys) = &mut reply {
+        keys.retain(|key| matches!(key, Reply::Bulk(key) if own.holds(key)));
+    }
+    Ok(reply)
+}
+
+pub(super) async fn count(session: &Session, _: Args<'_>) -> Result<Reply> {
+    let own = Own::of(session).await?;
+    let all = number(Some(succeeded(session.ask(0, vec!["DBSIZE".into()]).await?.reply)?)).unwrap_or(0);
+    if all > COUNTED_MAX {
+        let share = own.0.iter().map(|slots| slots.len() as u64).sum();
+        return Ok((all.saturating_mul(share) / u64::from(SLOTS)).into());
+    }
+    let (mut cursor, mut count) = (0, 0);
+    loop {
+        let (next, keys) = own.page(session, &cursor.to_string().into(), &["COUNT".into(), "4096".into()]).await?;
+        (cursor, count) = (next, count + keys.len());
+        if cursor == 0 {
+            return Ok(count.into());
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! CONFIG, as far as its settings mean something here.
+
+use kv_resp::Reply;
+use kv_values::args::{Args, quoted};
+
+use super::Run::Now;
+use super::{commands, help, later};
+use crate::channels::glob;
+use crate::client::{DATABASES, Port, UNREAD_BYTES_MAX};
+use crate::counts::SLOW_MAX;
+use crate::failure::{Result, error};
+use crate::request::{BULK_BYTES_MAX, REQUEST_BYTES_MAX};
+use crate::session::Session;
+
+commands! { "server":
+    "config|get" -3 Observer => Now(get), "parameter [parameter ...]", "Tells the settings whose names match patterns.";
+    "config|set" -4 User => later!(set), "parameter value [parameter value ...]", "Changes notify-keyspace-events on all nodes.";
+    "config|resetstat" 2 Operator => Now(reset), "", "Has this node count commands, errors and bytes from zero.";
+    "config|help" 2 User => Now(help), "", "Lists these subcommands.";
+}
+
+const NOTIFICATIONS: &str = "notify-keyspace-events";
+/// The classes of events that `A` stands for, and the other letters, as CONFIG GET orders them.
+const LETTERS: (&str, &str) = ("g$lshzxetd", "nKEm");
+const PATTERNS_MAX: usize = 1024;
+
+fn settings(session: &Session) -> Vec<(&'static str, String)> {
+    let facts = session.shared.node.facts();
+    let listen = facts.listen.unwrap_or(session.client.local);
+    vec![
+        ("appendfsync", "always".into()),
+        ("appendonly", "yes".into()),
+        ("bind", listen.ip().to_string()),
+        ("client-output-buffer-limit", format!("normal 0 0 0 slave 0 0 0 pubsub {UNREAD_BYTES_MAX} 0 0")),
+        ("client-query-buffer-limit", REQUEST_BYTES_MAX.to_string()),
+        ("cluster-enabled", if session.client.port == Port::Cluster { "yes" } else { "no" }.into()),
+        ("cluster-require-full-coverage", "no".into()),
+        ("databases", DATABASES.to_string()),
+        ("latency-monitor-threshold", facts.slow.as_millis().to_string()),
+        ("maxclients", facts.connections_max.to_string()),
+        ("maxmemory", facts.memory_budget.to_string()),
+        ("maxmemory-policy", "noeviction".into()),
+        (NOTIFICATIONS, facts.notifications),
+        ("port", listen.port().to_string()),
+        ("proto-max-bulk-len", BULK_BYTES_MAX.to_string()),
+        ("save", String::new()),
+        ("slowlog-log-slower-than", facts.slow.as_micros().to_string()),
+        ("slowlog-max-len", SLOW_MAX.to_string()),
+        ("timeout", "0".into()),
+    ]
+}
+
+fn get(session: &Session, args: Args<'_>) -> Result<Reply> {
+    if args.rest().len() > PATTERNS_MAX {
+        return Err(error("ERR too many patterns"));
+    }
+    let globs = args.rest().iter().map(|pattern| glob(&pattern.to_ascii_lowercase())).collect::<Result<Vec<_>>>()?;
+    let asked =
+        settings(session).into_iter().filter(|(name, _)| globs.iter().any(|glob| glob.matches(name.as_bytes())));
+    Ok(Reply::record(asked.map(|(name, value)| (name, value.into()))))
+}
+
+async fn set(session: &Session, args: Args<'_>) -> Result<Reply> {
+    let mut flags = String::new();
+    for [name, value] in args.pairs()? {
+        let failed = |why| format!("ERR CONFIG SET failed (possibly related to argument '{}') - {why}", quoted(name));
+        if !name.eq_ignore_ascii_case(NOTIFICATIONS.as_bytes()) {
+            return Err(failed("only notify-keyspace-events is set so; see `kvctl settings`").into());
+        }
+        flags = ordered(value).ok_or_else(|| failed("Invalid event class character. Use 'Ag$lshzxeKEtmdn'."))?;
+    }
+    session.client.caller().set_notifications(&flags).await?;
+    Ok(Reply::OK)
+}
+
+/// None if a letter means nothing.
+fn ordered(flags: &[u8]) -> Option<String> {
+    let set = |letters: &str| letters.chars().filter(|letter| flags.contains(&(*letter as u8))).collect::<String>();
+    let classes = if flags.contains(&b'A') || set(LETTERS.0) == LETTERS.0 { "A".to_owned() } else { set(LETTERS.0) };
+    let is_known = |letter: char| letter == 'A' || LETTERS.0.contains(letter) || LETTERS.1.contains(letter);
+    flags.iter().all(|letter| is_known((*letter).into())).then(|| classes + &set(LETTERS.1))
+}
+
+fn reset(session: &Session, _: Args<'_>) -> Result<Reply> {
+    session.shared.counts.reset();
+    Ok(Reply::OK)
+}

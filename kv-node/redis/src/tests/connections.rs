@@ -1,0 +1,141 @@
+//! Order, transactions, failures, limits and rights.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use kv_proto::errors::{Outcome, ServiceError};
+
+use super::*;
+
+fn paused(count: usize) -> impl Fn(&fake::State) -> bool {
+    move |state| state.paused.as_ref().is_some_and(|jobs| jobs.len() == count)
+}
+
+#[tokio::test]
+async fn jobs_of_one_lane_go_together_and_another_lane_waits() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    cluster.world.state.lock().paused = Some([].into());
+    client.send("INCR b; PING; MULTI; INCR b; EXEC; NOSUCH; INCR b; INCR a; GET b").await;
+    cluster.until(paused(3)).await;
+    cluster.client(1).check("PING; INFO; CLIENT ID", "PONG; ..role:master..; 2").await;
+    assert_eq!(cluster.world.state.lock().paused.iter().flatten().filter(|(_, job, _)| job.connection == 1).count(), 3);
+    cluster.world.state.lock().resume();
+    client.expect("1; PONG; OK; QUEUED; [2]; ERR unknown command..; 3; 1; 3").await;
+}
+
+#[tokio::test]
+async fn a_long_pipeline_is_served_although_nothing_is_read_before_its_end() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    client.send(&vec![format!("ECHO {}; INCR b", "x".repeat(200)); 3000].join("; ")).await;
+    for count in 1..=3000 {
+        client.expect(&format!("x..; {count}")).await;
+    }
+    client.check("PING", "PONG").await;
+    assert_eq!(cluster.world.held.load(SeqCst), 0);
+}
+
+#[tokio::test]
+async fn a_transaction_runs_whole_or_not_at_all() {
+    let cluster = Cluster::new();
+    let (mut client, mut other) = (cluster.client(1), cluster.client(2));
+    client
+        .check(
+            "EXEC; DISCARD; MULTI; MULTI; WATCH a; EXEC",
+            "ERR EXEC w..; ERR DISCARD w..; OK; ERR MULTI..; ERR WATCH..; []",
+        )
+        .await;
+    client.check("MULTI; SET a 1; GET; EXEC; GET a", "OK; QUEUED; ERR wrong..; EXECABORT..; nil").await;
+    client.check("MULTI; SELECT 1; SUBSCRIBE a; EXEC", "OK; ERR..; ERR..; EXECABORT..").await;
+    client.check("WATCH a; SET a 1; MULTI; SET a 2; EXEC; GET a", "OK; OK; OK; QUEUED; nil; 1").await;
+    client.check("WATCH a; UNWATCH; SET a 1; MULTI; INCR a; EXEC", "OK; OK; OK; OK; QUEUED; [2]").await;
+    client.check("WATCH b", "OK").await;
+    other.check("SET b 1", "OK").await;
+    client.check("WATCH b; MULTI; CLIENT SETNAME x; EXEC; CLIENT GETNAME", "OK; OK; QUEUED; nil; nil").await;
+    client.send("MULTI; CLIENT SETNAME x; INCR a; SELECT 0; UNWATCH; LPOP a; BLPOP c 0; PING; FLUSHALL; EXEC").await;
+    client.expect(&format!("OK; {}[OK 3 OK OK WRONGTYPE.. nil PONG OK]", "QUEUED; ".repeat(8))).await;
+    client.check("WATCH a; SELECT 1; MULTI; EXEC", "OK; OK; OK; EXECABORT..another database..").await;
+}
+
+#[tokio::test]
+async fn what_was_not_applied_is_an_error_and_what_may_have_been_ends_the_connection() {
+    let cluster = Cluster::new();
+    let (mut client, why) = (cluster.client(1), || "why".to_owned());
+    for (failure, expected) in [
+        (ServiceError::DeadlineExceeded { stage: why(), outcome: Outcome::NotApplied }, "LOADING ..; PONG"),
+        (ServiceError::KeyspaceClosed { name: why(), why: why() }, "READONLY You..; PONG"),
+        (ServiceError::PermissionDenied { who: why(), what: why() }, "NOPERM why may not why; PONG"),
+        (ServiceError::DeadlineMissing, "ERR the request has no deadline..; PONG"),
+        (ServiceError::Internal { why: why(), outcome: Outcome::Unknown }, "closed"),
+    ] {
+        cluster.world.state.lock().failure = Some(failure);
+        client.check("PING; SET a 1; PING", &format!("PONG; {expected}")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_request_for_which_the_node_has_no_room_is_refused_alone() {
+    let cluster = Cluster::new();
+    let (mut client, large) = (cluster.client(1), "x".repeat(6 << 20));
+    client
+        .check(
+            &format!("MULTI; ECHO {large}; ECHO {large}; ECHO {large}; EXEC"),
+            "OK; QUEUED; QUEUED; ERR..16 MiB; EXECABORT..",
+        )
+        .await;
+    cluster.world.state.lock().budget = Some(1 << 20);
+    client.check(&format!("ECHO {large}; PING"), "OOM ..; PONG").await;
+    until(async || cluster.world.held.load(SeqCst) == 0).await;
+}
+
+#[tokio::test]
+async fn a_caller_does_only_what_it_may() {
+    let cluster = Cluster::new();
+    cluster.client(1).check("AUTH x; AUTH default x", "ERR AUTH <password>..; OK").await;
+    cluster.world.is_closed.store(true, SeqCst);
+    let mut client = cluster.client(1);
+    client
+        .check(
+            "PING; GET a; MULTI; INFO; HELLO 3; AUTH a x",
+            "NOAUTH..; NOAUTH..; NOAUTH..; NOAUTH..; NOAUTH HELLO..; WRONGPASS..",
+        )
+        .await;
+    client.check(&format!("HELLO 2 AUTH a secret; SET a {}; ACL WHOAMI", "x".repeat(99_999)), "[server..; OK; a").await;
+    client.check("GET b; FLUSHDB; FLUSHALL; SLOWLOG GET; CONFIG RESETSTAT", &["NOPERM.."; 5].join("; ")).await;
+    client.check(&format!("DEL {}b; EXISTS a", "a ".repeat(3000)), "NOPERM..; 1").await;
+    let mut root = cluster.user("root").await;
+    assert!(!client.ask("CLIENT LIST").await.contains("user=root"));
+    client.check("CLIENT KILL USER root; RESET; GET a; AUTH a secret", "0; RESET; NOAUTH..; OK").await;
+    root.check("CLIENT KILL USER a", "1").await;
+    client.expect("closed").await;
+}
+
+#[tokio::test]
+async fn many_keys_are_deleted_in_parts() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    let keys = |part: usize| (0..1500).map(move |key| format!("k{part}-{key}"));
+    for part in 0..6 {
+        client.check(&format!("MSET {} v", keys(part).collect::<Vec<_>>().join(" v ")), "OK").await;
+    }
+    client.check(&format!("UNLINK {}", (0..3).flat_map(keys).collect::<Vec<_>>().join(" ")), "4500").await;
+    client.check("SELECT 1; SET a 1; SELECT 0; FLUSHDB; DBSIZE; SELECT 1; DBSIZE", "OK; OK; OK; OK; 0; OK; 1").await;
+    client.check("SELECT 0; FLUSHALL x; FLUSHALL ASYNC; SELECT 1; DBSIZE", "OK; ERR syntax..; OK; OK; 0").await;
+}
+
+#[tokio::test]
+async fn a_door_that_stops_answers_what_it_was_asked() {
+    let cluster = Cluster::new();
+    let (mut client, mut blocked) = (cluster.client(1), cluster.client(1));
+    blocked.send("BLPOP c 0").await;
+    cluster.until(|state| state.evaluated == 2).await;
+    cluster.world.state.lock().paused = Some([].into());
+    client.send("INCR a; INCR b").await;
+    cluster.until(paused(1)).await;
+    cluster.world.stop.cancel();
+    blocked.expect("closed").await;
+    cluster.world.state.lock().resume();
+    client.expect("1; 1; closed").await;
+    cluster.world.tasks.close();
+    timeout(DEADLINE, cluster.world.tasks.wait()).await.unwrap();
+}

@@ -1,0 +1,205 @@
+//! Nodes 1 and 2 over one memory. Slots below 8192 are shard 1, which node 1 leads; the others are shard 2.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
+use kv_proto::pb::v1::UserRange;
+use kv_proto::slot::Slot;
+use kv_values::memory::Memory;
+use kv_values::round::{Answer, Context, read_keys};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::Door;
+use crate::node::{Caller, Facts, Lane, Node, Pending, Slots, Standing};
+
+type Asked = (Lane, Job, oneshot::Sender<Result<Answer, ServiceError>>);
+
+#[derive(Default)]
+pub(crate) struct World {
+    pub(crate) tasks: TaskTracker,
+    pub(crate) stop: CancellationToken,
+    pub(crate) state: Mutex<State>,
+    pub(crate) is_closed: AtomicBool,
+    /// Nobody's login holds.
+    pub(crate) is_revoked: AtomicBool,
+    pub(crate) held: Arc<AtomicUsize>,
+    doors: Mutex<BTreeMap<u64, Weak<Door>>>,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    memories: BTreeMap<u32, Memory>,
+    /// While set, jobs stay here.
+    pub(crate) paused: Option<VecDeque<Asked>>,
+    /// While set, jobs are evaluated and their answers stay here.
+    pub(crate) withheld: Option<Vec<Box<dyn FnOnce() + Send>>>,
+    /// What the next job fails with.
+    pub(crate) failure: Option<ServiceError>,
+    pub(crate) evaluated: usize,
+    pub(crate) streams: Vec<(Bytes, mpsc::Sender<()>)>,
+    pub(crate) budget: Option<usize>,
+    pub(crate) slow: Duration,
+    notifications: String,
+}
+
+impl State {
+    pub(crate) fn resume(&mut self) {
+        self.paused.take().into_iter().flatten().for_each(|asked| self.evaluate(asked));
+    }
+
+    pub(crate) fn evaluate(&mut self, (Lane { database, .. }, job, sender): Asked) {
+        if let Some(failure) = self.failure.take() {
+            return drop(sender.send(Err(failure)));
+        }
+        let now = SystemTime::UNIX_EPOCH.elapsed().expect("it is after 1970").as_millis() as u64;
+        let context = Context { database, now, notifications: self.notifications.clone(), ..Context::default() };
+        let answer = self.memories.entry(database).or_default().execute(job.clone(), &context);
+        self.evaluated += 1;
+        let changed =
+            self.streams.iter().filter(|(key, _)| answer.wait.is_none() && read_keys(&job).any(|one| one == key));
+        if !matches!(answer.reply, kv_resp::Reply::Error(_)) {
+            changed.for_each(|(_, stream)| _ = stream.try_send(()));
+        }
+        let send = move || _ = sender.send(Ok(answer));
+        if let Some(withheld) = &mut self.withheld { withheld.push(Box::new(send)) } else { send() }
+    }
+}
+
+impl World {
+    pub(crate) fn door(self: &Arc<Self>, node: u64) -> Arc<Door> {
+        let door = Door::new(Arc::new(Fake(node, Arc::clone(self))), self.tasks.clone(), self.stop.clone());
+        self.doors.lock().insert(node, Arc::downgrade(&door));
+        door
+    }
+
+    pub(crate) fn stranger(self: &Arc<Self>) -> Arc<dyn Caller> {
+        Arc::new(User(None, Arc::clone(self)))
+    }
+}
+
+struct Fake(u64, Arc<World>);
+
+struct Hold(usize, Arc<AtomicUsize>);
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.1.fetch_sub(self.0, SeqCst);
+    }
+}
+
+#[tonic::async_trait]
+impl Node for Fake {
+    fn lane(&self, database: u32, slot: Slot) -> Lane {
+        Lane { database, shard: self.leader(slot) }
+    }
+
+    fn submit(&self, lane: Lane, job: Job) -> Pending {
+        let ((sender, pending), mut state) = (oneshot::channel(), self.1.state.lock());
+        if let Some(paused) = &mut state.paused {
+            paused.push_back((lane, job, sender))
+        } else {
+            state.evaluate((lane, job, sender))
+        }
+        pending
+    }
+
+    fn changes(&self, _: u32, key: &Bytes) -> BoxStream<'static, ()> {
+        let (sender, mut receiver) = mpsc::channel(1);
+        let _ = sender.try_send(());
+        self.1.state.lock().streams.push((key.clone(), sender));
+        stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+    }
+
+    fn others(&self) -> Vec<u64> {
+        vec![3 - self.0]
+    }
+
+    async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
+        tokio::task::yield_now().await;
+        let door = self.1.doors.lock().get(&node)?.upgrade()?;
+        Some(door.relayed(request))
+    }
+
+    async fn slots(&self) -> Result<Vec<Slots>, ServiceError> {
+        let shards = [(0..=99, 1), (100..=8191, 1), (8192..=16383, 2)];
+        Ok(shards.map(|(slots, leader)| Slots { slots, nodes: vec![leader, 3 - leader] }).into())
+    }
+
+    fn leader(&self, slot: Slot) -> Option<u64> {
+        Some(1 + u64::from(slot.get() / 8192))
+    }
+
+    fn databases(&self) -> Vec<u32> {
+        self.1.state.lock().memories.keys().copied().collect()
+    }
+
+    fn facts(&self) -> Facts {
+        let state = self.1.state.lock();
+        Facts {
+            node: self.0,
+            cluster_address: format!("127.0.0.1:{}", 21_042 + self.0),
+            is_closed: self.1.is_closed.load(SeqCst),
+            replicas: 3,
+            slow: state.slow,
+            notifications: state.notifications.clone(),
+            ..Facts::default()
+        }
+    }
+
+    fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
+        let (before, hold) = (self.1.held.fetch_add(bytes, SeqCst), Hold(bytes, Arc::clone(&self.1.held)));
+        self.1.state.lock().budget.is_none_or(|budget| before + bytes <= budget).then(|| Box::new(hold) as _)
+    }
+}
+
+/// `root` may do all, `reader` read all, and `a` read and write the keys that begin so. The password is `secret`.
+struct User(Option<String>, Arc<World>);
+
+fn unauthenticated() -> ServiceError {
+    ServiceError::Unauthenticated { why: "log in".into() }
+}
+
+#[tonic::async_trait]
+impl Caller for User {
+    async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn Caller>, ServiceError> {
+        if secret == "secret" {
+            Ok(Arc::new(Self(Some(user.to_owned()), Arc::clone(&self.1))))
+        } else {
+            Err(unauthenticated())
+        }
+    }
+
+    fn standing(&self) -> Result<Standing, ServiceError> {
+        let user = self.0.clone().or((!self.1.is_closed.load(SeqCst)).then(|| "default".to_owned()));
+        let user = user.filter(|_| !self.1.is_revoked.load(SeqCst)).ok_or_else(unauthenticated)?;
+        let may = matches!(user.as_str(), "root" | "default");
+        Ok(Standing { user, roles: Vec::new(), may_observe: may, may_operate: may })
+    }
+
+    fn rights(&self, _: u32) -> Result<Option<Rights>, ServiceError> {
+        let own = || vec![UserRange { start: "a".into(), end: "b".into() }];
+        Ok(match self.standing()?.user.as_str() {
+            "reader" => Some(Rights { read: vec![UserRange::default()], write: Vec::new() }),
+            "a" => Some(Rights { read: own(), write: own() }),
+            _ => None,
+        })
+    }
+
+    fn admit(&self, _: u32, _: &Job) -> Result<(), ServiceError> {
+        Ok(())
+    }
+
+    async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError> {
+        self.1.state.lock().notifications = flags.to_owned();
+        Ok(())
+    }
+}

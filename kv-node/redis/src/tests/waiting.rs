@@ -1,0 +1,101 @@
+//! Commands that block.
+
+use super::*;
+
+async fn blocked(cluster: &Cluster, commands: &[&str]) -> Vec<Client> {
+    let (mut observer, mut all) = (cluster.client(1), Vec::new());
+    for command in commands {
+        let mut client = cluster.client(1);
+        client.send(command).await;
+        all.push(client);
+        observer.until_info(&format!("blocked_clients:{}", all.len())).await;
+    }
+    all
+}
+
+#[tokio::test]
+async fn the_longest_waiting_gets_an_element_and_the_herd_sleeps() {
+    let cluster = Cluster::new();
+    let (mut waiters, mut pusher) = (blocked(&cluster, &["BLPOP q 0"; 20]).await, cluster.client(2));
+    let before = cluster.world.state.lock().evaluated;
+    pusher.check("RPUSH q 0 1 2", "3").await;
+    for (number, waiter) in waiters.iter_mut().enumerate().take(3) {
+        waiter.expect(&format!("[q {number}]")).await;
+    }
+    waiters[0].until_info("blocked_clients:17").await;
+    let state = cluster.world.state.lock();
+    assert!(state.evaluated - before < 10);
+    assert_eq!(state.streams.len(), 1);
+}
+
+#[tokio::test]
+async fn a_change_between_a_try_and_the_wait_is_not_lost() {
+    let cluster = Cluster::new();
+    let (mut waiter, mut pusher) = (cluster.client(1), cluster.client(2));
+    // First the key is not looked at yet, then it still is.
+    for _ in 0..2 {
+        cluster.world.state.lock().withheld = Some(Vec::new());
+        waiter.send("BLPOP q 0").await;
+        cluster.until(|state| state.withheld.as_ref().is_some_and(|answers| answers.len() == 1)).await;
+        let answers = cluster.world.state.lock().withheld.take();
+        pusher.check("RPUSH q x; PING", "1; PONG").await;
+        cluster.until(|state| state.streams.iter().all(|(_, stream)| stream.capacity() == 1)).await;
+        answers.into_iter().flatten().for_each(|send| send());
+        waiter.expect("[q x]").await;
+    }
+}
+
+#[tokio::test]
+async fn waiters_try_again_when_the_stream_of_changes_has_ended() {
+    let cluster = Cluster::new();
+    let mut waiters = blocked(&cluster, &["BLPOP q 0", "BLPOP q 0"]).await;
+    cluster.world.state.lock().streams.clear();
+    for waiter in &mut waiters {
+        cluster.client(2).check("RPUSH q x", "1").await;
+        waiter.expect("[q x]").await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_has_hung_up_takes_nothing() {
+    let cluster = Cluster::new();
+    let (mut waiters, mut pusher) = (blocked(&cluster, &["BLPOP q 0; LPOP q", "BLPOP q 0"]).await, cluster.client(2));
+    waiters.remove(0);
+    pusher.check("RPUSH q x", "1").await;
+    waiters[0].expect("[q x]").await;
+}
+
+#[tokio::test]
+async fn a_key_of_another_type_ends_no_wait_and_hides_nothing_from_others() {
+    let cluster = Cluster::new();
+    let mut pusher = cluster.client(2);
+    let mut waiters = blocked(&cluster, &["BLPOP q 0", "BZPOPMIN q 0", "BLPOP q r 0", "BLPOP r 0"]).await;
+    pusher.check("ZADD q 1 m 2 n; BLPOP q 0; RPUSH r y", "2; WRONGTYPE..; 1").await;
+    waiters[1].expect("[q m 1]").await;
+    waiters[3].expect("[r y]").await;
+    pusher.check("DEL q; RPUSH q x", "1; 1").await;
+    waiters[0].expect("[q x]").await;
+}
+
+#[tokio::test]
+async fn all_readers_of_a_stream_and_one_of_each_group_get_an_entry() {
+    let cluster = Cluster::new();
+    let mut writer = cluster.client(2);
+    writer.check("XGROUP CREATE s g $ MKSTREAM; XGROUP CREATE s h $", "OK; OK").await;
+    let (read, group) = ("XREAD BLOCK 0 STREAMS s $", |name| format!("XREADGROUP GROUP {name} c BLOCK 0 STREAMS s >"));
+    let mut waiters = blocked(&cluster, &[read, read, &group("g"), &group("g"), &group("h")]).await;
+    writer.check("XADD s 1-1 f v", "1-1").await;
+    for number in [0, 1, 2, 4] {
+        waiters[number].expect("[[s [[1-1 [f v]]]]]").await;
+    }
+}
+
+#[tokio::test]
+async fn a_wait_ends_by_its_timeout_or_by_another_client() {
+    let cluster = Cluster::new();
+    let (mut waiters, mut other) =
+        (blocked(&cluster, &["BLPOP q 9999999999999; PING", "BLPOP q 0"]).await, cluster.client(1));
+    other.check("BLPOP q 0.01; CLIENT UNBLOCK 2; CLIENT UNBLOCK 3 ERROR; CLIENT UNBLOCK 4", "nil; 1; 1; 0").await;
+    waiters[0].expect("nil; PONG").await;
+    waiters[1].expect("UNBLOCKED ..").await;
+}
