@@ -24,7 +24,7 @@ def begin(chance: random.Random) -> list[Command]:
     for key in (b"a", b"b"):
         size = chance.choice([0, 5, 100, 100, 900, 1650, 4000])
         commands.append([b"PFADD", key, *(chance.randbytes(chance.randrange(20)) for _ in range(size))])
-    for key in (b"a", b"odd", b"string"):
+    for key in (b"a", b"odd", b"string", b"hash"):
         commands += [[b"COPY", key, b"copy"], [b"PFCOUNT", b"copy"], [b"DEL", b"copy"]]
     return commands
 
@@ -34,7 +34,7 @@ TABLE = Table(
         "PFADD {key} [{element}]...",
         "PFADD {key} {element}...",
         "PFCOUNT {key} {key}...",
-        "PFCOUNT (missing|hash)",
+        "PFCOUNT missing",
         "PFMERGE {key} [{key}]...",
         "GET {key}",
         "EXPIRE {key} 1000",
@@ -43,6 +43,6 @@ TABLE = Table(
         "key": ["a", "b", "c", "d"] * 4 + ["odd", "odd", "string", "hash"],
         "element": ["", b"\xff" * 8, *(f"e{at}" * (at % 7 + 1) for at in range(60))],
     },
-    skips=lambda command: command[0] == b"PFCOUNT" and len(command) == 2 and command[1] not in (b"missing", b"hash"),
+    skips=lambda command: command[0] == b"PFCOUNT" and len(command) == 2 and command[1] != b"missing",
     begin=begin,
 )
