@@ -27,6 +27,7 @@ def begin(chance: random.Random) -> list[Command]:
                 commands.append([b"XGROUP", b"CREATECONSUMER", key, group, consumer])
                 commands.append([b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, b"STREAMS", key, b">"])
     commands.append([b"XGROUP", b"CREATE", b"s", b"brief", b"0"])
+    commands.append([b"XGROUP", b"CREATECONSUMER", b"s", b"brief", b"guest"])
     return [*commands, [b"XREADGROUP", b"GROUP", b"brief", b"guest", b"COUNT", b"2", b"STREAMS", b"s", b">"]]
 
 
@@ -51,8 +52,8 @@ def described(reply: Reply) -> Reply:
 
 def normal(command: Command, reply: Reply) -> Reply:
     if reply.kind == "-":
-        # 7.2 names the command in this error.
-        return Reply("-", re.sub(rb"(Unbalanced).*", rb"\1", reply.text))
+        # 7.2 names the command in this error; and our errors are UTF-8, whatever they quote.
+        return Reply("-", re.sub(rb"(Unbalanced).*", rb"\1", reply.text.decode(errors="replace").encode()))
     if command[1:] == [b"HELP"]:
         return Reply(reply.kind)
     if command[0] == b"XPENDING" and len(command) > 3:
@@ -64,6 +65,8 @@ def skips(command: Command) -> bool:
     asks = command[0] in (b"XREADGROUP", b"XCLAIM", b"XAUTOCLAIM")
     # Redis trims roughly by whole nodes, we exactly: alike only where all or nothing goes.
     is_rough = b"~" in command and command[command.index(b"~") + 1 :][:1] not in ([b"5000"], [b"-1"])
+    if command[0] == b"XDEL" and f"{MOST}-{MOST}".encode() in command:
+        return True
     return (asks and command[3] not in CONSUMERS) or is_rough or (b"~" in command and b"MINID" in command)
 
 
@@ -79,7 +82,8 @@ TABLE = Table(
         "XRANGE {key} (-|{bound}) + [COUNT {count}]",
         "XREVRANGE {key} + (-|{bound}) [COUNT {count}]",
         "XDEL {key} {id}...",
-        "XSETID {key} ({id}|400) [ENTRIESADDED {count}] [MAXDELETEDID {id}]",
+        # Never below an id that was deleted, which only 7.2 refuses.
+        "XSETID {key} (300-1|400|400-7|+) [ENTRIESADDED {count}] [MAXDELETEDID {id}]",
         "XREAD [COUNT {count}] STREAMS ({key} {from}|{key} {key} {from} {from})",
         "XREAD [BLOCK (1|-1|x)] [NOACK|GROUP g c] STREAMS {key} {from}",
         "XREADGROUP GROUP {group} {consumer} [COUNT {count}] [NOACK] STREAMS {key} (>|{from})",

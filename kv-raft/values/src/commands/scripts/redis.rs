@@ -104,7 +104,7 @@ fn line_reply(call: &Call<'_>, field: &str) -> Result<Table> {
         return call.lua.create_table_from([(field, text)]);
     }
     let text = text.as_bytes();
-    let text = text.strip_prefix(b"-").unwrap_or(&text);
+    let text = text.strip_prefix(b"-").unwrap_or(&text).split(|byte| *byte == 0).next().unwrap_or_default();
     let kind: &[u8] = if text.contains(&b' ') { b"" } else { b"ERR " };
     call.lua.create_table_from([(field, call.lua.create_string([kind, text].concat())?)])
 }

@@ -12,8 +12,9 @@ const DEPTH_MAX: usize = 30;
 /// Of a status or an error.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// As a status or an error can say it.
+/// As a status or an error can say it; in Redis that ends at a zero.
 pub(super) fn one_line(text: &[u8]) -> String {
+    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text.get(..LINE_BYTES_MAX).unwrap_or(text)).replace(['\r', '\n'], " ")
 }
 

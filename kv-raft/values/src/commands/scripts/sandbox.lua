@@ -208,6 +208,9 @@ end
 
 function string.gsub(text, pattern, with, most)
   if type(with) ~= "function" and type(with) ~= "table" then return replace(text, pattern, with, most) end
+  if most ~= nil and not tonumber(most) then
+    error("bad argument #4 to 'gsub' (number expected, got " .. type(most) .. ")", 2)
+  end
   text, pattern, most = text_of(text, 1, "gsub"), text_of(pattern, 2, "gsub"), tonumber(most) or math.huge
   if byte(pattern) == 94 and most > 1 then most = 1 end
   local pieces, count, copied, at = {}, 0, 0, 1

@@ -97,3 +97,10 @@ fn keys_are_found_whatever_a_group_is_called() {
     let words = &job(&["XREADGROUP GROUP streams streams COUNT 1 STREAMS a b > >"]).commands[0].words;
     assert_eq!(find(words).unwrap().keys.of(words), ["a", "b"]);
 }
+
+#[test]
+fn the_last_id_is_not_set_below_one_that_was_deleted() {
+    let memory = Memory::default();
+    let [.., set] = ["XADD s 5 a b", "XDEL s 5", "XSETID s 4"].map(|line| memory.run(line));
+    assert_eq!(set, Reply::error("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
+}
