@@ -47,6 +47,7 @@ mod plain_clients;
 mod power_cut;
 mod product;
 mod recover_shard;
+mod redis;
 mod replicate;
 mod restart;
 mod rights;

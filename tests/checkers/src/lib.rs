@@ -34,6 +34,7 @@
 
 pub mod verdict;
 pub mod linearizability;
+pub mod objects;
 pub mod exactly_once;
 pub mod nothing_lost;
 pub mod monotonic_commits;

@@ -147,6 +147,15 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
     Ok(Aftermath { storm, history })
 }
 
+/// Lets the schedule loose on a cluster that somebody else loads, until it serves again; how many faults there were.
+pub async fn weather(cluster: &mut Cluster, schedule: &Schedule) -> Result<usize> {
+    workload::prepare(cluster.admin().await?).await?;
+    let mut faults = Faults::new(schedule.seed, Arc::new(Recorder::new(schedule.seed)));
+    faults.run(cluster, schedule).await?;
+    faults.heal(cluster).await?;
+    Ok(faults.injected.values().sum())
+}
+
 struct Faults {
     random: StdRng,
     recorder: Arc<Recorder>,

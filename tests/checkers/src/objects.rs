@@ -1,0 +1,27 @@
+//! Whether a counter, a queue or a lock behaved as one that is linearizable: the types of Redis, whose operations have no versions.
+//!
+//! Each object has a few ways not to, which are looked for one by one instead of searching for an order. An operation that surely was not
+//! applied is no part of a history. One whose outcome is unknown has no end, and may take effect at any time after its begin, or never.
+
+pub mod counter;
+pub mod lock;
+pub mod queue;
+
+/// An operation, with times of one clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timed<T> {
+    /// Before it was sent.
+    pub invoke: u64,
+    /// After its answer came; [`UNKNOWN`] if none did.
+    pub complete: u64,
+    /// What it was and came to.
+    pub what: T,
+}
+
+/// The end of an operation that was not answered.
+pub const UNKNOWN: u64 = u64::MAX;
+
+#[cfg(test)]
+fn history<T: Copy>(operations: &[(u64, u64, T)]) -> Vec<Timed<T>> {
+    operations.iter().map(|&(invoke, complete, what)| Timed { invoke, complete, what }).collect()
+}

@@ -1,0 +1,72 @@
+//! A counter from 0: no increment is lost or applied twice, and nobody sees it go back.
+
+use std::collections::HashSet;
+
+use super::Timed;
+
+/// What is done to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Call {
+    /// By one, with the value after it if that was told.
+    Increment(Option<u64>),
+    /// With the value.
+    Read(u64),
+}
+
+/// What no linearizable counter does.
+#[must_use]
+pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
+    let value = |one: &Timed<Call>| match one.what {
+        Call::Increment(value) => value,
+        Call::Read(value) => Some(value),
+    };
+    let is_increment = |one: &Timed<Call>| matches!(one.what, Call::Increment(_));
+    let mut begun: Vec<u64> = history.iter().filter(|one| is_increment(one)).map(|one| one.invoke).collect();
+    begun.sort_unstable();
+    let mut told: Vec<_> = history.iter().filter_map(|one| Some((one.complete, value(one)?))).collect();
+    told.sort_unstable();
+    told.iter_mut().fold(0, |highest, (_, value)| {
+        *value = highest.max(*value);
+        *value
+    });
+    let (mut given, mut found) = (HashSet::new(), Vec::new());
+    for (one, value) in history.iter().filter_map(|one| Some((one, value(one)?))) {
+        let earlier = told.partition_point(|(complete, _)| *complete < one.invoke).checked_sub(1);
+        let before = earlier.and_then(|at| told.get(at)).map_or(0, |(_, value)| *value);
+        if value < before + u64::from(is_increment(one)) {
+            found.push(format!("{one:?} came after {before} was told"));
+        }
+        if value > begun.partition_point(|invoke| *invoke <= one.complete) as u64 {
+            found.push(format!("{one:?} counts more increments than were begun"));
+        }
+        if is_increment(one) && !given.insert(value) {
+            found.push(format!("{one:?} got the value of another"));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Call::{Increment, Read};
+    use super::*;
+    use crate::objects::{UNKNOWN, history};
+
+    #[test]
+    fn an_increment_without_an_answer_may_count_late_or_never() {
+        for last in [1, 2] {
+            let calls =
+                [(0, UNKNOWN, Increment(None)), (1, 2, Increment(Some(1))), (3, 4, Read(1)), (5, 6, Read(last))];
+            assert_eq!(judge(&history(&calls)), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn what_is_lost_doubled_or_stale_is_found() {
+        for (second, said) in
+            [((3, 4, Read(0)), "came after"), ((3, 4, Read(2)), "more"), ((1, 4, Increment(Some(1))), "another")]
+        {
+            assert!(judge(&history(&[(1, 2, Increment(Some(1))), second])).concat().contains(said), "{second:?}");
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! The types of Redis are linearizable under a storm, for clients of the crate `redis` that send nothing twice.
+//!
+//! `REDIS_STORM=SEED` repeats one. Not here: each command beside a real Redis, and whole applications (tests/redis).
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use kv_checkers::objects::{Timed, UNKNOWN, counter, lock, queue};
+use kv_tests::cluster::Cluster;
+use kv_tests::nemesis::schedule::Schedule;
+use kv_tests::nemesis::storm;
+use kv_tests::ports::free_port;
+use kv_tests::wait;
+use parking_lot::Mutex;
+use redis::{Cmd, Connection, RedisError, RedisResult, Script, cmd};
+
+const LENGTH: Duration = Duration::from_secs(45);
+/// A client gives a node up sooner than that gives a command up, so that some outcomes stay unknown.
+const PATIENCE: Duration = Duration::from_secs(3);
+const WITHIN: Duration = Duration::from_secs(90);
+/// In several shards.
+const ACCOUNTS: [&str; 6] = ["ann", "bea", "cid", "dan", "eve", "fay"];
+
+static RELEASE: LazyLock<Script> = LazyLock::new(|| {
+    Script::new("if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0")
+});
+/// It does not declare its keys.
+static TRANSFER: LazyLock<Script> =
+    LazyLock::new(|| Script::new("redis.call('decr', ARGV[1]) return redis.call('incr', ARGV[2])"));
+
+/// What all clients saw.
+#[derive(Default)]
+struct Seen {
+    counter: Mutex<Vec<Timed<counter::Call>>>,
+    list: Mutex<Vec<Timed<queue::Call>>>,
+    stream: Mutex<Vec<Timed<queue::Call>>>,
+    lock: Mutex<Vec<Timed<u64>>>,
+    sums: Mutex<Vec<i64>>,
+    surprises: Mutex<Vec<String>>,
+    elements: AtomicU64,
+    is_over: AtomicBool,
+}
+
+struct Client {
+    number: u64,
+    addresses: Vec<String>,
+    connection: Option<Connection>,
+    seen: Arc<Seen>,
+}
+
+fn now() -> u64 {
+    static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    BEGAN.elapsed().as_nanos() as u64
+}
+
+/// The number of an element, which is long enough for a few of them to fill a page.
+fn element(text: &str) -> u64 {
+    text.parse().unwrap_or(u64::MAX)
+}
+
+impl Client {
+    fn connect(&self) -> RedisResult<Connection> {
+        let address = self.addresses.get(rand::random_range(0..self.addresses.len())).map_or("", String::as_str);
+        let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(PATIENCE)?;
+        connection.set_read_timeout(Some(PATIENCE))?;
+        Ok(connection)
+    }
+
+    /// None if it was not applied; without an answer if that is not known.
+    fn ask<T>(&mut self, send: impl FnOnce(&mut Connection) -> RedisResult<T>) -> Option<Timed<Option<T>>> {
+        let Some(mut connection) = self.connection.take().or_else(|| self.connect().ok()) else {
+            thread::sleep(Duration::from_millis(50));
+            return None;
+        };
+        let invoke = now();
+        match send(&mut connection) {
+            Ok(answer) => {
+                self.connection = Some(connection);
+                Some(Timed { invoke, complete: now(), what: Some(answer) })
+            }
+            Err(error) if error.is_io_error() => Some(Timed { invoke, complete: UNKNOWN, what: None }),
+            Err(error) => {
+                self.refused(&error);
+                None
+            }
+        }
+    }
+
+    fn refused(&self, error: &RedisError) {
+        let is_of_storm =
+            matches!(error.code(), Some("LOADING" | "READONLY" | "NOSCRIPT")) || error.to_string().contains("clock");
+        if !is_of_storm {
+            self.seen.surprises.lock().push(error.to_string());
+        }
+    }
+
+    fn query<T: redis::FromRedisValue>(&mut self, command: &Cmd) -> Option<Timed<Option<T>>> {
+        self.ask(|connection| command.query(connection))
+    }
+
+    fn count(&mut self) -> Option<()> {
+        let Timed { invoke, complete, what } = self.query(cmd("HINCRBY").arg("counts").arg("hits").arg(1))?;
+        self.seen.counter.lock().push(Timed { invoke, complete, what: counter::Call::Increment(what) });
+        self.read_count()
+    }
+
+    fn read_count(&mut self) -> Option<()> {
+        let Timed { invoke, complete, what } = self.query::<Option<u64>>(cmd("HGET").arg("counts").arg("hits"))?;
+        self.seen.counter.lock().push(Timed { invoke, complete, what: counter::Call::Read(what?.unwrap_or(0)) });
+        Some(())
+    }
+
+    fn push(&mut self, mut command: Cmd, into: fn(&Seen) -> &Mutex<Vec<Timed<queue::Call>>>) -> Option<()> {
+        let number = self.seen.elements.fetch_add(1, Ordering::Relaxed);
+        let Timed { invoke, complete, .. } = self.query::<redis::Value>(command.arg(format!("{number:0>200}")))?;
+        into(&self.seen).lock().push(Timed { invoke, complete, what: queue::Call::Push(number) });
+        Some(())
+    }
+
+    fn produce(&mut self) -> Option<()> {
+        self.push(cmd("RPUSH").arg("list").clone(), |seen| &seen.list);
+        self.push(cmd("XADD").arg("stream").arg("*").arg("n").clone(), |seen| &seen.stream)
+    }
+
+    /// Whether both were found empty.
+    fn consume(&mut self) -> Option<bool> {
+        // To a key of another slot, or without one.
+        let pop = match rand::random_range(0..3) {
+            0 => cmd("LPOP").arg("list").clone(),
+            1 => cmd("LMOVE").arg(&["list", "taken", "LEFT", "RIGHT"]).clone(),
+            _ => cmd("BLMOVE").arg(&["list", "{list}taken", "LEFT", "RIGHT", "0.1"]).clone(),
+        };
+        let Timed { invoke, complete, what: listed } = self.query::<Option<String>>(&pop)?;
+        let what = queue::Call::Pop(listed.clone().flatten().as_deref().map(element));
+        self.seen.list.lock().push(Timed { invoke, complete, what });
+        let read = cmd("XREADGROUP").arg(&["GROUP", "all", "one", "COUNT", "1", "STREAMS", "stream", ">"]).clone();
+        type Entries = Option<Vec<(String, Vec<(String, Vec<String>)>)>>;
+        let Timed { invoke, complete, what: read } = self.query::<Entries>(&read)?;
+        let fields = read.iter().flatten().flatten().flat_map(|(_, entries)| entries).flat_map(|(_, fields)| fields);
+        let what = queue::Call::Pop(fields.last().map(|text| element(text)));
+        self.seen.stream.lock().push(Timed { invoke, complete, what });
+        Some(listed == Some(None) && read == Some(None))
+    }
+
+    fn lock(&mut self) -> Option<()> {
+        let token = format!("{}:{}", self.number, now());
+        let taken = self.query::<Option<String>>(cmd("SET").arg("lock").arg(&token).arg("NX").arg("GET"))?;
+        let own = match taken.what? {
+            None => {
+                thread::sleep(Duration::from_millis(5));
+                self.seen.lock.lock().push(Timed { invoke: taken.complete, complete: now(), what: self.number });
+                token
+            }
+            // From an attempt whose answer did not come.
+            Some(holder) if holder.starts_with(&format!("{}:", self.number)) => holder,
+            Some(_) => return None,
+        };
+        self.ask(|connection| RELEASE.key("lock").arg(own).invoke::<u8>(connection)).map(drop)
+    }
+
+    fn bank(&mut self) -> Option<()> {
+        let [from, to] = [(); 2].map(|()| ACCOUNTS.get(rand::random_range(0..ACCOUNTS.len())).copied());
+        self.ask(|connection| TRANSFER.arg(from).arg(to).invoke::<i64>(connection));
+        self.ask(|connection| {
+            cmd("WATCH").arg(from).exec(connection)?;
+            let had = cmd("GET").arg(from).query::<Option<i64>>(connection)?.unwrap_or(0);
+            redis::pipe()
+                .atomic()
+                .cmd("SET")
+                .arg(from)
+                .arg(had - 1)
+                .cmd("INCR")
+                .arg(to)
+                .query::<redis::Value>(connection)
+        });
+        let balances = self.query::<Vec<Option<i64>>>(cmd("MGET").arg(&ACCOUNTS))?.what?;
+        self.seen.sums.lock().push(balances.into_iter().flatten().sum());
+        Some(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Result<()> {
+    let seed = std::env::var("REDIS_STORM").map_or(Ok(rand::random::<u32>()), |seed| seed.parse())?;
+    let schedule = Schedule::random(seed.into(), 4, LENGTH);
+    println!("{schedule}");
+    let (mut cluster, mut addresses) = (Cluster::start(storm::settings(schedule.nodes)).await?, Vec::new());
+    for number in 1..=schedule.nodes {
+        addresses.push(format!("127.0.0.1:{}", free_port()?));
+        cluster.node(number).add_line(format!("redis_listen = {:?}", addresses[number - 1]))?;
+        cluster.node_mut(number).stop().await?;
+        cluster.restart(number).await?;
+    }
+    let seen = Arc::new(Seen::default());
+    let client = |number| Client { number, addresses: addresses.clone(), connection: None, seen: Arc::clone(&seen) };
+    wait::until("a stream with a group", WITHIN, || async {
+        let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut client(0).connect()?);
+        Ok(made.or_else(|error| if error.code() == Some("BUSYGROUP") { Ok(()) } else { Err(error) })?)
+    })
+    .await?;
+    let habits: [fn(&mut Client) -> Option<()>; 5] =
+        [Client::count, Client::produce, |client| client.consume().map(drop), Client::lock, Client::bank];
+    let work = |(number, habit): (u64, fn(&mut Client) -> Option<()>)| {
+        let mut client = client(number);
+        thread::spawn(move || {
+            while !client.seen.is_over.load(Ordering::Relaxed) {
+                habit(&mut client);
+                thread::sleep(Duration::from_millis(rand::random_range(0..20)));
+            }
+        })
+    };
+    let clients: Vec<_> = (1..).zip(habits.repeat(3)).map(work).collect();
+    let weathered = storm::weather(&mut cluster, &schedule).await;
+    seen.is_over.store(true, Ordering::Relaxed);
+    let (faults, mut last) = (weathered?, client(0));
+    tokio::task::block_in_place(|| {
+        clients.into_iter().for_each(|client| client.join().unwrap());
+        let until = Instant::now() + WITHIN;
+        while last.consume() != Some(true) || last.read_count().is_none() {
+            assert!(Instant::now() < until, "the queues are not emptied");
+        }
+    });
+    judge(&seen, faults)?;
+    cluster.finish_storm().await
+}
+
+fn judge(seen: &Seen, faults: usize) -> Result<()> {
+    let (counted, list, stream, held, sums) =
+        (seen.counter.lock(), seen.list.lock(), seen.stream.lock(), seen.lock.lock(), seen.sums.lock());
+    let done = [counted.len(), list.len(), stream.len(), held.len(), sums.len()];
+    println!("{faults} faults; of the counter, the list, the stream, the lock and the accounts {done:?} operations");
+    let wrong_sums = sums.iter().filter(|sum| **sum != 0).map(|sum| format!("accounts that sum to {sum}")).collect();
+    let found = [
+        counter::judge(&counted),
+        queue::judge(&list),
+        queue::judge(&stream),
+        lock::judge(&held),
+        wrong_sums,
+        seen.surprises.lock().clone(),
+    ];
+    ensure!(
+        found.iter().all(Vec::is_empty),
+        "{:#?}",
+        found.map(|mut found| found.drain(..).take(5).collect::<Vec<_>>())
+    );
+    ensure!(done.iter().all(|count| *count >= 10), "too little was done to judge: {done:?}");
+    Ok(())
+}
