@@ -223,7 +223,7 @@ fn run(db: &mut Db, job: &Job) -> (Result<Answer>, bool) {
             Reply::Null
         }
         Ok(false) => Reply::NullArray,
-        Ok(true) if job.is_transaction => Reply::array(job.commands.iter().map(|command| call(db, &command.words))),
+        Ok(true) if job.is_transaction => Reply::array(job.commands.iter().map(|command| held(db, &command.words))),
         Ok(true) => call(db, job.commands.first().map_or(&[], |command| &command.words)),
     };
     let effects = db.end_job();
@@ -232,6 +232,13 @@ fn run(db: &mut Db, job: &Job) -> (Result<Answer>, bool) {
     };
     let answer = Answer { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
+}
+
+/// A transaction keeps all its replies, of which each may be all of one large value.
+fn held(db: &mut Db, words: &[Bytes]) -> Reply {
+    let reply = call(db, words);
+    db.hold(reply.bytes()).unwrap_or_else(|fault| db.fail(fault));
+    reply
 }
 
 fn is_as_watched(db: &mut Db, job: &Job) -> Result<bool> {

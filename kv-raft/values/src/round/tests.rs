@@ -104,6 +104,14 @@ fn what_no_batch_holds_is_refused_whole_unless_it_is_a_new_value() {
 }
 
 #[test]
+fn the_replies_of_a_transaction_are_bounded_together() {
+    let memory = Memory::default();
+    large_list(&memory, "a");
+    let answer = memory.execute(job(&["LRANGE a 0 -1"; 100]), &Context::default());
+    assert!(matches!(answer.reply, Reply::Error(text) if text.contains("256 MiB")));
+}
+
+#[test]
 fn the_sweep_leaves_what_is_held_and_nothing_else() {
     let (memory, day) = (Memory::default(), 25 * 3600 * 1000);
     ["deleted", "overwritten", "expired", "renamed"].into_iter().for_each(|key| large_list(&memory, key));
