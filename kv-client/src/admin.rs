@@ -1,7 +1,7 @@
 //! Administration: every call of `kv.admin.v1`, over whichever endpoint answers.
 //!
 //! Invariants:
-//! - a call that changes something is sent again only if it was surely not carried out;
+//! - a call that changes something is sent again only if it was surely not carried out, or carries a session;
 //! - a dry run reaches only nodes that know of it: others would make the change.
 //!
 //! Not here: what the calls mean (kv-proto, `kv.admin.v1`).
@@ -75,6 +75,8 @@ pub struct Latest;
 enum Effect {
     Reads,
     Changes,
+    /// Changes something, once however often it is sent.
+    InSession,
 }
 
 /// The same calls, once with each kind of messages.
@@ -298,6 +300,20 @@ impl<M> Admin<M> {
         self.only.clone().map_or_else(|| self.core.addresses(None), |only| vec![only])
     }
 
+    /// Time that one node gets for what may be sent again.
+    pub(crate) fn attempt_timeout(&self) -> Duration {
+        self.core.timeouts.attempt.max(self.timeout / 2)
+    }
+
+    /// Sends a write that carries a session, until some node answers.
+    pub(crate) async fn call_in_session<Q, A, F>(&self, request: Q, send: F) -> Result<A>
+    where
+        Q: Clone,
+        F: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
+    {
+        self.call(Effect::InSession, request, send).await
+    }
+
     async fn call<Q, A, F>(&self, effect: Effect, request: Q, send: F) -> Result<A>
     where
         Q: Clone,
@@ -338,11 +354,11 @@ impl<M> Admin<M> {
             troubles.note(&address, &error, self.core.pool.get(&address).trouble());
             // What does not know the call has not done it.
             let foreign = matches!(error.service(), Some(ServiceError::Foreign { code: Code::Unimplemented, .. }));
-            if effect == Effect::Changes && error.outcome() == Outcome::Unknown && !foreign {
+            if effect != Effect::Reads && error.outcome() == Outcome::Unknown && !foreign {
                 outcome = Outcome::Unknown;
             }
             let remaining = deadline.at.saturating_duration_since(Instant::now());
-            let attempt = Attempt { number, repeatable: effect == Effect::Reads, remaining, budget: true };
+            let attempt = Attempt { number, repeatable: effect != Effect::Changes, remaining, budget: true };
             // No endpoint can be reached, one alone at the second try: no use to wait for all of them.
             turns.reached |= !matches!(&error, CallFailure::Connection(error) if !error.sent());
             let all_silent = !turns.reached && number > 1 && turns.all_asked;
@@ -368,7 +384,7 @@ impl<M> Admin<M> {
     {
         // A change may take long and must not be asked for twice; a read may as well be answered by another node.
         let until = match effect {
-            Effect::Reads => deadline.at.min(Instant::now() + self.core.timeouts.attempt.max(self.timeout / 2)),
+            Effect::Reads | Effect::InSession => deadline.at.min(Instant::now() + self.attempt_timeout()),
             Effect::Changes => deadline.at,
         };
         let channel = self.core.member(address, until).await?;

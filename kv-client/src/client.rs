@@ -22,6 +22,7 @@ use crate::execute::Deadline;
 use crate::keyspace::Keyspace;
 use crate::lease::LeaseRequest;
 use crate::lock::LockRequest;
+use crate::redis::Redis;
 use crate::requests::{
     Batch, BatchGet, CompareAndSet, Delete, Expire, Get, GetTimeToLive, Put, RunTransaction, Scan, TakeSnapshot, Watch,
 };
@@ -193,6 +194,12 @@ impl Client {
             keyspaces.insert(name, keyspace.clone());
         }
         keyspace
+    }
+
+    /// The commands of Redis on one of its databases, 0 to 15.
+    #[must_use]
+    pub fn redis(&self, database: u32) -> Redis {
+        Redis::new(self.core.clone(), database)
     }
 
     /// Nodes, keyspaces, shards, membership.

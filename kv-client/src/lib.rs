@@ -32,6 +32,7 @@
 //! The modules in the order a request meets them:
 
 mod client;
+mod redis;
 pub mod latest;
 pub mod admin;
 mod keyspace;
@@ -72,6 +73,7 @@ pub use crate::error::{Error, Result};
 pub use crate::keyspace::Keyspace;
 pub use crate::lease::{Lease, LeaseInfo, LeaseRequest};
 pub use crate::lock::{Lock, LockClaim, LockMode, LockRequest};
+pub use crate::redis::{Redis, RedisError, Reply};
 pub use crate::requests::{
     Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete, Deleted, Either,
     EitherResult, Event, Expecting, Expire, Get, GetTimeToLive, Page, Put, RunTransaction, Scan, ScanPageRequest,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use kv_dumps::redis::{self, Reader, Summary};
+use kv_dumps::redis::{self, Reader, StreamId, Summary, Typed};
 use kv_dumps::{Entry, is_etcd, is_redis};
 use serde_json::{Value, json};
 
@@ -159,4 +159,27 @@ fn a_dump_is_recognised_by_its_first_bytes() {
     for first_bytes in [&b""[..], b"REDIS", b"REDIS is fast", b"VALKEY 80"] {
         assert!(!is_redis(first_bytes));
     }
+}
+
+#[test]
+fn keys_of_all_databases_come_with_their_types() -> Result<()> {
+    for file in ["redis-6.2.rdb", "redis-7.0.rdb", "redis-8.2.rdb"] {
+        let (mut dump, mut keys) = (open(file)?, BTreeMap::new());
+        while let Some(key) = dump.next_key()? {
+            keys.insert((key.database, key.name), key.value);
+        }
+        let of = |database: u64, name: &'static str| keys.get(&(database, name.into()));
+        assert_eq!(of(7, "text"), Some(&Typed::String("of database 7".into())), "{file}");
+        assert_eq!(of(3, "words"), Some(&Typed::Set(vec!["x".into()])), "{file}");
+        assert!(matches!(of(0, "long-list"), Some(Typed::List(elements)) if elements.len() == 9), "{file}");
+        let Some(Typed::Stream(stream)) = of(0, "stream") else { anyhow::bail!("{file} has no stream") };
+        let entries: Vec<_> = stream.entries.iter().map(|(id, fields)| (*id, fields.join(&b' '))).collect();
+        let expected =
+            [(StreamId(1, 1), b"field value".to_vec()), (StreamId(2, 1), b"field value other value".to_vec())];
+        assert_eq!((entries.as_slice(), stream.entries_added), (expected.as_slice(), 2), "{file}");
+        let pending = stream.groups.iter().flat_map(|group| &group.pending);
+        let pending: Vec<_> = pending.map(|(id, one)| (*id, one.consumer.clone(), one.deliveries)).collect();
+        assert_eq!(pending, [(StreamId(1, 1), Some("consumer".into()), 1)], "{file}");
+    }
+    Ok(())
 }

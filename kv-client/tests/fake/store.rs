@@ -152,7 +152,7 @@ impl Store {
             }
             let value = if request.keys_only { Bytes::new() } else { value.clone() };
             let (commit_timestamp, ttl_ms) = (*commit_timestamp, *ttl_ms);
-            response.entries.push(pb::KeyValue { key, value, commit_timestamp, ttl_ms, lease_id: 0 });
+            response.entries.push(pb::KeyValue { key, value, commit_timestamp, ttl_ms, ..pb::KeyValue::default() });
         }
         response
     }
@@ -169,7 +169,7 @@ impl Store {
             value: value.clone(),
             commit_timestamp: *commit_timestamp,
             ttl_ms: *ttl_ms,
-            lease_id: 0,
+            ..pb::KeyValue::default()
         })
     }
 

@@ -13,12 +13,16 @@
 //! Streams, arrays, functions and what modules keep are left out and counted. So are keys of other databases than the
 //! one that was asked for, and keys and fields that have expired. Fields of hashes lose their own expiry times.
 //!
+//! [`Reader::next_key`] gives the keys of all databases with their types instead, streams included.
+//!
 //! The modules in the order a dump meets them:
 
 mod records;
 mod summary;
 mod json;
+mod typed;
 mod value;
+mod stream;
 mod skipped;
 mod hash;
 mod packed;
@@ -31,7 +35,9 @@ use std::path::Path;
 
 pub use self::check::is_redis;
 pub use self::records::Reader;
+pub use self::stream::{Group, Pending, Stream, StreamId};
 pub use self::summary::Summary;
+pub use self::typed::{Key, Typed};
 use crate::error::DumpError;
 
 /// Checks the dump and reads it from its beginning. The file has to be a regular one, as it is read twice.

@@ -11,6 +11,7 @@ use super::check::{self, Checked, END, Family};
 use super::hash::{self, Field, Templates};
 use super::input::Input;
 use super::summary::Summary;
+use super::typed::{Key, Typed};
 use super::value::{self, Value};
 use super::{json, skipped};
 use crate::error::DumpError;
@@ -74,7 +75,30 @@ impl<R> Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
+    /// The next key with its type, of whatever database, expired or not. The summary then counts only what lies beside keys.
+    pub fn next_key(&mut self) -> Result<Option<Key>, DumpError> {
+        if std::mem::replace(&mut self.has_ended, true) {
+            return Ok(None);
+        }
+        let Some(kind) = self.next_kind()? else { return Ok(None) };
+        let name = self.input.string()?;
+        let value = value::read(&mut self.input, self.family, kind, &self.templates)?;
+        let value = Typed::of(value).ok_or_else(|| self.input.damaged("a stream whose entries make no sense"))?;
+        self.has_ended = false;
+        Ok(Some(Key { database: self.selected, name, value, expires_ms: self.expires_ms.take() }))
+    }
+
     fn next_entry(&mut self) -> Result<Option<Entry>, DumpError> {
+        while let Some(kind) = self.next_kind()? {
+            if let Some(entry) = self.key(kind)? {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads up to the next key; the kind of its record.
+    fn next_kind(&mut self) -> Result<Option<u8>, DumpError> {
         loop {
             match self.input.byte()? {
                 END if self.input.is_at_end() => return Ok(None),
@@ -103,11 +127,7 @@ impl<R: Read> Reader<R> {
                 244 => self.input.skip_lengths(3)?,
                 243 if self.family == Family::Redis => skipped::key_metadata(&mut self.input)?,
                 242 if self.family == Family::Redis => hash::template(&mut self.input, &mut self.templates)?,
-                kind => {
-                    if let Some(entry) = self.key(kind)? {
-                        return Ok(Some(entry));
-                    }
-                }
+                kind => return Ok(Some(kind)),
             }
         }
     }
@@ -134,12 +154,16 @@ impl<R: Read> Reader<R> {
         }
         let value = match value {
             Value::String(value) => value,
-            Value::List(elements) => json::list(&elements),
+            Value::List(elements) | Value::Set(elements) => json::list(&elements),
             Value::SortedSet(members) => json::sorted_set(&members),
             Value::Hash(fields) => match self.hash(fields) {
                 Some(value) => value,
                 None => return Ok(None),
             },
+            Value::Stream(_) => {
+                self.summary.streams += 1;
+                return Ok(None);
+            }
             Value::Skipped(skipped) => {
                 self.summary.skip(skipped);
                 return Ok(None);

@@ -1,4 +1,4 @@
-//! What has no counterpart here and is read over: streams, arrays, and what modules keep.
+//! What has no counterpart here and is read over: arrays, and what modules keep.
 //!
 //! Not here: counting it (summary).
 
@@ -10,63 +10,17 @@ use crate::error::DumpError;
 /// A kind of value that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Skipped {
-    Stream,
     Array,
     Module,
 }
 
-const STREAM_ID_BYTES: u64 = 16;
-const TIME_BYTES: u64 = 8;
-
-/// Versions 1 to 5 of the layout, each with something more.
-pub(super) fn stream<R: Read>(input: &mut Input<R>, version: u8) -> Result<(), DumpError> {
-    // Entries in groups: the first one's id, and the group.
-    for _ in 0..input.length()? {
-        input.string()?;
-        input.string()?;
-    }
-    // How many entries, and the last id; later the first id, the last deleted one, and how many there ever were.
-    input.skip_lengths(if version >= 2 { 8 } else { 3 })?;
-    for _ in 0..input.length()? {
-        consumer_group(input, version)?;
-    }
-    if version >= 4 {
-        // How long and how many ids of producers are remembered; the producers, each with its ids; two counters.
-        input.skip_lengths(2)?;
-        for _ in 0..input.length()? {
-            input.string()?;
-            for _ in 0..input.length()? {
-                input.string()?;
-                input.skip_lengths(2)?;
-            }
+impl Skipped {
+    pub(super) fn in_words(self) -> &'static str {
+        match self {
+            Self::Array => "an array",
+            Self::Module => "a value of a module",
         }
-        input.skip_lengths(2)?;
     }
-    Ok(())
-}
-
-fn consumer_group<R: Read>(input: &mut Input<R>, version: u8) -> Result<(), DumpError> {
-    input.string()?;
-    // The last id that was delivered; later how many entries were.
-    input.skip_lengths(if version >= 2 { 3 } else { 2 })?;
-    // What was delivered and not acknowledged: when, and how often.
-    for _ in 0..input.length()? {
-        input.skip(STREAM_ID_BYTES + TIME_BYTES)?;
-        input.skip_lengths(1)?;
-    }
-    // Consumers: a name, when they were seen, later when they were active, and the ids of what was delivered to them.
-    for _ in 0..input.length()? {
-        input.string()?;
-        input.skip(if version >= 3 { 2 * TIME_BYTES } else { TIME_BYTES })?;
-        stream_ids(input)?;
-    }
-    // What consumers gave back.
-    if version >= 5 { stream_ids(input) } else { Ok(()) }
-}
-
-fn stream_ids<R: Read>(input: &mut Input<R>) -> Result<(), DumpError> {
-    let count = input.length()?;
-    input.skip(count.saturating_mul(STREAM_ID_BYTES))
 }
 
 /// Elements at any places, each a string or a number.

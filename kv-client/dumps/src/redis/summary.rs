@@ -53,7 +53,6 @@ impl Summary {
 
     pub(super) fn skip(&mut self, skipped: Skipped) {
         let count = match skipped {
-            Skipped::Stream => &mut self.streams,
             Skipped::Array => &mut self.arrays,
             Skipped::Module => &mut self.module_values,
         };

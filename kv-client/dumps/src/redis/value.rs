@@ -12,16 +12,18 @@ use super::hash::{self, Field, Templates};
 use super::input::Input;
 use super::packed;
 use super::skipped::{self, Skipped};
+use super::stream::{self, Packed};
 use crate::error::DumpError;
 
 /// A value, by what becomes of it.
 #[derive(Debug)]
 pub(super) enum Value {
     String(Bytes),
-    /// A list or a set.
     List(Vec<Bytes>),
+    Set(Vec<Bytes>),
     SortedSet(Vec<(Bytes, f64)>),
     Hash(Vec<Field>),
+    Stream(Packed),
     Skipped(Skipped),
 }
 
@@ -39,10 +41,11 @@ pub(super) fn read<R: Read>(
         // STRING
         0 => input.string().map(Value::String),
         // LIST, SET, LIST_ZIPLIST, SET_INTSET, SET_LISTPACK
-        1 | 2 => input.strings(1).map(Value::List),
+        1 => input.strings(1).map(Value::List),
+        2 => input.strings(1).map(Value::Set),
         10 => input.packed(packed::ziplist).map(Value::List),
-        11 => input.packed(packed::intset).map(Value::List),
-        20 => input.packed(packed::listpack).map(Value::List),
+        11 => input.packed(packed::intset).map(Value::Set),
+        20 => input.packed(packed::listpack).map(Value::Set),
         // LIST_QUICKLIST, LIST_QUICKLIST_2
         14 => nodes(input, |input| input.packed(packed::ziplist)).map(Value::List),
         18 => nodes(input, node).map(Value::List),
@@ -95,7 +98,7 @@ fn read_of_valkey<R: Read>(input: &mut Input<R>, kind: u8) -> Result<Value, Dump
 }
 
 fn stream<R: Read>(input: &mut Input<R>, version: u8) -> Result<Value, DumpError> {
-    skipped::stream(input, version).map(|()| Value::Skipped(Skipped::Stream))
+    stream::read(input, version).map(Value::Stream)
 }
 
 /// A long list is a list of short ones.
