@@ -19,8 +19,8 @@ use crate::values::Encoding;
 use crate::version::VERSION;
 use crate::{
     action, audit, backup, balance, batch, bench, cas, checkup, consumer, cost, data, expiry, export, import, key,
-    keyspace, lease, lock, login, mirror, node, replicate, role, scan, secret, security, settings, shard, slow, tenant,
-    txn, upgrade, user, watch,
+    keyspace, lease, lock, login, mirror, node, redis, replicate, role, scan, secret, security, settings, shard, slow,
+    tenant, txn, upgrade, user, watch,
 };
 
 /// The endpoints of the cluster that scripts/cluster starts.
@@ -98,7 +98,7 @@ Exit codes:
   2  the command line or the request is wrong
   3  unavailable or timed out; nothing was applied
   4  outcome unknown: the write may or may not be applied
-  5  doctor, health or shard check found problems
+  5  doctor, health or a check found problems; an import from Redis is not complete
   6  a local file or stream cannot be read or written
   130  Ctrl-C; a write under way may or may not be applied, and the message says so
   143  the same by SIGTERM";
@@ -282,6 +282,8 @@ pub(crate) enum Command {
     Persist(expiry::KeyArgs),
     /// List keys
     Scan(scan::ScanArgs),
+    /// Run a command of Redis, show keys with their types, or check another server
+    Redis(redis::RedisArgs),
     /// Print changes of keys as they are committed
     Watch(watch::WatchArgs),
     /// Programs that share changes and go on where they were
@@ -298,7 +300,7 @@ pub(crate) enum Command {
     Batch(batch::BatchArgs),
     /// Write a keyspace, as it is at one moment, to a file: JSON lines, CSV or SQLite
     Export(export::ExportArgs),
-    /// Write the entries of a file: JSON lines, CSV of any kind, SQLite, or a dump of Redis or etcd
+    /// Write the entries of a file: JSON lines, CSV of any kind, SQLite, or a dump of Redis or etcd; or the keys of a running Redis
     Import(Box<import::ImportArgs>),
     /// Run the commands of a file as one transaction: all at one moment, or none
     Txn(txn::TxnArgs),
@@ -498,6 +500,8 @@ mod tests {
             export f.csv|export - --format jsonl --prefix a|export f --format sqlite --start a --end b --overwrite
             import f.csv --dry-run|import - --format tsv --from-line 7 --prefix copy/ --if-absent|import f.csv --separator ; --columns key,value
             import f.csv --key-column Email --value-column Name --encoding windows-1252|import f.db --table users --key-column id|import f.rdb --database 2|import f --format etcd
+            redis LRANGE q 0 -1|redis -n 3 ZCOUNT z -inf +inf|redis show k -n 1 --limit 5|redis -n 1 keys|redis keys a*|redis check redis://h --sample 9
+            import redis://h|import redis://h/1 --follow --overwrite|import redis://h --cut-over --pause 1m --incomplete|import f.rdb --typed --add
             health|doctor|completions bash|shell|login ann|logout|whoami|cluster-secret|cluster-secret --out f
             cluster-secret --show f|user list|user create ann --role admin|user create app --no-password|user update ann --password
             user update ann --add-role r --remove-role s|user delete ann|role list|role create r --grant read,write:orders:app/
@@ -538,6 +542,9 @@ mod tests {
             "export f --prefix a --start b",
             "import f --value-column b",
             "import f --separator ab",
+            "import redis://h --pause 1m",
+            "import redis://h --add --cut-over",
+            "redis -n 16 PING",
             "keyspace create u --range --shards 3 --hash",
             "shard move 4 --to 2 --from x",
             "node drain",

@@ -121,6 +121,9 @@ impl Context {
             let end: &[u8] = if self.session == Session::None { b"" } else { b"\n" };
             return self.output.raw(&[&entry.value, end].concat());
         }
+        if let Some(instead) = self.typed_instead(&entry.value) {
+            return self.output.raw(format!("{instead}\n").as_bytes());
+        }
         match std::str::from_utf8(&entry.value) {
             Ok(text) if values::is_harmless_text(text) => {
                 self.output.raw(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)).as_bytes())
@@ -137,7 +140,7 @@ impl Context {
     fn entry_row(&self, entry: &Entry) -> Vec<Text> {
         vec![
             self.show_key(&entry.key).into(),
-            self.global.value_encoding.show(&entry.value).into(),
+            self.typed_instead(&entry.value).unwrap_or_else(|| self.global.value_encoding.show(&entry.value)).into(),
             entry.version.0.into(),
             written(entry.version.0).into(),
         ]

@@ -4,7 +4,7 @@
 //! - nothing is written from the first fault on, and the message says what stands;
 //! - whatever the format, the same entries come of it.
 //!
-//! Not here: the formats (`import/`), lists of writes that also delete (batch).
+//! Not here: the formats (`import/`), lists of writes that also delete (batch), keys of Redis with their types (redis).
 
 use std::path::PathBuf;
 
@@ -24,6 +24,8 @@ use crate::batch_format::{Encodings, usable_key, usable_value};
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::progress::Progress;
+use crate::redis::import::TypedArgs;
+use crate::redis::is_url;
 
 // Modules: sending, then what a file is, the formats, and what they share.
 mod load;
@@ -47,7 +49,7 @@ const FAULTS_SHOWN: usize = 10;
 /// `import`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ImportArgs {
-    /// The file to read; `-` for standard input
+    /// The file to read; `-` for standard input; or a server, redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]
     file: PathBuf,
     /// What it is, if neither its name nor its first bytes tell
     #[arg(long = "format", value_name = "FORMAT")]
@@ -71,9 +73,27 @@ pub(crate) struct ImportArgs {
     /// The table of a SQLite file; without it `entries`, or the only one there is
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
-    /// The database of a Redis dump, by its number
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-    database: u64,
+    /// The database of Redis, by its number; without it 0, or all with --typed and from a server
+    #[arg(long, value_name = "NUMBER")]
+    database: Option<u64>,
+    #[command(flatten)]
+    databases: TypedArgs,
+}
+
+impl ImportArgs {
+    /// Refuses what would silently mean nothing for the databases of Redis.
+    fn check_typed(&self) -> Result<(), Failure> {
+        let given = [
+            ("--dry-run", self.dry_run),
+            ("--from-line", self.from_line != 1),
+            ("--prefix", self.prefix.is_some()),
+            ("--if-absent", self.if_absent),
+        ];
+        let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+        let advice =
+            if self.dry_run { "`kvctl redis check URL` tells what of a server would not work here" } else { "" };
+        Err(Failure::usage(format!("{option} is not for an import into the databases of Redis")).advise(advice))
+    }
 }
 
 /// What a file held so far.
@@ -114,6 +134,14 @@ impl Change<'_> {
 impl Context {
     /// `import`.
     pub(crate) async fn import(&self, args: &ImportArgs) -> Result<Exit, Failure> {
+        if let Some(url) = args.file.to_str().filter(|text| is_url(text)) {
+            args.check_typed()?;
+            return self.import_live(url, args.database, &args.databases).await;
+        }
+        if args.databases.is_for_file()? {
+            args.check_typed()?;
+            return self.import_typed(&args.file, args.database, &args.databases).await;
+        }
         let source = Source::of(&args.file, args.file_format).await?;
         // A dry run needs no cluster, but says so if there is one and the keyspace is not in it.
         if let Err(error) = self.here().routes().await
@@ -256,7 +284,7 @@ fn read(args: ImportArgs, source: Source, encodings: Encodings, sink: &mut Sink)
         Source::Jsonl => json::read(&file, &chosen, encodings, sink)?,
         Source::Csv | Source::Tsv => table::read(&file, &Wanted { chosen, layout, encodings }, sink)?,
         Source::Sqlite => sqlite::read(&file, table.as_deref(), &chosen, encodings, sink)?,
-        Source::Rdb => return dump::read_redis(&file, database, sink),
+        Source::Rdb => return dump::read_redis(&file, database.unwrap_or(0), sink),
         Source::Etcd => return dump::read_etcd(&file, sink),
     }
     Ok(Vec::new())

@@ -34,6 +34,7 @@ mod scan;
 mod watch;
 mod consumer;
 mod lock;
+mod redis;
 
 mod batch_format;
 mod file_format;

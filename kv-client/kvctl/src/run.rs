@@ -97,6 +97,7 @@ impl Context {
             Command::Expire(args) => self.expire(args).await,
             Command::Persist(args) => self.persist(args).await,
             Command::Scan(args) => self.scan(args).await,
+            Command::Redis(args) => self.redis(args).await,
             Command::Watch(args) => self.watch(args).await,
             Command::Consumer(command) => self.consumer(command).await,
             Command::Lock(args) => self.lock(args).await,

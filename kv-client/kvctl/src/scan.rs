@@ -63,6 +63,8 @@ struct Waiting {
     printed: usize,
     /// Whether a column says when keys expire: from the first that does.
     has_ttl: bool,
+    /// Rows of a database of Redis that are no keys, and were left out.
+    inner: usize,
 }
 
 impl Context {
@@ -91,9 +93,12 @@ impl Context {
                     return Err(error.read("scan"));
                 }
             };
-            left = left.saturating_sub(page.entries.len());
-            waiting.bytes += page.entries.iter().map(|entry| entry.value.len()).sum::<usize>();
-            waiting.entries.extend(page.entries.into_iter().zip(ttls));
+            let (inner, entries): (Vec<_>, Vec<_>) =
+                page.entries.into_iter().zip(ttls).partition(|(entry, _)| self.is_inner_row(&entry.key));
+            left = left.saturating_sub(entries.len());
+            waiting.inner += inner.len();
+            waiting.bytes += entries.iter().map(|(entry, _)| entry.value.len()).sum::<usize>();
+            waiting.entries.extend(entries);
             cursor = page.next;
             let is_over = left == 0 || cursor.is_none();
             // A page ends with its shard: small ones are shown together.
@@ -112,6 +117,10 @@ impl Context {
             self.output.raw(format!("],\"cursor\":{cursor}{snapshot}}}\n").as_bytes())?;
         } else {
             self.output.note(&human::count(waiting.printed, "key"));
+            if waiting.inner > 0 {
+                let rows = human::count(waiting.inner, "inner row");
+                self.output.note(&format!("and {rows} of the types of Redis, which -o json lists too"));
+            }
             if let Some(cursor) = cursor {
                 let snapshot = snapshot.map_or_else(String::new, |at| format!("--consistency snapshot:{at} "));
                 self.output.note(&format!("there is more: repeat the command with {snapshot}--cursor {cursor}"));
@@ -167,7 +176,8 @@ impl Context {
         for (entry, ttl) in &entries {
             let mut row: Vec<Text> = vec![self.show_key(&entry.key).into()];
             if !args.keys_only {
-                let value = self.global.value_encoding.show(&entry.value);
+                let value =
+                    self.typed_instead(&entry.value).unwrap_or_else(|| self.global.value_encoding.show(&entry.value));
                 row.push(if on_terminal { values::shorten(&value, VALUE_SHOWN) } else { value }.into());
             }
             row.extend([entry.version.0.into(), written(entry.version.0).into()]);

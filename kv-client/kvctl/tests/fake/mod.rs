@@ -120,7 +120,7 @@ impl Fake {
                 value: value.clone(),
                 commit_timestamp: *version,
                 ttl_ms: *ttl_ms,
-                lease_id: 0,
+                ..pb::KeyValue::default()
             })
         };
         Ok(match call {

@@ -1,0 +1,136 @@
+//! `redis`: runs a command of Redis, shows keys with their types, and looks at another server.
+//!
+//! Not here: dumps whose values become JSON (import), what a command does (kv-values).
+
+// Modules: the commands, then what they share.
+mod keys;
+mod check;
+pub(crate) mod import;
+
+mod server;
+mod address;
+mod printed;
+mod kind;
+mod replies;
+
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::os::unix::ffi::OsStrExt as _;
+
+use bytes::Bytes;
+use kv_client::{Redis, RedisError};
+use serde_json::json;
+
+pub(crate) use self::address::is_url;
+use self::kind::Kind;
+use self::replies::{DATABASES, failure};
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::values::{self, Encoding};
+
+/// How errors begin that are about the command line, not about the keys.
+const MISTAKES: [&str; 3] = ["ERR unknown subcommand", "ERR wrong number of arguments", "ERR syntax error"];
+const UNKNOWN: &str = "ERR unknown command";
+
+/// Options of this tool that somebody may put behind the command, where they would be sent with it.
+const OPTIONS: [&str; 8] = ["-o", "-n", "--output", "--database", "--endpoints", "--timeout", "--context", "--trace"];
+
+/// `redis`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    arg_required_else_help = true,
+    override_usage = "kvctl redis [OPTIONS] <COMMAND> [ARGUMENT]...\n       kvctl redis [OPTIONS] <show KEY | keys [PATTERN] | check URL>"
+)]
+pub(crate) struct RedisArgs {
+    /// The database, 0 to 15
+    #[arg(long, short = 'n', global = true, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..i64::from(DATABASES)))]
+    database: u32,
+    /// Send also words that look like options of kvctl
+    #[arg(long)]
+    as_is: bool,
+    #[command(subcommand)]
+    own: Option<Own>,
+    /// A command of Redis and its arguments, as in LPUSH q a; options stand before it
+    #[arg(value_name = "COMMAND", trailing_var_arg = true)]
+    words: Vec<OsString>,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Own {
+    /// A key's type, size and expiry, and its first elements
+    Show(keys::ShowArgs),
+    /// List keys with type, size and expiry; KEYS in capitals is the command of Redis
+    Keys(keys::KeysArgs),
+    /// Tell what of another server would not work here (exit code 0 or 5)
+    Check(check::CheckArgs),
+}
+
+impl Context {
+    /// `redis ...`.
+    pub(crate) async fn redis(&self, args: &RedisArgs) -> Result<Exit, Failure> {
+        let redis = self.client.redis(args.database);
+        match &args.own {
+            Some(Own::Show(show)) => self.show_typed(&redis, show).await,
+            Some(Own::Keys(keys)) => self.list_typed(&redis, keys).await,
+            Some(Own::Check(check)) => self.check_redis(check).await,
+            None => self.run_redis(&redis, args).await,
+        }
+    }
+
+    async fn run_redis(&self, redis: &Redis, args: &RedisArgs) -> Result<Exit, Failure> {
+        let words: Vec<Bytes> = args.words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        let name =
+            words.first().ok_or_else(|| Failure::usage("no command given").advise("kvctl redis GET KEY, say"))?;
+        if let Some(option) = words.iter().find_map(|word| option_in(word)).filter(|_| !args.as_is) {
+            return Err(Failure::usage(format!("{option} stands behind the command, and would be sent with it"))
+                .advise("put options before the command; --as-is there sends such words"));
+        }
+        let doing = values::show(&name.to_ascii_uppercase());
+        let reply = self.writing(&doing, redis.execute(words)).await.map_err(|error| refusal(&error, &doing))?;
+        // As redis-cli: bare where a program reads it.
+        if self.global.output.is_none() && !std::io::stdout().is_terminal() {
+            self.output.raw(&printed::bare(&reply))?;
+        } else {
+            self.output.show(json!({ "reply": printed::json(&reply) }), |_| printed::for_people(&reply))?;
+        }
+        Ok(Exit::Ok)
+    }
+
+    /// What to show in the place of a row that only the commands of Redis can read.
+    pub(crate) fn typed_instead(&self, value: &[u8]) -> Option<String> {
+        let (database, kind) = (self.database_for_people()?, Kind::of_head(value)?);
+        let chosen = if database == 0 { String::new() } else { format!(" -n {database}") };
+        Some(format!("({}: kvctl redis{chosen} show KEY)", kind.name))
+    }
+
+    /// Whether this is a row that tables leave out: a page of a value, or a remembered answer.
+    pub(crate) fn is_inner_row(&self, key: &[u8]) -> bool {
+        self.database_for_people().is_some() && matches!(key, [0xff, b'a'..=b'z', b'{', _, _, b'}', ..])
+    }
+
+    /// The database that the keyspace is, unless somebody wants its rows as they are.
+    fn database_for_people(&self) -> Option<u32> {
+        let is_text = [self.global.key_encoding, self.global.value_encoding] == [Encoding::Utf8; 2];
+        let database = (0..DATABASES).find(|number| self.global.keyspace == format!("redis{number}"));
+        database.filter(|_| is_text && !self.output.is_json())
+    }
+}
+
+fn option_in(word: &[u8]) -> Option<&'static str> {
+    let word = if word == b"-ojson" { b"-o" } else { word.split(|byte| *byte == b'=').next()? };
+    OPTIONS.into_iter().find(|option| option.as_bytes() == word)
+}
+
+fn refusal(error: &RedisError, doing: &str) -> Failure {
+    let begins = |start: &str| matches!(error, RedisError::Reply(text) if text.starts_with(start));
+    let failure = failure(error, doing);
+    if begins(UNKNOWN) {
+        failure
+            .ending(Exit::Usage)
+            .advise("commands about a connection or a node, as MULTI and INFO, need redis-cli at the port for Redis")
+    } else if MISTAKES.into_iter().any(begins) {
+        failure.ending(Exit::Usage)
+    } else {
+        failure
+    }
+}

@@ -1,0 +1,61 @@
+//! Commands of Redis that are not served here.
+//!
+//! Not here: those that are (kv-values), which this tool does not link because of its Lua.
+
+use super::findings::Topic;
+
+const MODULES: Topic = calls("module_commands", "commands of modules", "do without them, or leave their keys on Redis");
+
+/// Names as INFO commandstats has them; one without a bar stands for its subcommands too.
+const LACKING: [(&str, Topic); 9] = [
+    ("function fcall fcall_ro", calls("function_commands", "commands for functions", "use EVAL and EVALSHA")),
+    (
+        "dump restore restore-asking migrate",
+        calls("dump_commands", "serialized values", "use COPY; between clusters, kvctl backup or kvctl replicate"),
+    ),
+    (
+        "move swapdb",
+        calls("database_commands", "commands over two databases", "keep such keys in one, and RENAME them"),
+    ),
+    (
+        "client|tracking client|caching",
+        calls("tracking", "caching in clients", "turn it off, or drop cached keys on keyspace notifications"),
+    ),
+    ("monitor", calls("monitor", "watching all commands", "use kvctl watch for changes, and kvctl slow")),
+    (
+        "hexpire hexpireat hpexpire hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex",
+        calls("field_expiry", "expiry of single fields", "give such fields keys of their own"),
+    ),
+    (
+        "acl|setuser acl|deluser acl|load acl|save",
+        calls("acl", "changing users by ACL", "use kvctl user and kvctl role"),
+    ),
+    (
+        "hgetdel xdelex xackdel delex msetex digest delifeq",
+        calls("newer_commands", "commands newer than Redis 7.2", "do the same in a transaction or a script"),
+    ),
+    ("vadd vrem vsim vemb vcard vdim vinfo vlinks vrandmember vgetattr vsetattr vismember", MODULES),
+];
+
+const fn calls(id: &'static str, what: &'static str, advice: &'static str) -> Topic {
+    Topic { id, what, unit: "call", advice }
+}
+
+/// None if it is served.
+pub(super) fn topic(name: &str) -> Option<Topic> {
+    let first = name.split('|').next().unwrap_or(name);
+    let found = LACKING.iter().find(|(names, _)| names.split(' ').any(|known| known == name || known == first));
+    found.map(|(_, topic)| *topic).or(name.contains('.').then_some(MODULES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subcommand_is_judged_by_itself_or_by_its_command() {
+        let ids =
+            ["function|load", "client|tracking", "json.get", "client|setname", "get"].map(|name| Some(topic(name)?.id));
+        assert_eq!(ids, [Some("function_commands"), Some("tracking"), Some("module_commands"), None, None]);
+    }
+}

@@ -1,0 +1,324 @@
+"""kvctl with the types of Redis: its commands, the check of another server, and the import from one."""
+
+import json
+import random
+import signal
+import subprocess
+import threading
+import time
+import unittest
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from compare import contents
+from containers import BINARIES, NET, Node, cluster_of, plain, until
+from wire import Address, Connection, Reply, Word, redis_server
+
+HOSTS = [f"{NET}.6{number}" for number in (1, 2, 3)]
+KVCTL = [str(BINARIES / "kvctl"), "--endpoints", ",".join(f"{host}:7001" for host in HOSTS), "--timeout", "60s"]
+AT_ONCE = ("--repl-diskless-sync-delay", "0")
+MIB = 1 << 20
+HOUR_MS = 3_600_000
+Command = Sequence[Word]
+NODES: list[Node] = []
+
+
+def nodes(folder: Path) -> list[Node]:
+    first, others = ["--bootstrap", "--bootstrap-nodes=3"], [f"--join={HOSTS[0]}:7001"]
+    return [plain(h, folder, [*(first if h == HOSTS[0] else others), f"--redis-listen={h}:7201"], {}) for h in HOSTS]
+
+
+def setUpModule() -> None:
+    NODES.extend(unittest.enterModuleContext(cluster_of(nodes)))
+
+
+def ran(*arguments: str, password: str = "") -> subprocess.CompletedProcess[str]:
+    env = {"KV_REDIS_PASSWORD": password}
+    return subprocess.run([*KVCTL, *arguments], env=env, capture_output=True, text=True, timeout=300, check=False)
+
+
+def url(address: Address, who: str = "") -> str:
+    return f"redis://{who}{address[0]}:{address[1]}"
+
+
+def lines(text: str) -> list[Command]:
+    return [line.split() for line in text.strip().splitlines()]
+
+
+def seeds() -> list[Command]:
+    """Every type, small and large; streams whose pending entries were trimmed and deleted."""
+    many = [f"element {number}" for number in range(3000)]
+    scored = [word for number, member in enumerate(many) for word in (str(number / 4), member)]
+    commands: list[Command] = [("RPUSH", "long list", *many), ("SADD", "long set", *many)]
+    commands += [("ZADD", "long zset", *scored, "-inf", "low"), ("HSET", "long hash", *scored)]
+    commands += [("RPUSH", "wide list", *[random.randbytes(400_000) for _ in range(4)])]
+    commands += [("SET", b"\xff binary", b"\xffkv\x01\x02"), ("SET", "full", random.randbytes(MIB))]
+    commands += [("SET", f"key {number}", number, "PX", HOUR_MS + number) for number in range(600)]
+    commands += [("XADD", "log", f"{n}-1", "a", n, *(["b", "x"] if n % 7 == 0 else [])) for n in range(1, 250)]
+    return commands + lines("""
+        SADD numbers 1 2 3
+        PFADD visitors a b c
+        XGROUP CREATE log readers 0
+        XGROUP CREATECONSUMER log readers idle
+        XREADGROUP GROUP readers ann COUNT 8 STREAMS log >
+        XCLAIM log readers bob 0 7-1
+        XACK log readers 6-1
+        XDEL log 5-1
+        XTRIM log MINID 3
+        XGROUP CREATE unused readers $ MKSTREAM
+        XADD emptied 9-9 a b
+        XDEL emptied 9-9
+        XGROUP CREATE events workers $ MKSTREAM
+        SELECT 3
+        HSET other a b
+        EXPIRE other 3600
+        SELECT 0
+    """)
+
+
+def changes(turn: int) -> list[Command]:
+    """Most of them would show if they were lost, doubled or out of order."""
+    return lines(f"""
+        INCR counter
+        INCRBYFLOAT float 0.25
+        APPEND text {turn % 10}
+        SETBIT bits {turn % 999} 1
+        SET brief:{turn} v PX 30
+        SET moved v EX 3600
+        RENAME moved moved:{turn % 5}
+        SET prolonged v NX
+        PEXPIRE prolonged 500
+        MULTI
+        RPUSH queue {turn} {turn}
+        LMOVE queue taken LEFT RIGHT
+        HINCRBY hash f{turn % 50} 1
+        SELECT 5
+        LPUSH late {turn}
+        SELECT 0
+        EXEC
+        SADD set {turn} x{turn}
+        SPOP set
+        ZINCRBY zset 1.5 m{turn % 40}
+        XADD events MAXLEN ~ 150 LIMIT 1000 * turn {turn}
+        XREADGROUP GROUP workers w{turn % 3} COUNT 1 STREAMS events >
+        EVAL redis.call('incr',KEYS[1]) 1 scripted
+        PUBLISH channel {turn}
+    """)
+
+
+def write(source: Address, stop: threading.Event) -> None:
+    """Until it is told to stop, or its writes are paused."""
+    with closing(Connection(source, timeout=2)) as server:
+        for turn in range(10_000):
+            if stop.wait(0.01):
+                return
+            try:
+                server.ask_all(changes(turn))
+            except TimeoutError:
+                return
+
+
+def groups(server: Connection, key: bytes) -> list[object]:
+    """What a stream has beside its entries, but for times."""
+
+    def fields(reply: Reply, *names: str) -> list[Reply]:
+        known = {name.text.decode(): value for name, value in zip(reply.items[::2], reply.items[1::2], strict=True)}
+        return [known[name] for name in names]
+
+    about = server.ask("XINFO", "STREAM", key)
+    found: list[object] = [fields(about, "last-generated-id", "entries-added", "max-deleted-entry-id")]
+    for group in server.ask("XINFO", "GROUPS", key).items:
+        name, *rest = fields(group, "name", "consumers", "last-delivered-id")
+        pending = server.ask("XPENDING", key, name.text, "-", "+", 100_000).items
+        found += [name, rest, [(one.items[0], one.items[1], one.items[3]) for one in pending]]
+    return found
+
+
+class Case(unittest.TestCase):
+    """What the tests share."""
+
+    def connect(self, address: Address, database: int = 0) -> Connection:
+        server = self.enterContext(closing(Connection(address)))
+        self.send(server, [("SELECT", database)])
+        return server
+
+    def send(self, server: Connection, commands: Sequence[Command]) -> None:
+        self.assertEqual([reply for reply in server.ask_all(commands) if reply.kind == "-"], [])
+
+    def source(self, commands: Sequence[Command], *arguments: str) -> Address:
+        address = self.enterContext(redis_server(*AT_ONCE, *arguments))
+        self.send(self.connect(address), commands)
+        return address
+
+    def kvctl(self, code: int, *arguments: str, password: str = "") -> str:
+        done = ran(*arguments, password=password)
+        self.assertEqual(done.returncode, code, done.stdout + done.stderr)
+        return done.stdout + done.stderr
+
+    def document(self, code: int, *arguments: str) -> dict[str, Any]:
+        return dict(json.loads(self.kvctl(code, "-o", "json", *arguments)))
+
+    def assert_same(self, source: Address, database: int) -> None:
+        theirs, ours = self.connect(source, database), self.connect((HOSTS[1], 7201), database)
+        expected, found = contents(theirs), contents(ours)
+        self.assertEqual([key for key, *_ in found], [key for key, *_ in expected])
+        self.assertEqual([one for one, other in zip(found, expected, strict=True) if one != other], [])
+        moments = [("PEXPIRETIME", key) for key, *_ in expected]
+        self.assertEqual(ours.ask_all(moments), theirs.ask_all(moments))
+        for key in (key for key, kind, *_ in expected if kind.text == b"stream"):
+            self.assertEqual(groups(ours, key), groups(theirs, key), key)
+
+
+class Commands(Case):
+    """`kvctl redis`."""
+
+    def test_replies_are_printed_for_people_pipes_and_programs(self) -> None:
+        redis = ("redis", "-n", "9")
+        self.assertEqual(self.kvctl(0, "-o", "table", *redis, "RPUSH", "q", "a", "b c"), "(integer) 2\n")
+        self.assertEqual(self.kvctl(0, "-o", "table", *redis, "LRANGE", "q", "0", "-1"), '1) "a"\n2) "b c"\n')
+        self.assertEqual(self.kvctl(0, *redis, "LRANGE", "q", "0", "-1"), "a\nb c\n")
+        self.kvctl(0, *redis, "HSET", "h", "name", "Ada")
+        self.assertEqual(self.document(0, *redis, "HGETALL", "h")["reply"], {"name": "Ada"})
+        self.assertIsNone(self.document(0, *redis, "GET", "none")["reply"])
+        self.assertEqual(self.document(1, *redis, "INCR", "q")["error"]["reason"], "WRONGTYPE")
+        self.assertIn("unknown command", self.kvctl(2, *redis, "NOSUCH"))
+        self.assertIn("before the command", self.kvctl(2, *redis, "RPUSH", "q", "-o", "json"))
+
+    def test_keys_are_shown_with_type_size_and_expiry(self) -> None:
+        redis = ("redis", "-n", "10")
+        for command in ("ZADD board 2 bob 1.5 ann", "SET name Ada EX 7200"):
+            self.kvctl(0, *redis, *command.split())
+        self.assertRegex(self.kvctl(0, *redis, "keys"), r"board +zset +2 members +-\nname +string +3 B +\dh \d+m\n")
+        self.assertEqual([one["key"] for one in self.document(0, *redis, "keys", "n*")["keys"]], ["name"])
+        self.assertRegex(self.kvctl(0, *redis, "show", "board"), r"MEMBER +SCORE\nann +1.5\nbob +2\n")
+        self.assertNotIn("hex:", self.kvctl(0, "-k", "redis10", "scan"))
+        self.assertIn("not found", self.kvctl(1, *redis, "show", "none"))
+        for command in (["scan"], ["get", "board", "-o", "table"]):
+            self.assertIn("(zset: kvctl redis -n 10 show KEY)", self.kvctl(0, "-k", "redis10", *command))
+
+
+class Check(Case):
+    """`kvctl redis check`."""
+
+    def test_a_server_that_would_work_passes_also_the_second_time(self) -> None:
+        source = self.source(seeds())
+        for _ in range(2):
+            self.assertIn("all would work here", self.kvctl(0, "redis", "check", url(source)))
+
+    def test_each_thing_that_would_not_work_is_named(self) -> None:
+        large = "x" * (MIB + 1)
+        commands: list[Command] = [("SET", "k" * 4097, 1), ("SET", "page", large), ("HSET", "h", "f", large)]
+        commands += [("RPUSH", "l", *range(300), large), ("XADD", "s", "*", "f", large), ("DUMP", "none")]
+        commands += [("FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() return 1 end)")]
+        commands += [("SELECT", 16), ("SET", "far", 1)]
+        source = self.source(commands, "--databases", "20", "--maxmemory-policy", "allkeys-lru")
+        found = {one["id"]: one["count"] for one in self.document(5, "redis", "check", url(source))["findings"]}
+        ones = ["key_size", "string_size", "database", "eviction", "functions", "function_commands", "dump_commands"]
+        self.assertEqual(found, dict.fromkeys(ones, 1) | {"element_size": 3})
+
+    def test_a_password_comes_from_the_url_or_a_variable_and_is_never_printed(self) -> None:
+        source = self.enterContext(redis_server("--requirepass", "open/sesame"))
+        said = self.kvctl(1, "redis", "check", url(source))
+        said += self.kvctl(1, "redis", "check", url(source, ":sesame@"))
+        said += self.kvctl(2, "redis", "check", url(source, ":sesame@") + "/first")
+        said += self.kvctl(0, "redis", "check", url(source, "default:open%2Fsesame@"))
+        said += self.kvctl(0, "redis", "check", url(source), password="open/sesame")
+        self.assertNotIn("sesame", said)
+
+
+class Import(Case):
+    """`kvctl import`."""
+
+    def follow(
+        self, source: Address, meanwhile: Callable[[subprocess.Popen[str]], None], code: int = 0
+    ) -> dict[str, Any]:
+        """Cuts over after `meanwhile`."""
+        command = [*KVCTL, "-o", "json", "import", url(source), "--follow", "--overwrite"]
+        with subprocess.Popen(command, env={}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                meanwhile(process)
+                printed, _ = process.communicate("\n", timeout=300)
+            finally:
+                process.kill()
+        self.assertEqual(process.returncode, code, printed)
+        return dict(json.loads(printed))
+
+    def test_a_cut_over_under_writes_of_all_types_misses_nothing(self) -> None:
+        source, stop = self.source(seeds()), threading.Event()
+        theirs, ours = self.connect(source), self.connect((HOSTS[2], 7201))
+        writer = threading.Thread(target=write, args=(source, stop))
+        writer.start()
+        self.addCleanup(writer.join)
+        self.addCleanup(stop.set)
+
+        def count_on(server: Connection, start: int, turns: int) -> None:
+            until(lambda: self.assertGreater(int(server.ask("GET", "counter").text or 0), start + turns))
+
+        def fall_behind(importer: subprocess.Popen[str]) -> None:
+            """For longer than a key lives that the source keeps prolonging; then the node that it asks dies."""
+            count_on(ours, 0, 200)
+            importer.send_signal(signal.SIGSTOP)
+            count_on(theirs, int(theirs.ask("GET", "counter").text), 100)
+            self.assertEqual(ours.ask("EXISTS", "prolonged").text, b"1")
+            behind = int(theirs.ask("GET", "counter").text)
+            importer.send_signal(signal.SIGCONT)
+            count_on(ours, behind, -90)
+            NODES[0].kill()
+            NODES[0].start()
+            NODES[0].await_probes()
+
+        report = self.follow(source, fall_behind)
+        self.assertGreater(report["changes"], 0)
+        self.assertGreater(report["paused_until_ms"], time.time() * 1000)
+        self.assertEqual([one["database"] for one in report["counts"]], [0, 3, 5])
+        writer.join()
+        until(lambda: self.assertEqual(ours.ask("EXISTS", "prolonged").text, b"0"))
+        self.send(theirs, lines("CLIENT KILL TYPE normal\nCLIENT UNPAUSE"))
+        for database in (0, 3, 5):
+            self.assert_same(source, database)
+        self.assertEqual(ours.ask("PFCOUNT", "visitors").text, b"3")
+
+    def test_a_snapshot_or_a_file_goes_only_into_empty_databases_unless_told(self) -> None:
+        source = self.source(lines("SELECT 7\nRPUSH l a b\nSET s v EX 3600"), "--repl-diskless-sync", "no")
+        self.assertEqual(self.kvctl(0, "import", url(source)), "2 keys brought into database 7\n")
+        self.assertIn("database 7 of this cluster is not empty", self.kvctl(1, "import", url(source)))
+        folder = self.connect(source).ask("CONFIG", "GET", "dir").items[1].text.decode()
+        self.kvctl(0, "import", f"{folder}/dump.rdb", "--typed", "--add")
+        self.assert_same(source, 7)
+        self.kvctl(0, "redis", "-n", "7", "SET", "surplus", "1")
+        self.kvctl(0, "import", f"{folder}/dump.rdb", "--typed", "--overwrite")
+        self.assert_same(source, 7)
+
+    def test_what_cannot_be_brought_is_named_and_the_source_is_not_paused(self) -> None:
+        source = self.source([("SELECT", 8), ("SET", "page", "x" * (MIB + 1)), ("SET", "small", 1)])
+        report = self.document(5, "import", url(source), "--cut-over")
+        self.assertEqual(report["missed"], [{"why": "a string above 1 MiB", "count": 1, "keys": ["page (database 8)"]}])
+        self.send(self.connect(source, 8), [("SET", "written", 1)])
+        report = self.document(5, "import", url(source), "--cut-over", "--overwrite", "--incomplete")
+        self.assertEqual(report["counts"], [{"database": 8, "source": 3, "here": 2}])
+        self.assertIsNotNone(report["paused_until_ms"])
+
+    def test_a_change_that_cannot_be_applied_is_named_and_those_around_it_are(self) -> None:
+        source = self.source(lines("SELECT 11\nSET flushed 1"))
+        theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], 7201), 11)
+
+        def change(_: subprocess.Popen[str]) -> None:
+            until(lambda: self.assertEqual(ours.ask("EXISTS", "flushed").text, b"1"))
+            restore: Command = ("RESTORE", "restored", 0, theirs.ask("DUMP", "flushed").text)
+            many: Command = ("MSET", *range(10_000))
+            self.send(theirs, [("FLUSHDB",), ("INCR", "n"), restore, ("INCR", "n"), many, ("DEL", "restored")])
+
+        report = self.follow(source, change, code=5)
+        self.assertEqual([one["why"] for one in report["missed"]], ["RESTORE: there is no such command here"])
+        self.assertIsNone(report["paused_until_ms"])
+        self.assertEqual([ours.ask("GET", "n").text, ours.ask("DBSIZE").text], [b"2", b"5001"])
+
+    def test_a_server_in_cluster_mode_is_refused_with_advice(self) -> None:
+        source = self.enterContext(redis_server("--cluster-enabled", "yes", "--cluster-port", "7399", host=HOSTS[0]))
+        self.assertIn("--typed --add", self.kvctl(1, "import", url(source)))
+
+
+if __name__ == "__main__":
+    unittest.main()
