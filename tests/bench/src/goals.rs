@@ -2,7 +2,7 @@
 //!
 //! Not here: how figures are measured.
 
-use crate::record::{Record, Sample, Versus, median, most};
+use crate::record::{Record, Sample, Served, Versus, median, most};
 
 /// What a node may use by default.
 const BUDGET_MIB: f64 = 512.0;
@@ -41,6 +41,21 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
         empty(record),
         million(record),
         large(record),
+        beside_grpc(record),
+        ahead(
+            record,
+            "set-256",
+            Served::Single,
+            "Redis clients: SET, 256 clients",
+            "ahead of one Redis that syncs always",
+        ),
+        ahead(
+            record,
+            "set-pipelined",
+            Served::Replicated,
+            "Redis clients: SET in pipelines of 16",
+            "ahead of Redis with two replicas and WAIT 2",
+        ),
     ]
 }
 
@@ -145,12 +160,56 @@ fn large(record: &Record) -> Goal {
     row("10 GiB of data with a budget of 512 MiB", goal, measured)
 }
 
+/// Throughput of our port for Redis clients by that of another, in words too, and whether all commands of both succeeded.
+fn resp_ratio(record: &Record, load: &str, other: Served) -> Option<(f64, String, bool)> {
+    let redis = record.redis.as_ref()?;
+    let both = [Served::Resp, other].map(|served| redis.samples(load, served));
+    if both.iter().any(|samples| samples.is_empty()) {
+        return None;
+    }
+    let [ours, theirs] = both.map(|samples| median(samples.iter().map(|sample| sample.per_second)));
+    let failed: u64 = both.into_iter().flatten().map(|sample| sample.failed).sum();
+    let failures = if failed > 0 { format!(", {failed} failed") } else { String::new() };
+    let ratio = if theirs > 0.0 { ours / theirs } else { 0.0 };
+    Some((ratio, format!("{ratio:.2} x ({ours:.0}/s, {} {theirs:.0}/s{failures})", other.title()), failed == 0))
+}
+
+fn beside_grpc(record: &Record) -> Goal {
+    let of = |load| resp_ratio(record, load, Served::Grpc).map(|(ratio, text, clean)| (text, clean && ratio >= 0.95));
+    let both = of("set-256").zip(of("get-256"));
+    let measured = both.map(|((set, set_met), (get, get_met))| (format!("SET {set}, GET {get}"), set_met && get_met));
+    row("Redis clients: SET and GET, 256 clients", "each at least 95% of the same over gRPC", measured)
+}
+
+fn ahead(record: &Record, load: &str, other: Served, what: &'static str, goal: &'static str) -> Goal {
+    row(what, goal, resp_ratio(record, load, other).map(|(ratio, text, clean)| (text, clean && ratio > 1.0)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn sample(per_second: f64, p99_us: f64) -> Sample {
         Sample { per_second, p99_us, ..Sample::default() }
+    }
+
+    #[test]
+    fn a_goal_of_redis_clients_needs_all_its_figures_and_no_failure() {
+        let mut record = Record::default();
+        let mut met_with = |load: &str, served, per_second, failed| {
+            let load = record.redis.get_or_insert_default().loads.entry(load.to_owned()).or_default();
+            load.insert(served, vec![Sample { per_second, failed, ..Sample::default() }]);
+            let goals = goals(&record).into_iter().filter(|goal| goal.what.starts_with("Redis clients"));
+            goals.map(|goal| goal.met).collect::<Vec<_>>()
+        };
+        met_with("set-256", Served::Resp, 96.0, 0);
+        met_with("get-256", Served::Grpc, 100.0, 0);
+        met_with("set-pipelined", Served::Replicated, 100.0, 0);
+        assert_eq!(met_with("set-256", Served::Grpc, 100.0, 0), [None; 3]);
+        assert_eq!(met_with("get-256", Served::Resp, 94.0, 0), [Some(false), None, None]);
+        assert_eq!(met_with("get-256", Served::Resp, 96.0, 0), [Some(true), None, None]);
+        assert_eq!(met_with("set-256", Served::Single, 90.0, 0), [Some(true), Some(true), None]);
+        assert_eq!(met_with("set-pipelined", Served::Resp, 200.0, 1), [Some(true), Some(true), Some(false)]);
     }
 
     #[test]

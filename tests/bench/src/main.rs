@@ -1,4 +1,4 @@
-//! How fast a local cluster is: beside etcd, beside what the machine could do at most, and against the goals.
+//! How fast a local cluster is: beside etcd and Redis, beside what the machine could do at most, and against the goals.
 //!
 //! Invariants: every process it starts ends with it; both systems get the same load from the same code.
 //!
@@ -8,6 +8,7 @@
 mod run;
 
 mod against;
+mod redis;
 mod versus;
 mod ours;
 mod limits;

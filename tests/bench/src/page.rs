@@ -13,7 +13,8 @@ use anyhow::{Context as _, Result};
 use crate::goals::goals;
 use crate::limits::LIMITS;
 use crate::plot;
-use crate::record::{Limit, Record, Run, Sample, WatchedSystem, median};
+use crate::record::{Limit, Record, Run, Sample, Served, WatchedSystem, median};
+use crate::redis::loads::LOADS;
 use crate::shapes::SHAPES;
 
 const BEGIN: &str = "<!-- figures: written by scripts/bench -->";
@@ -45,6 +46,7 @@ fn figures(record: &Record) -> String {
         splitting_table(record),
         backups_table(record),
         watched_table(record),
+        redis_table(record),
         limit_table(record),
     ];
     let measured: Vec<&str> =
@@ -215,6 +217,40 @@ fn watched_table(record: &Record) -> String {
     text + ".\n"
 }
 
+fn redis_table(record: &Record) -> String {
+    let Some(found) = &record.redis else { return String::new() };
+    let mut text = "### Redis\n\nKeys of 16 B and values of 128 B, a connection for each client. kv is a cluster of three, and clients go to the \
+        node that leads unless the load says otherwise."
+        .to_owned();
+    if !found.version.is_empty() {
+        let _ = write!(
+            text,
+            " Every server of Redis {} has `appendonly yes` and `appendfsync always`. With replicas, each SET or pipeline ends with \
+             `WAIT 2 0`, which is not counted as an operation.",
+            found.version
+        );
+    }
+    text += " Latencies in microseconds, of a whole pipeline where there is one; processor time in microseconds an operation, of all \
+        servers (without the processes that Redis forks to rewrite its log) and of the load generator. Figures are medians of the rounds; \
+        failures are those of all.\n\n\
+        | load | served by | /s | p50 | p99 | servers | client | failed |\n|---|---|--:|--:|--:|--:|--:|--:|\n";
+    for (load, served) in LOADS.iter().flat_map(|load| Served::ALL.map(|served| (load, served))) {
+        let samples = found.samples(load.name, served);
+        if samples.is_empty() {
+            continue;
+        }
+        let of = |figure: fn(&Sample) -> f64| median(samples.iter().map(figure));
+        let mut cells = vec![load.title.to_owned(), served.title().to_owned()];
+        cells.extend(
+            [of(|sample| sample.per_second), of(|sample| sample.p50_us), of(|sample| sample.p99_us)].map(whole),
+        );
+        cells.extend([of(|sample| sample.nodes_us), of(|sample| sample.own_us)].map(tenth));
+        cells.push(samples.iter().map(|sample| sample.failed).sum::<u64>().to_string());
+        line(&mut text, &cells);
+    }
+    text
+}
+
 fn limit_table(record: &Record) -> String {
     let mut text =
         "### What the machine could do at most\n\n| limit | /s | p50 us | p99 us |\n|---|--:|--:|--:|\n".to_owned();
@@ -319,6 +355,19 @@ mod tests {
         record.watched = Some(Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd: Some(system(60.0)) });
         let both = watched_table(&record);
         assert!(both.contains("its watch is told | 5.0 | 6.0 | 5.0 | 60.0 |"), "{both}");
+    }
+
+    #[test]
+    fn redis_has_a_row_for_each_system_that_served_a_load() {
+        let mut record = record();
+        assert!(!figures(&record).contains("### Redis"));
+        let sample =
+            Sample { per_second: 9_000.0, p50_us: 1.0, p99_us: 2.0, nodes_us: 3.0, own_us: 4.0, ..Sample::default() };
+        let served = [(Served::Resp, vec![sample])].into();
+        record.redis.get_or_insert_default().loads.insert("set-1".to_owned(), served);
+        let text = figures(&record);
+        assert!(text.contains("--:|\n| SET, 1 client | kv | 9,000 | 1 | 2 | 3.0 | 4.0 | 0 |\n\n"), "{text}");
+        assert!(text.contains("### Redis") && !text.contains("appendfsync"), "{text}");
     }
 
     #[test]

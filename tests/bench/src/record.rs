@@ -29,6 +29,7 @@ pub(crate) struct Record {
     pub(crate) splitting: Option<Splitting>,
     pub(crate) backups: Option<Backups>,
     pub(crate) watched: Option<Watched>,
+    pub(crate) redis: Option<Redis>,
     pub(crate) idle: Option<Idle>,
     pub(crate) memory: Option<Memory>,
     pub(crate) large: Option<Large>,
@@ -181,6 +182,30 @@ pub(crate) struct WatchedSystem {
     pub(crate) node_mib: f64,
 }
 
+/// The port for Redis clients, and what it is compared with.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Redis {
+    /// Of redis-server; empty if it was left out.
+    pub(crate) version: String,
+    /// By the load's name: one sample a round.
+    pub(crate) loads: BTreeMap<String, BTreeMap<Served, Vec<Sample>>>,
+}
+
+/// Who serves a load of [`Redis`], and how.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Served {
+    /// Our cluster, through its port for Redis clients.
+    Resp,
+    /// The same cluster, to our own client.
+    Grpc,
+    /// One redis-server.
+    Single,
+    /// One with two replicas that every write waits for.
+    Replicated,
+}
+
 /// Many shards with nothing to do; figures are by node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -237,6 +262,7 @@ impl Record {
         self.splitting = measured.splitting.or(self.splitting.take());
         self.backups = measured.backups.or(self.backups.take());
         self.watched = measured.watched.or(self.watched.take());
+        self.redis = measured.redis.or(self.redis.take());
         self.idle = measured.idle.or(self.idle.take());
         self.memory = measured.memory.or(self.memory.take());
         self.large = measured.large.or(self.large.take());
@@ -257,6 +283,38 @@ impl Record {
             fs::create_dir_all(folder)?;
         }
         fs::write(file, serde_json::to_string_pretty(self)? + "\n").with_context(|| format!("{}", file.display()))
+    }
+}
+
+impl Redis {
+    /// Empty if it was not measured.
+    pub(crate) fn samples(&self, load: &str, served: Served) -> &[Sample] {
+        self.loads.get(load).and_then(|load| load.get(&served)).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Served {
+    /// In the order they are shown.
+    pub(crate) const ALL: [Self; 4] = [Self::Resp, Self::Grpc, Self::Single, Self::Replicated];
+
+    /// In a line of progress.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Resp => "kv",
+            Self::Grpc => "kv grpc",
+            Self::Single => "redis",
+            Self::Replicated => "redis+2",
+        }
+    }
+
+    /// As people read it.
+    pub(crate) fn title(self) -> &'static str {
+        match self {
+            Self::Resp => "kv",
+            Self::Grpc => "kv over gRPC",
+            Self::Single => "one Redis",
+            Self::Replicated => "Redis with two replicas",
+        }
     }
 }
 
@@ -326,6 +384,18 @@ mod tests {
         }
         let stand: Vec<_> = kept.runs.iter().map(|run| (run.machine.commit.as_str(), run.parts.join(" "))).collect();
         assert_eq!(stand, [("a", "put-1".to_owned()), ("c", "idle large".to_owned())]);
+    }
+
+    #[test]
+    fn the_figures_that_are_kept_load_and_take_those_of_redis() {
+        let mut kept =
+            Record::load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/bench/latest.json")).unwrap();
+        let loads = [("set-1".to_owned(), [(Served::Single, vec![Sample::default()])].into())].into();
+        kept.update(Record { redis: Some(Redis { version: "7.0.15".to_owned(), loads }), ..Record::default() });
+        kept.update(Record::default());
+        let read: Record = serde_json::from_str(&serde_json::to_string(&kept).unwrap()).unwrap();
+        assert!(!read.shapes.is_empty());
+        assert_eq!(read.redis.unwrap().samples("set-1", Served::Single).len(), 1);
     }
 
     #[test]

@@ -23,6 +23,8 @@ use crate::machine::Machine;
 use crate::ours::{Guard, Ours};
 use crate::page;
 use crate::record::{Record, Run};
+use crate::redis;
+use crate::redis::servers::Program;
 use crate::shapes::{SHAPES, Shape};
 use crate::splitting;
 use crate::table;
@@ -32,7 +34,7 @@ use crate::watched;
 use crate::watched::Extent;
 
 /// What can be selected beside the shapes, and what it is.
-const PARTS: [(&str, &str); 10] = [
+const PARTS: [(&str, &str); 11] = [
     (LIMITS, "what the machine could do at most"),
     (FAILOVER, "the leader is killed under load, 20 times"),
     (TRANSACTIONS, "transactions over one shard and several, few accounts that all want, snapshots"),
@@ -40,6 +42,7 @@ const PARTS: [(&str, &str); 10] = [
     (BACKUPS, "backups and an archive beside puts, and a restore"),
     (SPLITS, "a shard that is cut in two a hundred times under load"),
     (WATCHES, "10,000 watches, some of which nobody reads, while keys are written"),
+    (REDIS, "the port for Redis clients beside gRPC, one Redis that syncs always, and one with two replicas"),
     (IDLE, "1,000 idle shards on each of three nodes"),
     (MEMORY, "nodes without data, then with a million keys"),
     (LARGE, "10 GiB of data; only with --all or by name: it takes long and 50 GiB of disk"),
@@ -51,6 +54,7 @@ const EXPIRY: &str = "expiry";
 const SPLITS: &str = "splits";
 const BACKUPS: &str = "backups";
 const WATCHES: &str = "watches";
+const REDIS: &str = "redis";
 const IDLE: &str = "idle";
 const MEMORY: &str = "memory";
 const LARGE: &str = "large";
@@ -89,6 +93,9 @@ pub(crate) struct Arguments {
     /// Where etcd's client sends puts and linearizable gets
     #[arg(long, default_value = "members")]
     etcd_connections: Spread,
+    /// The server of Redis to compare with; "none" leaves it out
+    #[arg(long, value_name = "BINARY", default_value = "redis-server")]
+    redis: String,
     /// A line of every node's configuration file, as in 'data_cache = "64MiB"'
     #[arg(long = "set")]
     lines: Vec<String>,
@@ -151,11 +158,13 @@ async fn measure(arguments: &Arguments) -> Result<()> {
     let mut record = Record::default();
     if !arguments.render {
         let shapes = arguments.shapes()?;
+        // Before anything is measured, which would be lost if it is missing.
+        let redis = arguments.find_redis().await?;
         let others = PARTS.into_iter().map(|(name, _)| name).filter(|name| arguments.measures(name));
         let parts = shapes.iter().map(|shape| shape.name).chain(others).map(str::to_owned).collect();
         record.runs.push(Run { machine: Machine::look(), parts });
         versus(arguments, &shapes, &mut record).await?;
-        alone(arguments, &mut record).await?;
+        alone(arguments, redis.as_ref(), &mut record).await?;
         println!("\n{}", table::text(&goals(&record)));
     }
     arguments.publish.as_ref().map_or(Ok(()), |docs| publish(arguments, record, docs))
@@ -183,7 +192,7 @@ fn publish(arguments: &Arguments, measured: Record, docs: &Path) -> Result<()> {
 }
 
 /// The parts that need a cluster of their own.
-async fn alone(arguments: &Arguments, record: &mut Record) -> Result<()> {
+async fn alone(arguments: &Arguments, program: Option<&Program>, record: &mut Record) -> Result<()> {
     let lines = &arguments.lines;
     if arguments.measures(FAILOVER) {
         eprintln!("{FAILOVER}");
@@ -210,6 +219,10 @@ async fn alone(arguments: &Arguments, record: &mut Record) -> Result<()> {
         let etcd = arguments.start_etcd().await?;
         note_etcd(record, etcd.as_ref()).await?;
         record.watched = Some(watched::measure(lines, arguments.watches(), etcd.as_ref()).await?);
+    }
+    if arguments.measures(REDIS) {
+        eprintln!("{REDIS}");
+        record.redis = Some(redis::measure(lines, arguments.rounds(), program).await?);
     }
     if arguments.measures(IDLE) {
         eprintln!("{IDLE}");
@@ -306,6 +319,13 @@ impl Arguments {
         let kv = Ours::start(settings, Guard::Open).await?;
         let etcd = self.start_etcd().await?.map(|etcd| (etcd, self.etcd_connections));
         Ok(Systems { kv, etcd })
+    }
+
+    async fn find_redis(&self) -> Result<Option<Program>> {
+        if !self.measures(REDIS) || self.redis == "none" {
+            return Ok(None);
+        }
+        Program::find(&self.redis).await.map(Some)
     }
 
     async fn start_etcd(&self) -> Result<Option<Etcd>> {

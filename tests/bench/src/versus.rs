@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_load::{Plan, Target};
+use kv_load::{Plan, Report, Target};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_tests::node::NodeProcess;
 
@@ -18,7 +18,7 @@ use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
 /// Keys written at once while loading: etcd takes at most 128 in one transaction.
 const LOAD_BATCH: u64 = 100;
 /// Between two measurements, so that what one system still has to write is not the other's cost.
-const SETTLE: Duration = Duration::from_millis(500);
+pub(crate) const SETTLE: Duration = Duration::from_millis(500);
 /// How long and how often.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rounds {
@@ -95,13 +95,18 @@ pub(crate) async fn measure_kv(name: &str, ours: &Ours, shape: &Shape, plan: Pla
 async fn measure<T: Target>(system: &str, shape: &Shape, plan: Plan, targets: &[T], pids: &[u32]) -> Result<Sample> {
     tokio::time::sleep(SETTLE).await;
     let report = kv_load::run(plan, targets, pids, |_, _| ()).await?;
+    Ok(told(system, shape.name, &report))
+}
+
+/// What is kept of a report, after it was printed.
+pub(crate) fn told(system: &str, load: &str, report: &Report) -> Sample {
     if let Some(failure) = report.all().failure {
-        eprintln!("  {system} {}: {} failed, the first: {failure}", shape.name, report.all().failed);
+        eprintln!("  {system} {load}: {} failed, the first: {failure}", report.all().failed);
     }
-    let sample = Sample::from(&report);
+    let sample = Sample::from(report);
     eprintln!(
-        "  {:<16} {system:<5} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us  nodes {:>6.1} us  client {:>5.1} us",
-        shape.name, sample.keys_per_second, sample.p50_us, sample.p99_us, sample.nodes_us, sample.own_us
+        "  {load:<16} {system:<7} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us  nodes {:>6.1} us  client {:>5.1} us",
+        sample.keys_per_second, sample.p50_us, sample.p99_us, sample.nodes_us, sample.own_us
     );
-    Ok(sample)
+    sample
 }

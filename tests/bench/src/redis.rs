@@ -1,0 +1,157 @@
+//! The port for Redis clients beside gRPC on the same cluster and beside Redis itself, in short rounds that alternate.
+//!
+//! Invariants: every server of RESP gets the same keys and values from the same code.
+//!
+//! Not here: whether the answers are those of Redis (`tests/redis`), what the figures say (goals).
+
+pub(crate) mod servers;
+mod generator;
+mod connection;
+pub(crate) mod loads;
+
+use anyhow::{Context as _, Result};
+use kv_tests::ports::free_port;
+use kv_tests::settings::Settings;
+
+use self::connection::Connection;
+use self::generator::Aim;
+use self::loads::{Command, LIST, LOADS, Load};
+use self::servers::{Program, Servers};
+use crate::footprint::pids;
+use crate::ours::{Guard, Ours};
+use crate::record::{Redis, Sample, Served};
+use crate::shapes::{Keyspace, SHAPES, Shape};
+use crate::versus::{self, Rounds, SETTLE};
+
+/// Database 0.
+const KEYSPACE: &str = "redis0";
+/// So that there are as many copies as our cluster has.
+const REPLICAS: usize = 2;
+
+/// All that is measured; without a program of Redis only our cluster.
+struct Systems<'o> {
+    ours: &'o Ours,
+    /// Where each node serves RESP, by its number.
+    doors: Vec<String>,
+    single: Option<Servers>,
+    replicated: Option<Servers>,
+}
+
+/// One run; all systems are there all the time and are asked in turns.
+pub(crate) async fn measure(lines: &[String], rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
+    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
+    let mut ours = Ours::start(settings, Guard::Open).await?;
+    let found = compare(&mut ours, rounds, program).await;
+    ours.cluster.discard().await?;
+    found
+}
+
+async fn compare(ours: &mut Ours, rounds: Rounds, program: Option<&Program>) -> Result<Redis> {
+    let doors = open_doors(ours).await?;
+    let mut systems = Systems { ours, doors, single: None, replicated: None };
+    let mut found = Redis::default();
+    if let Some(program) = program {
+        found.version.clone_from(&program.version);
+        systems.single = Some(Servers::start(program, 0).await?);
+        systems.replicated = Some(Servers::start(program, REPLICAS).await?);
+    }
+    systems.fill(rounds).await.context("loading the keys")?;
+    for round in 0..rounds.count {
+        eprintln!("round {} of {}", round + 1, rounds.count);
+        for load in &LOADS {
+            systems.round(load, rounds, round, &mut found).await?;
+        }
+    }
+    for servers in [systems.single, systems.replicated].into_iter().flatten() {
+        servers.stop().await?;
+    }
+    Ok(found)
+}
+
+/// Each node needs a port of its own, so the line cannot be among those that all begin with.
+async fn open_doors(ours: &mut Ours) -> Result<Vec<String>> {
+    let mut doors = Vec::new();
+    for node in ours.cluster.nodes() {
+        let address = format!("127.0.0.1:{}", free_port()?);
+        node.add_line(format!("redis_listen = {address:?}"))?;
+        doors.push(address);
+    }
+    ours.cluster.kill_all().await?;
+    ours.cluster.start_all().await?;
+    Ok(doors)
+}
+
+fn grpc_shape(load: &Load) -> Option<Shape> {
+    SHAPES.into_iter().find(|shape| Some(shape.name) == load.grpc)
+}
+
+impl Systems<'_> {
+    /// Writes all keys wherever they are read or replaced.
+    async fn fill(&self, rounds: Rounds) -> Result<()> {
+        let shape = LOADS.iter().find_map(grpc_shape).context("some load is compared with gRPC")?;
+        versus::load(self.ours, Keyspace::Default, &shape.plan(rounds.warm_up, rounds.duration, 0)).await?;
+        // The first command makes the keyspace, which has no leader to ask for before.
+        Connection::open(self.doors.first().context("there are nodes")?).await?.ask(&["SET", LIST, ""]).await?;
+        self.ours.cluster.ready().await?;
+        generator::fill(&self.leader().await?, 0).await?;
+        for servers in self.single.iter().chain(&self.replicated) {
+            generator::fill(servers.address(), servers.replicas()).await?;
+        }
+        Ok(())
+    }
+
+    /// The door of the node that leads database 0 now.
+    async fn leader(&self) -> Result<String> {
+        let mut admin = self.ours.cluster.admin().await?;
+        let shard = *admin.shard_ids(KEYSPACE).await?.first().context("database 0 has no shard")?;
+        let node = usize::try_from(admin.leader(shard).await?)?;
+        self.doors.get(node.saturating_sub(1)).cloned().context("the leader is none of our nodes")
+    }
+
+    /// Runs one round of a load on each system that takes it; every other round goes through them backwards.
+    async fn round(&self, load: &Load, rounds: Rounds, round: u64, found: &mut Redis) -> Result<()> {
+        let mut order = Served::ALL;
+        if round % 2 == 1 {
+            order.reverse();
+        }
+        for served in order {
+            let sample = self.sample(served, load, rounds, round).await;
+            if let Some(sample) = sample.with_context(|| format!("{} on {}", load.name, served.title()))? {
+                found.loads.entry(load.name.to_owned()).or_default().entry(served).or_default().push(sample);
+            }
+        }
+        Ok(())
+    }
+
+    /// None if this system is not there, or the load is not for it.
+    async fn sample(&self, served: Served, load: &Load, rounds: Rounds, round: u64) -> Result<Option<Sample>> {
+        if let (Served::Grpc, Some(shape)) = (served, grpc_shape(load)) {
+            let plan = shape.plan(rounds.warm_up, rounds.duration, round);
+            return versus::measure_kv(served.name(), self.ours, &shape, plan).await.map(Some);
+        }
+        let Some(aim) = self.aim(served, load).await? else { return Ok(None) };
+        if load.command == Command::Push {
+            // Every round begins with an empty list.
+            Connection::open(aim.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
+        }
+        tokio::time::sleep(SETTLE).await;
+        let report = generator::run(load, &aim, rounds, round).await?;
+        Ok(Some(versus::told(served.name(), load.name, &report)))
+    }
+
+    async fn aim(&self, served: Served, load: &Load) -> Result<Option<Aim>> {
+        let ours = |addresses| Aim { addresses, pids: pids(&self.ours.cluster), replicas: 0 };
+        let theirs = |servers: &Servers| Aim {
+            addresses: vec![servers.address().to_owned()],
+            pids: servers.pids(),
+            replicas: servers.replicas(),
+        };
+        Ok(match served {
+            Served::Resp if load.spread => Some(ours(self.doors.clone())),
+            Served::Resp => Some(ours(vec![self.leader().await?])),
+            Served::Single if !load.spread => self.single.as_ref().map(theirs),
+            Served::Replicated if !load.spread && load.command == Command::Set => self.replicated.as_ref().map(theirs),
+            Served::Grpc | Served::Single | Served::Replicated => None,
+        })
+    }
+}

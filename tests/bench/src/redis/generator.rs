@@ -1,0 +1,233 @@
+//! Sends a load to servers of RESP and times it. It shares the processors with them, so a pipeline costs it one write, as a rule
+//! one read, one look at the clock, and neither a timer nor an allocation.
+//!
+//! Invariants:
+//! - a client sends its next pipeline when the last one is answered; each command took as long as its whole pipeline;
+//! - throughput and latencies count as in kv-load; a failure counts during the warm-up too.
+//!
+//! Not here: what a reply must be (connection).
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use kv_load::process::usage;
+use kv_load::{Cost, Kind, Report, Stats};
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use super::connection::{Connection, Expected, PATIENCE};
+use super::loads::{Command, LIST, Load};
+use crate::shapes::{KEY_BYTES, KEYS, VALUE_BYTES};
+use crate::versus::Rounds;
+
+/// Random bytes that values are slices of; as many as kv-load has, so that they compress no better than those over gRPC.
+const POOL_BYTES: usize = 1 << 20;
+/// Keys written at once while loading.
+const FILL_PIPELINE: u64 = 500;
+const _: () = assert!(KEYS.is_multiple_of(FILL_PIPELINE));
+
+/// Whom a load is sent to.
+#[derive(Debug)]
+pub(super) struct Aim {
+    /// The clients take them in turn.
+    pub(super) addresses: Vec<String>,
+    /// Whose processor time counts.
+    pub(super) pids: Vec<u32>,
+    /// Unless it is 0, each pipeline ends with a `WAIT` for so many.
+    pub(super) replicas: usize,
+}
+
+/// What the clients share while they run.
+struct Shared {
+    load: Load,
+    measured_from: Instant,
+    end: Instant,
+    /// Of all clients: histograms of their own would not fit into the processor's caches together.
+    stats: Mutex<Stats>,
+}
+
+struct Client {
+    connection: Connection,
+    pool: Arc<[u8]>,
+    random: SmallRng,
+    /// What `WAIT` is told and must answer.
+    wait: Option<(String, i64)>,
+}
+
+/// Writes every key once, and waits for so many replicas to have it.
+pub(super) async fn fill(address: &str, replicas: usize) -> Result<()> {
+    let mut client = Client::open(address, replicas, pool(0), 0).await?;
+    for pipeline in 0..KEYS / FILL_PIPELINE {
+        (0..FILL_PIPELINE).for_each(|at| client.push(Command::Set, pipeline * FILL_PIPELINE + at));
+        let answered = timeout(PATIENCE, client.exchange(Command::Set, FILL_PIPELINE)).await;
+        if let Some((_, failure)) = answered.with_context(|| format!("{address} does not answer"))?? {
+            return Err(anyhow!("{address} answers {failure}"));
+        }
+    }
+    Ok(())
+}
+
+/// One round of a load; rounds draw different keys. Fails if a connection does.
+pub(super) async fn run(load: &Load, aim: &Aim, rounds: Rounds, round: u64) -> Result<Report> {
+    let seed = 1_000_000 * round;
+    let (pool, mut clients) = (pool(seed), Vec::new());
+    for (seed, address) in (seed..).zip(aim.addresses.iter().cycle().take(load.clients)) {
+        clients.push(Client::open(address, aim.replicas, Arc::clone(&pool), seed).await?);
+    }
+    let measured_from = Instant::now() + rounds.warm_up;
+    let end = measured_from + rounds.duration;
+    let shared = Arc::new(Shared { load: *load, measured_from, end, stats: Mutex::default() });
+    let mut tasks: JoinSet<_> = clients.into_iter().map(|client| client.run(Arc::clone(&shared))).collect();
+    let cost = cost(&shared, &aim.pids).await?;
+    while let Some(ended) = timeout_at(end + PATIENCE, tasks.join_next()).await.context("a client has no answer")? {
+        ended??;
+    }
+    let kind = if load.command == Command::Get { Kind::Get } else { Kind::Put };
+    let results = [(kind, std::mem::take(&mut *shared.stats()))].into();
+    Ok(Report { seconds: rounds.duration.as_secs_f64(), results, cost, unsent: 0, keys: KEYS })
+}
+
+/// Follows the measured time to its end.
+async fn cost(shared: &Shared, pids: &[u32]) -> Result<Cost> {
+    sleep_until(shared.measured_from).await;
+    let (own_before, servers_before) = spent(pids)?;
+    sleep_until(shared.end).await;
+    let (own, servers) = spent(pids)?;
+    let nodes = Some(servers.saturating_sub(servers_before));
+    Ok(Cost { own: own.saturating_sub(own_before), nodes, resident: Vec::new() })
+}
+
+/// Processor time of this process, and of the others together.
+fn spent(pids: &[u32]) -> Result<(Duration, Duration)> {
+    let servers = pids.iter().map(|pid| Ok(usage(&pid.to_string())?.processor)).sum::<Result<_>>()?;
+    Ok((usage("self")?.processor, servers))
+}
+
+fn pool(seed: u64) -> Arc<[u8]> {
+    let mut random = SmallRng::seed_from_u64(seed);
+    (0..POOL_BYTES + VALUE_BYTES).map(|_| random.random_range(b' '..=b'~')).collect()
+}
+
+/// As [`kv_load::key`], on the stack.
+fn key(mut number: u64) -> [u8; KEY_BYTES] {
+    let mut key = [b'k'; KEY_BYTES];
+    for place in key.iter_mut().skip(1).rev() {
+        *place = b'0' + u8::try_from(number % 10).unwrap_or(0);
+        number /= 10;
+    }
+    key
+}
+
+impl Client {
+    async fn open(address: &str, replicas: usize, pool: Arc<[u8]>, seed: u64) -> Result<Self> {
+        let wait = Some((replicas.to_string(), i64::try_from(replicas)?)).filter(|_| replicas > 0);
+        Ok(Self { connection: Connection::open(address).await?, pool, random: SmallRng::seed_from_u64(seed), wait })
+    }
+
+    async fn run(mut self, shared: Arc<Shared>) -> Result<()> {
+        let Load { command, pipeline, .. } = shared.load;
+        let mut sent = Instant::now();
+        while sent < shared.end {
+            for _ in 0..pipeline {
+                let number = self.random.random_range(0..KEYS);
+                self.push(command, number);
+            }
+            let failed = self.exchange(command, pipeline).await?;
+            let now = Instant::now();
+            shared.record(failed, sent, now);
+            sent = now;
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, command: Command, number: u64) {
+        let at = self.random.random_range(0..POOL_BYTES);
+        let value = self.pool.get(at..at + VALUE_BYTES).unwrap_or_default();
+        match command {
+            Command::Set => self.connection.push(&[b"SET", &key(number), value]),
+            Command::Get => self.connection.push(&[b"GET", &key(number)]),
+            Command::Push => self.connection.push(&[b"LPUSH", LIST.as_bytes(), value]),
+        }
+    }
+
+    /// Sends the `count` commands that were pushed; how many of them failed and why the first, if any did.
+    async fn exchange(&mut self, command: Command, count: u64) -> Result<Option<(u64, String)>> {
+        if let Some((replicas, _)) = &self.wait {
+            self.connection.push(&[b"WAIT", replicas.as_bytes(), b"0"]);
+        }
+        self.connection.send().await?;
+        let expected = match command {
+            Command::Set => Expected::Ok,
+            Command::Get => Expected::Value,
+            Command::Push => Expected::AtLeast(1),
+        };
+        let mut failed = None;
+        for _ in 0..count {
+            if let Err(failure) = self.connection.verdict(expected).await? {
+                failed.get_or_insert((0, failure)).0 += 1;
+            }
+        }
+        if let Some((_, replicas)) = self.wait
+            && let Err(failure) = self.connection.verdict(Expected::AtLeast(replicas)).await?
+        {
+            failed.get_or_insert((0, failure)).0 = count;
+        }
+        Ok(failed)
+    }
+}
+
+impl Shared {
+    fn stats(&self) -> MutexGuard<'_, Stats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds one pipeline.
+    fn record(&self, failed: Option<(u64, String)>, sent: Instant, now: Instant) {
+        let (mut stats, mut done) = (self.stats(), self.load.pipeline);
+        if let Some((count, failure)) = failed {
+            done -= count;
+            stats.failed += count;
+            stats.failure.get_or_insert(failure);
+        }
+        if sent < self.measured_from || done == 0 {
+            return;
+        }
+        let micros = u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX);
+        stats.latency.saturating_record_n(micros.max(1), done);
+        if now <= self.end {
+            stats.done += done;
+            stats.keys += done;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redis::loads::LOADS;
+
+    #[test]
+    fn the_keys_are_those_that_go_over_grpc() {
+        for number in [0, 42, KEYS - 1] {
+            assert_eq!(key(number).as_slice(), &*kv_load::key(number, KEY_BYTES));
+        }
+    }
+
+    #[test]
+    fn failures_count_at_any_time_and_successes_in_the_measured_time() {
+        let began = Instant::now();
+        let at = |seconds| began + Duration::from_secs(seconds);
+        let load = Load { pipeline: 16, ..LOADS[0] };
+        let shared = Shared { load, measured_from: at(1), end: at(5), stats: Mutex::default() };
+        shared.record(Some((1, "first".to_owned())), at(0), at(1));
+        shared.record(Some((6, "second".to_owned())), at(1), at(2));
+        shared.record(None, at(2), at(3));
+        shared.record(None, at(3), at(6));
+        let stats = shared.stats();
+        assert_eq!((stats.done, stats.failed, stats.latency.len()), (26, 7, 42));
+        assert_eq!(stats.failure.as_deref(), Some("first"));
+    }
+}

@@ -1,0 +1,50 @@
+//! The loads that servers of RESP are compared by.
+//!
+//! Not here: how they are sent (generator).
+
+/// The one key that all push to.
+pub(super) const LIST: &str = "list000000000000";
+
+/// What is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Command {
+    /// `SET` of any key.
+    Set,
+    /// `GET` of any key.
+    Get,
+    /// `LPUSH` to [`LIST`].
+    Push,
+}
+
+/// A load on a server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Load {
+    /// As it is kept.
+    pub(crate) name: &'static str,
+    /// As people read it.
+    pub(crate) title: &'static str,
+    pub(super) command: Command,
+    /// Each has a connection of its own.
+    pub(super) clients: usize,
+    /// Commands that a client sends at once.
+    pub(super) pipeline: u64,
+    /// Whether the clients go to all our nodes instead of the leader.
+    pub(super) spread: bool,
+    /// The shape that does the same over gRPC.
+    pub(super) grpc: Option<&'static str>,
+}
+
+const fn load(name: &'static str, title: &'static str, command: Command, clients: usize) -> Load {
+    Load { name, title, command, clients, pipeline: 1, spread: false, grpc: None }
+}
+
+/// All of them, in the order they run and are shown.
+pub(crate) const LOADS: [Load; 7] = [
+    Load { grpc: Some("put-256"), ..load("set-256", "SET, 256 clients", Command::Set, 256) },
+    Load { grpc: Some("get-256"), ..load("get-256", "GET, 256 clients", Command::Get, 256) },
+    Load { spread: true, ..load("set-256-spread", "SET, 256 clients on all three nodes", Command::Set, 256) },
+    Load { pipeline: 16, ..load("set-pipelined", "SET, 64 clients, pipelines of 16", Command::Set, 64) },
+    Load { pipeline: 16, ..load("get-pipelined", "GET, 64 clients, pipelines of 16", Command::Get, 64) },
+    load("lpush-256", "LPUSH to one key, 256 clients", Command::Push, 256),
+    load("set-1", "SET, 1 client", Command::Set, 1),
+];

@@ -1,0 +1,118 @@
+//! A redis-server on loopback and its replicas, each with a folder of its own and a log that is synced before every answer.
+//!
+//! Invariants: the processes and their data end with the value.
+//!
+//! Not here: the load on them (generator).
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_resp::Reply;
+use kv_tests::ports::free_port;
+use kv_tests::wait;
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+use super::connection::{Connection, PATIENCE};
+use super::loads::LIST;
+
+const HOST: &str = "127.0.0.1";
+/// No snapshots beside the log, and a replica gets its first copy at once; all else is as Redis comes.
+const SETTINGS: [[&str; 2]; 5] = [
+    ["--bind", HOST],
+    ["--appendonly", "yes"],
+    ["--appendfsync", "always"],
+    ["--save", ""],
+    ["--repl-diskless-sync-delay", "0"],
+];
+
+/// A redis-server that can be run.
+#[derive(Debug)]
+pub(crate) struct Program {
+    binary: PathBuf,
+    pub(super) version: String,
+}
+
+/// One that takes writes, and its replicas.
+#[derive(Debug)]
+pub(super) struct Servers {
+    children: Vec<Child>,
+    address: String,
+    folder: TempDir,
+}
+
+impl Program {
+    /// Asks it for its version.
+    pub(crate) async fn find(binary: &str) -> Result<Self> {
+        let advice = "install Redis, name its server with --redis BINARY, or leave it out with --redis none";
+        let output = Command::new(binary).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output().await;
+        let output = output.with_context(|| format!("{binary} cannot be run: {advice}"))?;
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let version = said.split_whitespace().find_map(|word| word.strip_prefix("v="));
+        let version = version.with_context(|| format!("{binary} tells no version but {:?}: {advice}", said.trim()))?;
+        Ok(Self { binary: binary.into(), version: version.to_owned() })
+    }
+
+    fn spawn(&self, folder: &Path, port: u16, replica_of: Option<u16>) -> Result<Child> {
+        fs::create_dir(folder)?;
+        let log = File::create(folder.join("log"))?;
+        let mut command = Command::new(&self.binary);
+        command.args(["--port", &port.to_string()]).arg("--dir").arg(folder).args(SETTINGS.as_flattened());
+        if let Some(first) = replica_of {
+            command.args(["--replicaof", HOST, &first.to_string()]);
+        }
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
+        command.spawn().with_context(|| format!("starting {}", self.binary.display()))
+    }
+}
+
+impl Servers {
+    /// Starts them and waits until a write reaches all.
+    pub(super) async fn start(program: &Program, replicas: usize) -> Result<Self> {
+        let folder = tempfile::Builder::new().prefix("kv-bench-redis-").tempdir()?;
+        let port = free_port()?;
+        let mut children = vec![program.spawn(&folder.path().join("0"), port, None)?];
+        for number in 1..=replicas {
+            children.push(program.spawn(&folder.path().join(number.to_string()), free_port()?, Some(port))?);
+        }
+        let servers = Self { children, address: format!("{HOST}:{port}"), folder };
+        let ready = wait::until("Redis to serve", PATIENCE, || servers.serves()).await;
+        ready.with_context(|| format!("the log of Redis:\n{}", servers.log()))?;
+        Ok(servers)
+    }
+
+    async fn serves(&self) -> Result<()> {
+        let mut connection = Connection::open(&self.address).await?;
+        connection.ask(&["SET", LIST, ""]).await?;
+        let reached = connection.ask(&["WAIT", &self.replicas().to_string(), "1000"]).await?;
+        ensure!(reached == Reply::from(self.replicas()), "a write reached {reached:?} replicas");
+        Ok(())
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.folder.path().join("0/log")).unwrap_or_default()
+    }
+
+    /// HOST:PORT of the one that takes writes.
+    pub(super) fn address(&self) -> &str {
+        &self.address
+    }
+
+    pub(super) fn replicas(&self) -> usize {
+        self.children.len() - 1
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        self.children.iter().filter_map(Child::id).collect()
+    }
+
+    /// Waits for their end, so that none writes to the folder while it is removed.
+    pub(super) async fn stop(mut self) -> Result<()> {
+        for child in &mut self.children {
+            child.kill().await?;
+        }
+        Ok(())
+    }
+}
