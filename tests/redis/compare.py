@@ -99,7 +99,7 @@ def sequence(table: Table, chance: random.Random) -> list[Command]:
 
 def contents(server: Connection) -> list[tuple[bytes, Reply, Reply, bool]]:
     """Each key with its type, its value, and whether it expires."""
-    keys = sorted(key.text for key in server.ask("KEYS", "*").items)
+    keys = sorted(one.text for one in server.ask("KEYS", "*").items)
     kinds = server.ask_all([("TYPE", key) for key in keys])
     reads = {b"string": "GET", b"list": "LRANGE 0 -1", b"hash": "HGETALL", b"set": "SMEMBERS"}
     reads |= {b"zset": "ZRANGE 0 -1 WITHSCORES", b"stream": "XRANGE - +"}

@@ -32,6 +32,9 @@ pub trait Node: Send + Sync {
     /// The lane for jobs whose first key has this slot.
     fn lane(&self, database: u32, slot: Slot) -> Lane;
 
+    /// A lane for jobs of any shards, in which they commit together; None if a database has too many for that.
+    fn lane_across(&self, database: u32) -> Option<Lane>;
+
     /// Has a job evaluated and committed, once. It may touch any keys of its database, whatever its lane.
     fn submit(&self, lane: Lane, job: Job) -> Pending;
 

@@ -11,6 +11,9 @@ const OPEN_MAX: usize = 1024;
 /// Their bytes; one that is larger goes when no other is open.
 const OPEN_BYTES_MAX: usize = 4 << 20;
 
+/// A pipeline that has gone from lane to lane so often goes on in the lane for all shards: one transaction costs less than a commit each.
+const SWITCHES_MAX: usize = 3;
+
 /// What a command must wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn {
@@ -39,12 +42,24 @@ pub(crate) struct Order {
     /// The lane of the jobs among them, and how many those are.
     jobs: Option<(Lane, usize)>,
     is_alone: bool,
+    /// The lane of the last job since the client last waited for all replies, and how often that has changed.
+    switches: Option<(Lane, usize)>,
 }
 
 impl Order {
     /// That of the unanswered jobs.
     pub(crate) fn lane(&self) -> Option<Lane> {
         self.jobs.map(|(lane, _)| lane)
+    }
+
+    /// Whether the commands of this pipeline lie in many shards.
+    pub(crate) fn is_scattered(&self) -> bool {
+        self.switches.is_some_and(|(_, count)| count >= SWITCHES_MAX)
+    }
+
+    /// The client has sent no further command.
+    pub(crate) fn rest(&mut self) {
+        self.switches.take_if(|_| self.open == 0);
     }
 
     /// Whether no command can begin, whatever it is.
@@ -66,6 +81,8 @@ impl Order {
         (self.open, self.bytes, self.is_alone) = (self.open + 1, self.bytes + bytes, turn == Turn::Alone);
         if let Turn::Job(lane) = turn {
             self.jobs.get_or_insert((lane, 0)).1 += 1;
+            let count = self.switches.map_or(0, |(last, count)| count.saturating_add((last != lane).into()));
+            self.switches = Some((lane, count));
         }
     }
 

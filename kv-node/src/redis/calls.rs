@@ -45,8 +45,10 @@ pub(super) struct Database {
     pub(super) name: String,
     pub(super) space: Space,
     pub(super) until: Instant,
-    /// As in the header of a request.
-    pub(super) reserve: u64,
+    /// How often what the round had read was changed. From the first time on other writers wait a moment for the keys that it reads.
+    pub(super) conflicts: u32,
+    /// For whom they are held.
+    pub(super) owner: u64,
 }
 
 impl Redis {
@@ -70,7 +72,9 @@ impl Redis {
             Err(ServiceError::KeyspaceNotFound { .. }) => Box::pin(self.create(&name)).await?,
             found => found?,
         };
-        Ok(Database { server: self.server.clone(), numbers: Arc::clone(&self.numbers), name, space, until, reserve: 0 })
+        let (server, numbers, owner) =
+            (self.server.clone(), Arc::clone(&self.numbers), rand::random_range(1..u64::MAX));
+        Ok(Database { server, numbers, name, space, until, conflicts: 0, owner })
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
@@ -157,7 +161,7 @@ impl Database {
                 timeout_ms: self.until.saturating_duration_since(Instant::now()).clamp(PAUSE, ATTEMPT).as_millis()
                     as u32,
                 session: write.as_ref().map(|write| write.session()),
-                reserve: self.reserve,
+                reserve: if self.conflicts > 0 { self.owner } else { 0 },
                 began,
                 ..RequestHeader::default()
             };

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use futures::{FutureExt as _, future};
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
+use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse};
 use kv_proto::pb::v1::watch_response::Response as Told;
@@ -74,6 +75,13 @@ impl Node for Behind {
     fn lane(&self, database: u32, slot: Slot) -> Lane {
         let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
         Lane { database, shard: Some(shard.map_or(0, |shard| shard.0)) }
+    }
+
+    /// No shard has this number either, so its rounds run here, and read every key by a request.
+    fn lane_across(&self, database: u32) -> Option<Lane> {
+        let view = self.redis.shared().view.load();
+        let shards = view.shards_of(KeyspaceId(view.keyspace(self.names.get(database as usize)?)?.keyspace_id));
+        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(Lane { database, shard: Some(u64::MAX) })
     }
 
     fn submit(&self, lane: Lane, job: Job) -> Pending {

@@ -93,21 +93,28 @@ impl Redis {
         let mut database = self.open(lane.database, until).await?;
         let mut context =
             Context { database: lane.database, notifications: self.notifications(), ..Context::default() };
-        let (mut conflicts, mut unread) = (0, 0);
+        let mut unread = 0;
         loop {
             let home = self.home(lane, &database)?;
-            match self.attempt((lane, &database), home, &bundles, context.clone(), conflicts).await {
+            match self.attempt((lane, &database), home, &bundles, context.clone()).await {
                 Ok(round) => {
                     let metrics = &self.server.metrics().redis;
                     metrics.rounds.inc();
                     metrics.jobs.inc_by(round.answers.iter().flatten().flatten().count() as u64);
                     return Ok(round.answers);
                 }
-                Err(Miss::Conflict) => conflicts += 1,
+                Err(Miss::Conflict) => database.conflicts += 1,
                 Err(Miss::Unread) => unread += 1,
                 // Reads go on. A repeat needs a row of its own to be answered at all.
-                Err(Miss::Closed(why)) if context.read_only.is_none() => {
-                    context.read_only = Some(format!("READONLY You can't write against a read only replica. {why}"));
+                Err(Miss::Closed(why)) if context.refusal.is_none() => {
+                    context.refusal = Some(format!("READONLY You can't write against a read only replica. {why}"));
+                }
+                // As of too many shards: one job at a time shows whose fault that is.
+                Err(Miss::Failed(why @ (ServiceError::Invalid { .. } | ServiceError::Refused { .. })))
+                    if context.refusal.is_none() =>
+                {
+                    context.refusal = context.takes_one.then(|| format!("ERR {why}"));
+                    context.takes_one = true;
                 }
                 Err(Miss::Closed(error) | Miss::Failed(error)) => return Err(error),
             }
@@ -115,10 +122,10 @@ impl Redis {
             if Instant::now() >= until {
                 return Err(locked(ShardId(lane.shard.unwrap_or(0))));
             }
-            // From now on other writers wait a moment for the keys that this round reads elsewhere.
-            (database.reserve, context.is_last_try) = (rand::random_range(1..u64::MAX), unread >= READS_MAX);
-            if conflicts + unread > 1 {
-                sleep(Duration::from_millis(rand::random_range(0..=u64::from(conflicts + unread).min(20)))).await;
+            context.is_last_try = unread >= READS_MAX;
+            let misses = database.conflicts + unread;
+            if misses > 1 {
+                sleep(Duration::from_millis(rand::random_range(0..=misses.min(20)).into())).await;
             }
         }
     }
@@ -140,7 +147,6 @@ impl Redis {
         replica: Option<Arc<Replica>>,
         bundles: &Arc<[Arc<Bundle>]>,
         mut context: Context,
-        conflicts: u32,
     ) -> Result<Round, Miss> {
         let home = match replica {
             Some(replica) => {
@@ -150,7 +156,7 @@ impl Redis {
             None => None,
         };
         let mut reader = Reader::new(database.clone(), home.clone());
-        reader.fetch(bundles, conflicts).await;
+        reader.fetch(bundles).await;
         context.now = self.shared().clock.now().millis();
         let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
         let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));

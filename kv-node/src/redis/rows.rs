@@ -45,18 +45,13 @@ impl Reader {
     }
 
     /// Reads all keys of other shards together that these jobs name.
-    pub(super) async fn fetch(&mut self, bundles: &[Arc<Bundle>], conflicts: u32) {
+    pub(super) async fn fetch(&mut self, bundles: &[Arc<Bundle>]) {
         let whole = kv_proto::keys::keyspace_range(self.database.space.id);
         if self.home.as_ref().is_some_and(|home| home.view.range().covers(&whole)) {
             return;
         }
         let named = bundles.iter().flat_map(|bundle| &bundle.jobs).flat_map(read_keys).map(head_key);
         let keys: BTreeSet<_> = named.filter(|key| self.at_home(key).is_none()).take(FETCHED_MAX).collect();
-        if conflicts > 1 && !keys.is_empty() {
-            // Keys are held from their first reading on, and a write that was on its way by then has to land.
-            join_all(keys.iter().map(|key| self.ask(key))).await;
-            sleep(Duration::from_millis(conflicts.min(20).into())).await;
-        }
         let rows = join_all(keys.iter().map(|key| self.ask(key))).await;
         self.fetched = keys.into_iter().zip(rows).collect();
     }
@@ -77,13 +72,23 @@ impl Reader {
 
     fn ask(&self, key: &Bytes) -> impl Future<Output = Result<Option<Row>>> + use<> {
         let (database, key) = (self.briefly(), key.clone());
-        async move { database.get(&key).await.map_err(|_| Fault::Unreadable) }
+        async move {
+            if database.conflicts > 1 {
+                // A key is held from its first reading on, and a write that was on its way by then has to land.
+                let _ = database.get(&key).await;
+                sleep(Duration::from_millis(database.conflicts.min(10).into())).await;
+            }
+            database.get(&key).await.map_err(|_| Fault::Unreadable)
+        }
     }
 }
 
 impl Rows for Reader {
     fn get(&self, key: &Bytes) -> Result<Option<Row>> {
         if let Some((view, encoded)) = self.at_home(key) {
+            if self.database.conflicts > 1 {
+                self.database.server.shared().reservations.hold(&encoded, self.database.owner);
+            }
             let found = view.get(&encoded).map_err(|_| Fault::Unreadable)?;
             let expires = found.as_ref().and_then(|found| found.ends.at()).map(|at| at.millis());
             return Ok(found.map(|found| Row { value: found.value, version: found.commit.0, expires }));

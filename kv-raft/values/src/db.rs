@@ -39,8 +39,10 @@ pub struct Context {
     pub notifications: String,
     /// It was tried often enough: a job whose rows cannot be read, or do not fit their head, fails alone.
     pub is_last_try: bool,
-    /// The error of every job that would write, while the database takes no writes.
-    pub read_only: Option<String>,
+    /// The error of every job that would write, once a batch was refused for good.
+    pub refusal: Option<String>,
+    /// Only the first job is evaluated.
+    pub takes_one: bool,
 }
 
 /// What becomes of a key's time to live when it is written.
@@ -306,7 +308,7 @@ impl Db {
 
     fn begin_write(&mut self) -> Result<()> {
         self.effects.wrote = true;
-        self.context.read_only.clone().map_or(Ok(()), |why| Err(Fault::Abort(why)))
+        self.context.refusal.clone().map_or(Ok(()), |why| Err(Fault::Abort(why)))
     }
 
     fn permit_write(&mut self, key: &[u8]) -> Result<()> {

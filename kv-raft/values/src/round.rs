@@ -96,16 +96,23 @@ pub fn first_key(job: &Job) -> Option<&Bytes> {
 /// The keys that a job is known to read, which can be fetched together before.
 pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
     let named = job.commands.iter().flat_map(|pb::Command { words }| match find(words) {
-        Ok(spec) if spec.name != "mset" => spec.keys.of(words),
+        Ok(spec) if !is_blind(spec.name, words) => spec.keys.of(words),
         Ok(_) | Err(_) => Vec::new(),
     });
     named.chain(job.watched.iter().map(|watched| &watched.key))
 }
 
+/// Whether a command writes its keys without a look at them.
+fn is_blind(name: &str, words: &[Bytes]) -> bool {
+    let looks =
+        |word: &Bytes| ["nx", "xx", "get", "keepttl"].iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
+    matches!(name, "mset" | "setex" | "psetex") || (name == "set" && !words.iter().skip(3).any(looks))
+}
+
 /// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`Fault::Torn`].
 pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
     let bundles: &[&Bundle] = &bundles.iter().map(Borrow::borrow).collect::<Vec<_>>();
-    let mut plan = Plan { jobs_max: usize::MAX, refusal: None };
+    let mut plan = Plan { jobs_max: if context.takes_one { 1 } else { usize::MAX }, refusal: None };
     loop {
         let (taken, mut round) = match attempt(bundles, rows, context, &plan)? {
             Attempt::Ended { taken, round } => (taken, round),

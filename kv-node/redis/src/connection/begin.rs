@@ -25,6 +25,7 @@ impl Connection {
         while !self.is_over && !self.order.is_shut() && !self.wire.is_full() {
             let Some(decoded) = self.next.take().or_else(|| self.wire.request()) else {
                 self.is_over = !self.wire.is_reading();
+                self.order.rest();
                 break;
             };
             match decoded {
@@ -102,7 +103,10 @@ impl Connection {
             Run::Quick(_) | Run::Multi | Run::Discard | Run::Unwatch => Turn::Free,
             Run::Exec if self.transaction.is_plain() => Turn::of(self.lane(self.transaction.first_key())),
             Run::Job | Run::Watch if self.is_plain(command, words) => {
-                Turn::of(self.lane(command.spec.keys.first(words)))
+                // A script reads key by key, which is quick only where its keys are.
+                let is_scattered = self.order.is_scattered() && command.spec.effect != Effect::Script;
+                let across = is_scattered.then(|| self.session.shared.node.lane_across(self.settings.database));
+                Turn::of(across.flatten().unwrap_or_else(|| self.lane(command.spec.keys.first(words))))
             }
             Run::Publish => Turn::Message,
             Run::Job | Run::Watch | Run::Exec | Run::Now(_) | Run::Later(_) | Run::Reset | Run::Quit => Turn::Alone,

@@ -24,6 +24,23 @@ async fn jobs_of_one_lane_go_together_and_another_lane_waits() {
 }
 
 #[tokio::test]
+async fn a_pipeline_over_many_shards_goes_on_in_one_lane_until_it_ends() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    for _ in 0..2 {
+        cluster.world.state.lock().paused = Some([].into());
+        client.send(&["SET b 1; SET a 1"; 10].join("; ")).await;
+        for together in [1, 1, 1, 1, 16] {
+            cluster.until(paused(together)).await;
+            let mut state = cluster.world.state.lock();
+            state.resume();
+            state.paused = Some([].into());
+        }
+        client.expect(&["OK"; 20].join("; ")).await;
+    }
+}
+
+#[tokio::test]
 async fn a_long_pipeline_is_served_although_nothing_is_read_before_its_end() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);

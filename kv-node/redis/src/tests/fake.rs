@@ -102,6 +102,10 @@ impl Node for Fake {
         Lane { database, shard: self.leader(slot) }
     }
 
+    fn lane_across(&self, database: u32) -> Option<Lane> {
+        Some(Lane { database, shard: Some(u64::MAX) })
+    }
+
     fn submit(&self, lane: Lane, job: Job) -> Pending {
         let ((sender, pending), mut state) = (oneshot::channel(), self.1.state.lock());
         if let Some(paused) = &mut state.paused {

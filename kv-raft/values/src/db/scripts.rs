@@ -28,7 +28,7 @@ impl Db {
         if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
             return if is_loaded { Err(error("NOPERM this user has no permissions to load scripts")) } else { Ok(()) };
         }
-        if let Some(why) = &self.context.read_only {
+        if let Some(why) = &self.context.refusal {
             return if is_loaded { Err(why.clone().into()) } else { Ok(()) };
         }
         let key = key(name);
