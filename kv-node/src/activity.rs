@@ -4,18 +4,20 @@
 //!
 //! Not here: what is known of a request (serve, record); asking other nodes (services, activity); histograms for Prometheus (metrics).
 
+pub mod attempts;
 pub mod explain;
 pub mod otlp;
 pub mod series;
 pub mod record;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use kv_raft::timeline::{keep, micros, now_us};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use self::attempts::Retried;
 use self::record::{Detailed, Record, RequestId};
 use self::series::{Counted, HEAT_ONE_IN, Series, TICK_MS, Tally};
 use crate::config::Config;
@@ -58,6 +60,9 @@ struct Kept {
     worst: VecDeque<Detailed>,
     named: VecDeque<Detailed>,
     unsent: VecDeque<Detailed>,
+    retried: Retried,
+    /// As in [`Recent`], whose lock is not to be taken twice for a request.
+    slow_us: u64,
 }
 
 /// Chooses one in so many, at gaps of random length: callers have rhythms.
@@ -109,6 +114,7 @@ impl Activity {
 
     /// Goes by these settings from now on.
     pub fn configure(&self, config: &Config) {
+        self.kept.lock().slow_us = micros(config.slow_request);
         let (mut recent, exports) = (self.recent.lock(), !config.otlp_endpoint.is_empty());
         (recent.slow_us, recent.exports) = (micros(config.slow_request), exports);
         recent.traces = Sampler::new(if exports { config.trace_one_in } else { 0 });
@@ -146,6 +152,9 @@ impl Activity {
         }
         if let Some(trace) = detailed.trace {
             keep(&mut kept.named, detailed, DETAILED_MAX);
+            if !detailed.is_copy {
+                kept.retried.note(trace.id(), detailed, kept.slow_us);
+            }
             if trace.sampled && wanted.exports {
                 keep(&mut kept.unsent, detailed, DETAILED_MAX);
             }
@@ -157,20 +166,29 @@ impl Activity {
         self.kept.lock().unsent.drain(..).collect()
     }
 
-    /// The latest so many.
+    /// The latest so many, under their names if they have any, and without those that are known to be listed by another node.
     pub fn recent(&self, limit: usize) -> Vec<Detailed> {
         let recent = self.recent.lock();
         let (records, last): (Vec<Record>, _) =
             (recent.records.iter().rev().take(limit).copied().collect(), recent.number);
         drop(recent);
-        (0..=last).rev().zip(records).map(|(number, record)| Detailed::new(number, record)).collect()
+        let known = self.kept(|one| one.number.saturating_add(limit as u64) > last);
+        let detailed = |(number, record)| {
+            let found = known.binary_search_by_key(&number, |one| one.number).ok().and_then(|at| known.get(at));
+            found.copied().unwrap_or_else(|| Detailed::new(number, record))
+        };
+        (0..=last).rev().zip(records).map(detailed).filter(|one| !one.is_copy).collect()
     }
 
-    /// The slowest so many of the last hour.
+    /// The slowest so many of the last hour; the attempts of a request also count as one.
     pub fn slowest(&self, limit: usize) -> Vec<Detailed> {
         let (since_us, slow_us) = (now_us().saturating_sub(micros(LISTED)), self.recent.lock().slow_us);
-        let mut found = self.kept(|one| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us);
+        let is_listed = |one: &Detailed| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us;
+        let mut found = self.kept(is_listed);
+        found.extend(self.kept.lock().retried.requests().filter(is_listed));
         found.sort_by_key(|one| std::cmp::Reverse(one.record.took_us));
+        let mut ids = BTreeSet::new();
+        found.retain(|one| one.trace.is_none_or(|trace| ids.insert(trace.id())));
         found.truncate(limit);
         found
     }
@@ -192,8 +210,8 @@ impl Activity {
 
     fn kept(&self, is_wanted: impl Fn(&Detailed) -> bool) -> Vec<Detailed> {
         let kept = self.kept.lock();
-        let mut found: Vec<_> =
-            kept.worst.iter().chain(&kept.slow).chain(&kept.named).filter(|one| is_wanted(one)).copied().collect();
+        let all = kept.worst.iter().chain(&kept.slow).chain(&kept.named).chain(kept.retried.attempts());
+        let mut found: Vec<_> = all.filter(|one| is_wanted(one)).copied().collect();
         drop(kept);
         found.sort_by_key(|one| one.number);
         found.dedup_by_key(|one| one.number);
@@ -208,6 +226,8 @@ impl Activity {
             let Some(()) = cancel.run_until_cancelled(pause).await else { return };
             let tally = std::mem::take(&mut self.recent.lock().tally);
             self.series.lock().close(now_ms / TICK_MS, &tally);
+            let kept = &mut *self.kept.lock();
+            kept.retried.sweep(now_us(), kept.slow_us);
         }
     }
 }
@@ -215,6 +235,7 @@ impl Activity {
 #[cfg(test)]
 mod tests {
     use kv_proto::ids::{NodeId, ShardId};
+    use kv_proto::pb::v1::TraceContext;
 
     use super::*;
 
@@ -235,6 +256,24 @@ mod tests {
         assert_eq!((activity.find(fast)[0].record.took_us, activity.slowest(9).len()), (100, 1));
         (0..RECENT_MAX).for_each(|_| answer(&activity, 60_000));
         assert_eq!((activity.find(fast).len(), activity.slowest(1)[0].record.took_us), (0, 900_000));
+    }
+
+    #[test]
+    fn quick_attempts_make_one_slow_request_and_quick_calls_of_a_trace_do_not() {
+        let (activity, began_us) = (Activity::new(&Config::default()), now_us());
+        let attempt = |id, after_ms: u64, failure| {
+            let record =
+                Record { arrived: std::time::Instant::now(), took_us: 1000, shard: ShardId(2), call: "put", failure };
+            let wanted = activity.note(record, Counted::Write, true).unwrap();
+            let (trace, began_us) = (Some(TraceContext::new(id, false)), began_us + after_ms * 1000);
+            activity.detail(Detailed { trace, began_us, ..Detailed::new(wanted.number, record) }, wanted);
+        };
+        for (after_ms, failure) in [(0, "NO_LEADER"), (400, "NO_LEADER"), (800, ""), (2000, "")] {
+            attempt(1, after_ms, failure);
+        }
+        (0..5000).for_each(|after_ms| attempt(2, after_ms, ""));
+        let listed: Vec<_> = activity.slowest(9).iter().map(|one| (one.record.took_us, one.record.failure)).collect();
+        assert_eq!((listed, activity.find(RequestId::Trace(1)).len()), (vec![(801_000, "")], 3));
     }
 
     #[test]

@@ -111,6 +111,7 @@ class Console(InBrowser):
     def test_a_killed_node_is_named(self) -> None:
         self.log_in("ann", "overview")
         self.shows(".totals", "4 of 4")
+        number = ok(self.nodes[2], "GET /v1/node", None, self.key)["node"]
         self.nodes[2].kill()
         began = time.monotonic()
         self.shows("main", f"({self.nodes[2].host}:7001)")
@@ -118,6 +119,8 @@ class Console(InBrowser):
         for name in ("overview", "alerts", "map", "shards"):
             self.open(name)
             self.look(f"killed-{name}")
+        self.open(f"nodes?node={number}")
+        self.shows("#replicas", "replica down")
         self.nodes[2].start()
         until(lambda: kvctl(self.nodes, "doctor"))
 
@@ -136,6 +139,7 @@ class Console(InBrowser):
         self.apply()
         until(lambda: self.assertEqual(holders(), {1, 2, 3, 4} - {max(before)}))
         self.shows("#actions", f"move replica from node {max(before)}")
+        self.shows("#actions", "Why it was begun")
 
     def test_a_key_is_found_changed_and_deleted_while_a_watch_follows(self) -> None:
         path = f"{KEYS}/app/%3Cb%3E%22%26"
@@ -146,25 +150,66 @@ class Console(InBrowser):
         self.press("Watch")
         self.shows("#watching", "Watching")
         self.press("Edit")
+        self.page.get_by_label("Expires in").fill("")
+        self.press("Preview")
+        self.shows("ins", "Expires in = never")
+        self.page.keyboard.press("Escape")
+        self.press("Edit")
         expect(self.page.locator("textarea")).to_have_value("\n<img src=x>")
         self.page.locator("textarea").fill("<i>new</i>")
         self.press("Preview")
         self.shows("ins", "<i>new</i>")
         self.look("edit")
-        self.apply()
+        with self.page.expect_request("**/batch") as sent:
+            self.apply()
+        self.assertIn('"expires_ms":', sent.value.post_data or "")
         self.shows("#changes", "<i>new</i>")
         self.assertIn("ttl_ms", self.rest(f"GET {path}"))
         self.press("Delete")
         self.shows(".preview", "cannot be taken back")
         self.rest(f"PUT {path}", b"by somebody else")
         self.press("Apply")
-        self.shows("dialog .notice", "not as expected")
+        self.shows("dialog .notice", "Somebody else has changed")
         self.page.keyboard.press("Escape")
         self.press("Delete")
         self.apply()
         self.shows("#changes", "delete")
         self.shows("main", "No key begins so")
         self.look("watch")
+
+    def test_a_form_previews_and_refuses_in_its_own_words(self) -> None:
+        self.rest(f"PUT {KEYS}/taken", b"")
+        self.log_in("ann", "keys?keyspace=default")
+        self.press("New key")
+        self.page.locator("dialog fieldset").get_by_label("Key").fill("taken")
+        for expires, said in [("soon", "Expires in: is not a duration"), ("1h", "exists already")]:
+            self.page.get_by_label("Expires in").fill(expires)
+            self.press("Preview")
+            self.press("Apply")
+            self.shows("dialog .notice", said)
+        self.open("users")
+        self.press("New user")
+        for label, value in {"Name": "cy", "Password": PASSWORD, "Roles": "app\nviewer"}.items():
+            self.page.locator("dialog fieldset").get_by_label(label).fill(value)
+        self.press("Preview")
+        self.shows(".diff", "+ Password = (hidden) + Roles = app, viewer")
+
+    def test_a_collection_of_redis_is_shown_by_its_type(self) -> None:
+        kvctl(self.nodes, "keyspace", "create", "redis7")
+        self.addCleanup(self.rest, "DELETE /v1/keyspaces/redis7?confirm=redis7")
+        self.log_in("ann", "keys?keyspace=redis7&prefix=")
+        self.press("Watch")
+        self.shows("#watching", "Watching")
+        self.rest("PUT /v1/keyspaces/redis7/keys/%FFpage", b"elements")
+        self.rest("PUT /v1/keyspaces/redis7/keys/scores", b"\xffkv\x01\x04head")
+        self.shows("#changes", "scores (zset)")
+        expect(self.page.locator("#changes li")).to_have_count(1)
+        self.open("keys?keyspace=redis7&prefix=")
+        expect(self.page.locator("#keys tbody td")).to_have_text(
+            ["scores", "zset", "\u2013", "\u2013", "never", "Delete"]
+        )
+        self.open("slow?keyspace=redis7")
+        self.shows("main", "too few requests")
 
     def test_a_setting_is_changed_after_its_diff(self) -> None:
         self.log_in("ann", "settings")
@@ -232,6 +277,16 @@ class Console(InBrowser):
             self.open(name)
             self.assertEqual(self.page.locator("main .notice").all_inner_texts(), [])
             self.look(name)
+
+
+class Small(InBrowser):
+    """Of an open cluster of three."""
+
+    def test_a_drain_that_is_refused_names_the_command_that_forces_it(self) -> None:
+        self.origin = f"http://{self.enterContext(cluster(3))[0].host}:7101"
+        self.open("nodes?node=1")
+        self.press("Drain")
+        self.shows("dialog .notice", "kvctl node drain 1 --force quorum")
 
 
 class Large(InBrowser):

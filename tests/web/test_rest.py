@@ -123,6 +123,9 @@ class Rest(unittest.TestCase):
             (put, b"x", {"If-Match": ""}, 400, "If-Match"),
             (put, b"x", {"Idempotency-Key": "abc"}, 400, "CLIENT-SEQUENCE"),
             (f"{put}?ttl=5", b"x", {}, 400, "with a unit"),
+            (f"{put}?ttl=30M", b"x", {}, 400, "m for minutes, or months"),
+            (f"{put}?ttl=0s", b"x", {}, 400, "ttl: must be between 1ms and 100 years"),
+            (put, {"value": {"name": "Ada"}}, {}, 400, "bare bytes"),
             (f"{put}?dry_run", b"x", {}, 400, "did nothing"),
             (
                 f"POST {SPACE}/batch",
@@ -141,6 +144,33 @@ class Rest(unittest.TestCase):
             self.assertIn(said, answer.json["detail"])
         self.assertTrue(ok(self.node, f"DELETE {SPACE}?confirm=default&dry_run")["dry_run"])
         self.assertEqual(ok(self.node, f"GET {KEYS}/greeting", headers={"Host": "kv.test"})["value"], "hello")
+
+    def test_a_forwarded_request_is_one_request(self) -> None:
+        for node in self.nodes:
+            name = ask(node, f"PUT {KEYS}/forwarded", b"").headers["X-Request-Id"]
+            said = json.loads(kvctl(self.nodes, "-o", "json", "explain", name))
+            self.assertRegex(said["summary"], "^This put took")
+            listed = json.loads(kvctl(self.nodes, "-o", "json", "slow", "--recent"))["requests"]
+            self.assertEqual([one["outcome"] for one in listed if one["id"] == name].count("ok"), 1)
+
+    def test_a_wait_for_an_election_is_one_slow_request(self) -> None:
+        def wait_for_one() -> None:
+            name = ask(self.node, f"PUT {KEYS}/elected", b"").headers["X-Request-Id"]
+            served = json.loads(kvctl(self.nodes, "-o", "json", "explain", name))["requests"][-1]
+            (leader,) = [node for node in self.nodes if ok(node, "GET /v1/node")["node"] == served["node"]]
+            leader.kill()
+            try:
+                other = next(node for node in self.nodes if node is not leader)
+                name = ask(other, f"PUT {KEYS}/elected?timeout=60s", b"").headers["X-Request-Id"]
+                said, listed = kvctl([other], "explain", name), ok(other, "GET /v1/requests?limit=1000")["requests"]
+            finally:
+                leader.start()
+                leader.await_probes()
+            self.assertRegex(said, r"^This put took \S+ in \d+ attempts, \S+ of it waiting for a leader")
+            own = [(one["outcome"], one["stages"][0]["name"]) for one in listed if one["id"] == name]
+            self.assertEqual(own, [("ok", "attempts")])
+
+        until(wait_for_one)
 
     def test_counters_lose_and_double_nothing_while_leaders_die(self) -> None:
         def kill_in_turn() -> None:

@@ -31,10 +31,14 @@ class Settings(unittest.TestCase):
 
         self.assertIn("1m -> 0s", kvctl(self.nodes, "settings", "set", "slow_request", "0s", "--dry-run"))
         self.assertEqual((values(), ok(self.nodes[0], "GET /v1/requests")["requests"]), ({"1m"}, []))
+        self.assertRegex(kvctl(self.nodes, "slow"), r"\(1m\)\n.*--recent")
+        number = ok(self.nodes[1], "GET /v1/node")["node"]
+        self.assertIn(f"as node {number} has them", kvctl(self.nodes[1:2], "settings", "list", "--all"))
         self.nodes[3].stop()
         until(lambda: self.change("slow_request", "0s"))
         self.nodes[3].start()
         until(lambda: self.assertEqual(values(), {"0s"}))
+        self.assertEqual(kvctl(self.nodes, "settings", "set", "slow_request=0s"), "slow_request is 0s already\n")
         name = ask(self.nodes[3], f"GET {KEYS}/greeting").headers["X-Request-Id"]
         self.assertIn(name, kvctl(self.nodes, "slow"))
         self.doCleanups()

@@ -59,8 +59,10 @@ impl Context {
             SettingsCommand::List { all } => {
                 let (node, mut settings) = self.settings_of_node().await?;
                 settings.retain(|setting| all || setting.live);
-                self.output
-                    .show(json!({ "node": node, "settings": settings }), |look| table(&settings).render(look))?;
+                let whose = if all { format!("as node {node} has them:\n") } else { String::new() };
+                self.output.show(json!({ "node": node, "settings": settings }), |look| {
+                    format!("{whose}{}", table(&settings).render(look))
+                })?;
             }
             SettingsCommand::Get { name } => {
                 let (node, settings) = self.settings_of_node().await?;
@@ -70,6 +72,9 @@ impl Context {
                             .advise("kvctl settings list --all shows the settings")
                     })?;
                 self.output.show(json!({ "node": node, "settings": [setting] }), |_| setting.value.clone())?;
+                if setting.origin != "cluster" {
+                    self.output.note(&format!("as node {node} has it"));
+                }
             }
             SettingsCommand::Set { settings, trial } => {
                 self.update_settings(UpdateSettingsRequest { set: pairs(&settings)?, reset: Vec::new() }, trial)
@@ -82,7 +87,8 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    async fn settings_of_node(&self) -> Result<(u64, Vec<SettingView>), Failure> {
+    /// The node that answered, and its settings.
+    pub(crate) async fn settings_of_node(&self) -> Result<(u64, Vec<SettingView>), Failure> {
         let listed = self.admin().list_settings(ListSettingsRequest {}).await;
         let listed = listed.map_err(|error| error.read("list settings"))?;
         Ok((listed.node_id, listed.settings.iter().map(SettingView::of).collect()))
@@ -90,16 +96,31 @@ impl Context {
 
     async fn update_settings(&self, request: UpdateSettingsRequest, trial: DryRun) -> Result<(), Failure> {
         let admin = self.placement(trial).await?;
-        let changed = self.place(trial, "change settings", admin.update_settings(request)).await?;
+        let changed = self.place(trial, "change settings", admin.update_settings(request.clone())).await?;
         let changes: Vec<_> = changed.changes.iter().map(SettingChangeView::of).collect();
         self.output.show(json!({ "dry_run": trial.dry_run, "changes": changes }), |_| {
-            let line = |change: &SettingChangeView| {
-                format!("{}: {} -> {}", change.name, shown(&change.before), shown(&change.after))
-            };
-            let nothing = (trial.dry_run || changes.is_empty()).then(|| "nothing was changed".to_owned());
-            changes.iter().map(line).chain(nothing).collect::<Vec<_>>().join("\n")
+            let nothing = trial.dry_run.then(|| "nothing was changed".to_owned());
+            told(&request, &changes).into_iter().chain(nothing).collect::<Vec<_>>().join("\n")
         })
     }
+}
+
+/// A line for each setting that was named.
+fn told(request: &UpdateSettingsRequest, changes: &[SettingChangeView]) -> Vec<String> {
+    let line = |name: &str, value: Option<&str>| {
+        let name = name.replace('-', "_");
+        match (changes.iter().find(|change| change.name == name), value) {
+            (Some(SettingChangeView { before, after, .. }), _) if before != after => {
+                format!("{name}: {} -> {}", shown(before), shown(after))
+            }
+            (Some(same), Some(_)) => format!("{name} is {} already; this sets it for the cluster", shown(&same.after)),
+            (Some(same), None) => format!("{name} stays {}; this leaves it to each node", shown(&same.after)),
+            (None, Some(value)) => format!("{name} is {} already", shown(value)),
+            (None, None) => format!("{name} is left to each node already"),
+        }
+    };
+    let set = request.set.iter().map(|setting| line(&setting.name, Some(&setting.value)));
+    set.chain(request.reset.iter().map(|name| line(name, None))).collect()
 }
 
 fn pairs(words: &[String]) -> Result<Vec<Setting>, Failure> {

@@ -52,13 +52,23 @@ impl Context {
         let listed = listed.map_err(|error| error.read("list requests"))?;
         let requests: Vec<_> = listed.requests.iter().map(RequestView::of).collect();
         let json = json!({ "requests": requests, "unreached_nodes": listed.unreached_node_ids });
+        let threshold = if requests.is_empty() && !recent { self.slow_request().await } else { None };
         self.output.show(json, |look| match (requests.is_empty(), recent) {
             (true, true) => "there were no requests lately".to_owned(),
-            (true, false) => "no request of the last hour took as long as the setting slow_request says".to_owned(),
+            (true, false) => format!(
+                "no request of the last hour took as long as the setting slow_request says{}\n\
+                 kvctl slow --recent lists the latest, however fast",
+                threshold.as_ref().map(|value| format!(" ({value})")).unwrap_or_default()
+            ),
             (false, _) => table(&requests).render(look),
         })?;
         self.note_missing(&listed.unreached_node_ids);
         Ok(Exit::Ok)
+    }
+
+    async fn slow_request(&self) -> Option<String> {
+        let (_, settings) = self.settings_of_node().await.ok()?;
+        settings.into_iter().find(|setting| setting.name == "slow_request").map(|setting| setting.value)
     }
 
     /// `explain`.

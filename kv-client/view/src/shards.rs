@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::admin::v1::{
-    CheckShardResponse, Keyspace, KeyspaceKind, Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing,
+    CheckShardResponse, Keyspace, KeyspaceKind, Replica, ReplicaLag, ReplicaRole, ReplicaStatus, Shard, ShardListing,
 };
 use kv_proto::slot::SLOTS;
 
@@ -111,10 +111,20 @@ pub fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
     }
 }
 
-/// Entries the replica that is furthest behind lacks, also one that is down; None without a leader.
+/// A new leader counts the whole log as lacking until a replica answers it, which says nothing of one that is down.
+fn known_lag(listing: &ShardListing, follower: &ReplicaLag) -> Option<u64> {
+    let answers = |status: &ReplicaStatus| status.replica_id == follower.replica_id && status.role != "down";
+    (follower.matched_index > 0 || listing.replicas.iter().any(answers)).then_some(follower.lag)
+}
+
+/// Entries that a replica lacks; None of the leader, without one, and if that does not know.
+pub fn lag_of(listing: &ShardListing, replica_id: u64) -> Option<u64> {
+    known_lag(listing, leader_of(listing)?.followers.iter().find(|follower| follower.replica_id == replica_id)?)
+}
+
+/// Entries the replica that is furthest behind lacks, also one that is down; None without a leader, or if that does not know.
 pub fn worst_lag(listing: &ShardListing) -> Option<u64> {
-    let leader = leader_of(listing)?;
-    Some(leader.followers.iter().map(|lag| lag.lag).max().unwrap_or(0))
+    leader_of(listing)?.followers.iter().try_fold(0, |worst, follower| Some(known_lag(listing, follower)?.max(worst)))
 }
 
 /// Whether it serves.
@@ -151,7 +161,7 @@ document! {
         hibernated: bool = leader.is_some_and(|leader| leader.hibernated),
         creating: bool = shard.creating,
         /// Entries that the replica lacks which is furthest behind.
-        lag: Option<u64> = worst_lag(listing),
+        lag: Option<u64> = leader.map(|leader| leader.followers.iter().map(|lag| lag.lag).max().unwrap_or(0)),
         data_bytes: Option<u64> = leader.map(|leader| leader.data_bytes),
         replicas: Vec<ReplicaView> = shard.replicas.iter().map(|replica| ReplicaView::of(listing, replica)).collect(),
     }
@@ -202,5 +212,24 @@ document! {
         wrong_nodes: Vec<u64> = nodes_of(shard, &found.wrong_replica_ids),
         missing_nodes: Vec<u64> = nodes_of(shard, &found.missing_replica_ids),
         undecided_nodes: Vec<u64> = nodes_of(shard, &found.undecided_replica_ids),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_of_a_dead_replica_that_the_leader_never_heard_is_unknown() {
+        let lags = |role: &str, matched_index| {
+            let followers = vec![ReplicaLag { replica_id: 2, matched_index, lag: 28 - matched_index }];
+            let leader = ReplicaStatus { replica_id: 1, role: "leader".into(), followers, ..Default::default() };
+            let other = ReplicaStatus { replica_id: 2, role: role.into(), ..Default::default() };
+            let listing = ShardListing { replicas: vec![leader, other], ..Default::default() };
+            (lag_of(&listing, 2), worst_lag(&listing), ShardView::of(&listing, &Kinds::new()).lag)
+        };
+        assert_eq!(lags("down", 0), (None, None, Some(28)));
+        assert_eq!(lags("down", 20), (Some(8), Some(8), Some(8)));
+        assert_eq!(lags("learner", 0), (Some(28), Some(28), Some(28)));
     }
 }

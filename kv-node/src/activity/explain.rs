@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{Cause, Event, EventKind, ExplainResponse, RequestRecord};
 
+use super::attempts::{CLOCKS_US, Request, ended_us, is_copy, is_forward};
+
 /// A caller that waited for a dead leader leaves no record until it finds the next one, one attempt's time later at most.
 const ELECTION_BEFORE_US: u64 = 2_000_000;
-/// Clocks that are kept in step differ by less.
-const CLOCKS_US: u64 = 10_000;
 /// A stall counts from this part of the slowest attempt on.
 const PART: u64 = 5;
 /// More attempts and causes than these tell a person nothing new.
@@ -26,10 +26,6 @@ pub struct Witness {
     pub node: u64,
     /// Within [`window`].
     pub events: Vec<Event>,
-}
-
-fn ended_us(record: &RequestRecord) -> u64 {
-    record.began_us.saturating_add(record.took_us)
 }
 
 fn span(records: &[RequestRecord]) -> (u64, u64) {
@@ -50,10 +46,8 @@ fn time(micros: u64) -> String {
 /// The answer; `slow` is from when on requests are kept.
 #[must_use]
 pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Duration) -> ExplainResponse {
-    records.sort_by_key(|record| std::cmp::Reverse(record.took_us));
-    // Where a request was sent on to, more is known of it.
-    let is_own = |record: &&RequestRecord| record.stages.first().is_none_or(|stage| stage.name != "forward");
-    let Some(slowest) = records.iter().find(is_own).or(records.first()) else {
+    let requests = Request::all(&records);
+    let Some(request) = requests.first() else {
         let summary = format!(
             "No node that answers has a record of this request. It reached none, its node restarted since, or later requests took its \
              place, which they soon do if it took less than {slow:?}."
@@ -61,32 +55,55 @@ pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Dur
         return ExplainResponse { summary, ..Default::default() };
     };
     let mut causes = elections(&records, witnesses);
-    causes.extend(stalls(slowest, witnesses));
+    let slowest = request.attempts().max_by_key(|attempt| attempt.took_us).unwrap_or(request.last);
+    causes.extend(stalls(served(slowest, &records), witnesses));
     causes.truncate(CAUSES_MAX);
-    let mut summary = summary(&records, slowest);
-    if causes.is_empty() && Duration::from_micros(slowest.took_us) >= slow {
+    let (mut summary, (began, ended)) = (summary(request, &records), span(&records));
+    summary = match requests.len() {
+        1 => format!("This {summary}"),
+        count => format!("{count} calls have this id, over {}. The slowest {summary}", time(ended - began)),
+    };
+    if causes.is_empty() && Duration::from_micros(request.took_us()) >= slow {
         summary += " No election or stall was seen: `kvctl shard top` shows whether the shard is busy.";
     }
+    let told = [request.began_us(), request.last.began_us, served(request.last, &records).began_us];
+    records.sort_by_key(|record| std::cmp::Reverse((told.contains(&record.began_us), record.took_us)));
     records.truncate(ATTEMPTS_SHOWN);
     records.sort_by_key(|record| record.began_us);
     ExplainResponse { summary, causes, requests: records, ..Default::default() }
 }
 
-fn summary(records: &[RequestRecord], slowest: &RequestRecord) -> String {
-    let RequestRecord { call, node_id, shard_id, keyspace, failure, .. } = slowest;
-    let (began, ended) = span(records);
-    let mut text = match records.len() {
-        1 => format!("This {call}"),
-        count => format!("{count} calls have this id, over {}. The slowest {call}", time(ended - began)),
-    };
-    text += &format!(" took {} on node {node_id}", time(slowest.took_us));
+/// Where an attempt was sent on to, more is known of it.
+fn served<'a>(attempt: &'a RequestRecord, records: &'a [RequestRecord]) -> &'a RequestRecord {
+    let copies = records.iter().filter(|copy| is_copy(copy, attempt) && !is_forward(copy));
+    copies.filter(|copy| copy.failure == attempt.failure).max_by_key(|copy| copy.took_us).unwrap_or(attempt)
+}
+
+/// What the caller saw, and then what the node saw that answered in the end.
+fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
+    let (last, served) = (request.last, served(request.last, records));
+    let mut text = format!("{} took {}", last.call, time(request.took_us()));
+    if let Some((awaited, waited_us)) = request.longest_wait() {
+        let (count, waited) = (request.attempts().count(), time(waited_us));
+        text += &format!(" in {count} attempts, {waited} of it waiting for {awaited}.");
+        text += &format!(" The last attempt took {}", time(last.took_us));
+    }
+    if served.node_id != last.node_id {
+        text += &format!(". Node {} sent it on, and it spent {}", last.node_id, time(served.took_us));
+    }
+    text + &at_node(served)
+}
+
+fn at_node(record: &RequestRecord) -> String {
+    let RequestRecord { node_id, shard_id, keyspace, failure, .. } = record;
+    let mut text = format!(" on node {node_id}");
     if *shard_id != 0 {
         text += &format!(" (shard {shard_id} of {keyspace})");
     }
     if !failure.is_empty() {
         text += &format!(" and failed with {failure}");
     }
-    if let Some(stage) = slowest.stages.iter().max_by_key(|stage| stage.took_us) {
+    if let Some(stage) = record.stages.iter().max_by_key(|stage| stage.took_us) {
         let doing = match stage.name.as_str() {
             "queue" => "waiting behind earlier writes or locks",
             "commit" => "waiting for the disks of a majority",
@@ -96,7 +113,7 @@ fn summary(records: &[RequestRecord], slowest: &RequestRecord) -> String {
             "transaction" => "waiting for its shards to prepare",
             _ => "confirming the leader and reading",
         };
-        let part = if slowest.stages.len() == 1 { String::new() } else { format!("{} of it ", time(stage.took_us)) };
+        let part = if record.stages.len() == 1 { String::new() } else { format!("{} of it ", time(stage.took_us)) };
         text += &format!(", {part}{doing}");
     }
     text + "."
@@ -171,6 +188,8 @@ fn stalls(request: &RequestRecord, witnesses: &[Witness]) -> Vec<Cause> {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::RequestStage;
+
     use super::*;
 
     /// Of a request for shard 7 that took node 1 from 5,000 to 5,100 ms; an event is its node, kind, subject, begin and length.
@@ -193,6 +212,38 @@ mod tests {
             .iter()
             .map(|cause| format!("{} {}", cause.kind, cause.node_id))
             .collect()
+    }
+
+    /// Of puts, each with its node, begin and length in milliseconds, failure and stage.
+    fn said(records: &[(u64, u64, u64, &str, &str)]) -> String {
+        let record = |&(node_id, began, took, failure, stage): &(u64, u64, u64, &str, &str)| RequestRecord {
+            node_id,
+            call: "put".to_owned(),
+            began_us: began * 1000,
+            took_us: took * 1000,
+            failure: failure.to_owned(),
+            stages: Vec::from_iter(
+                (!stage.is_empty()).then(|| RequestStage { name: stage.to_owned(), took_us: took * 1000 }),
+            ),
+            ..Default::default()
+        };
+        explain(records.iter().map(record).collect(), &[], Duration::MAX).summary
+    }
+
+    #[test]
+    fn the_summary_begins_with_what_the_caller_saw() {
+        let forwarded = [(2, 790, 20, "", "forward"), (1, 789, 18, "", "apply")];
+        let end = "took 20ms. Node 2 sent it on, and it spent 18ms on node 1, being applied.";
+        assert_eq!(said(&forwarded), format!("This put {end}"));
+        let failed = [(2, 0, 4, "NO_LEADER", ""), (3, 1, 1, "NOT_LEADER", ""), (3, 400, 1, "NO_LEADER", "")];
+        assert_eq!(
+            said(&[&failed[..], &forwarded].concat()),
+            format!("This put took 810ms in 3 attempts, 790ms of it waiting for a leader. The last attempt {end}")
+        );
+        assert_eq!(
+            said(&[(1, 0, 2, "", ""), (1, 5, 3, "", "")]),
+            "2 calls have this id, over 8ms. The slowest put took 3ms on node 1."
+        );
     }
 
     #[test]

@@ -42,6 +42,8 @@ pub struct Detailed {
     pub trace: Option<TraceContext>,
     /// Where its time went.
     pub stages: Stages,
+    /// Another node sent it on, and has a record of it too.
+    pub is_copy: bool,
 }
 
 /// Where the time of a request went.
@@ -60,7 +62,13 @@ impl Detailed {
     #[must_use]
     pub fn new(number: u64, record: Record) -> Self {
         let began_us = now_us().saturating_sub(micros(record.arrived.elapsed()));
-        Self { number, record, began_us, trace: None, stages: Stages::Unknown }
+        Self { number, record, began_us, trace: None, stages: Stages::Unknown, is_copy: false }
+    }
+
+    /// When it was answered, by the wall clock.
+    #[must_use]
+    pub fn ended_us(&self) -> u64 {
+        self.began_us.saturating_add(self.record.took_us.into())
     }
 
     /// Names with their microseconds, one after the other.

@@ -82,7 +82,9 @@ impl Server {
         if wanted.is_slow || trace.is_some() {
             let answered = served.as_ref().ok().and_then(|(response, _)| response.header());
             let stages = answered.map_or(Stages::Unknown, |answered| self.stages(request, &record, answered));
-            self.shared.activity.detail(Detailed { trace, stages, ..Detailed::new(wanted.number, record) }, wanted);
+            let detailed =
+                Detailed { trace, stages, is_copy: header.hops != 0, ..Detailed::new(wanted.number, record) };
+            self.shared.activity.detail(detailed, wanted);
         }
     }
 

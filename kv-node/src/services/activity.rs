@@ -20,6 +20,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
 
+use crate::activity::attempts;
 use crate::activity::explain::{Witness, explain, window};
 use crate::activity::record::RequestId;
 use crate::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
@@ -30,6 +31,8 @@ use crate::node::NodeShared;
 /// Records in an answer if its caller names no number, and at most.
 const LIMIT: u32 = 20;
 const LIMIT_MAX: u32 = 1000;
+/// Of a list, so many requests of several attempts are followed to other nodes.
+const FOLLOWED_MAX: usize = 20;
 /// Nodes answer from memory.
 const WITHIN: Duration = Duration::from_secs(1);
 /// By then every node has closed a tick.
@@ -73,12 +76,32 @@ impl ActivityApi {
             (answers.into_iter().flat_map(|(_, answer)| answer.requests).collect(), silent)
         };
         requests.sort_by_key(|record| Reverse(if asked.recent { record.began_us } else { record.took_us }));
-        if id.is_none() {
+        let is_by_slowness = id.is_none() && !asked.recent;
+        if is_by_slowness {
             let mut listed = BTreeSet::new();
             requests.retain(|record| listed.insert(record.id.clone()));
         }
         requests.truncate(limit);
+        if is_by_slowness && !asked.only_own {
+            let retried =
+                requests.iter_mut().filter(|record| record.stages.iter().any(|stage| stage.name == attempts::STAGE));
+            join_all(retried.take(FOLLOWED_MAX).map(|record| self.follow(record, &unreached_node_ids))).await;
+            requests.sort_by_key(|record| Reverse(record.took_us));
+        }
         Ok(ListRequestsResponse { requests, unreached_node_ids })
+    }
+
+    /// Adds the attempts that other nodes of its shard saw: a caller that looks for a leader goes from one to the next.
+    async fn follow(&self, request: &mut RequestRecord, silent: &[u64]) {
+        let mut nodes = BTreeSet::from([NodeId(request.node_id)]);
+        nodes.extend(self.0.view.load().shard(ShardId(request.shard_id)).into_iter().flat_map(|shard| shard.nodes()));
+        let asked = ListRequestsRequest { id: request.id.clone(), limit: LIMIT_MAX, only_own: true, recent: false };
+        let (answers, _) = self.ask(|node| nodes.contains(&NodeId(node)) && !silent.contains(&node), &asked).await;
+        let records: Vec<_> = answers.into_iter().flat_map(|(_, answer)| answer.requests).collect();
+        let whole = attempts::Request::all(&records).first().map(attempts::Request::to_pb);
+        if let Some(whole) = whole.filter(|whole| whole.took_us >= request.took_us) {
+            *request = whole;
+        }
     }
 }
 

@@ -5,9 +5,12 @@
 const REFRESH_MS = 2000;
 const ANSWER_MS = 15000;
 const CHANGES_SHOWN = 200;
+const REDIS_HEAD = "\xffkv\x01";
+const REDIS_TYPES = ["", "hash", "list", "set", "zset", "stream"];
 
 /** @typedef {HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement} Field */
 /** @typedef {{name: string, before: string, after: string}} Difference */
+/** @typedef {{reason: string, fields?: string[]}} Problem */
 /** @typedef {{change: string, written_ms: number, key?: string, key_base64?: string, value?: string, value_base64?: string}} Change */
 
 /** @type {(selector: string, within?: ParentNode) => HTMLElement} */
@@ -49,7 +52,8 @@ async function call(url, options = {}) {
   const response = await send(url, options);
   if (response.ok) return response;
   const problem = await response.json();
-  throw new Error(problem.detail + (problem.outcome === "UNKNOWN" ? ". It may have been done all the same." : ""));
+  const doubt = problem.outcome === "UNKNOWN" ? ". It may have been done all the same." : "";
+  throw new Error(problem.detail + doubt, { cause: problem });
 }
 
 // Pages
@@ -127,6 +131,10 @@ async function logIn(form) {
 
 /** @type {(form: HTMLFormElement) => Field[]} */
 const fieldsOf = (form) => /** @type {Field[]} */ ([...form.querySelectorAll("[name]")]);
+/** @type {(field: Field) => string | undefined} */
+const labelOf = (field) => field.labels?.[0]?.firstChild?.textContent?.split(",")[0];
+/** @type {(field: Field) => string} */
+const firstValue = (field) => ("defaultValue" in field ? field.defaultValue : "");
 
 /** @param {Field} field @returns {unknown} */
 function typed({ value, dataset }) {
@@ -143,11 +151,13 @@ function typed({ value, dataset }) {
 async function request(form, isDry) {
   const body = isDry ? { dry_run: true } : {};
   for (const field of fieldsOf(form).filter(({ value, dataset }) => value !== "" || "before" in dataset)) {
-    for (const path of field.name.split(" ").map((name) => name.split("."))) {
+    const { kept, keptAs } = field.value === firstValue(field) ? field.dataset : {};
+    const [names, value] = kept && keptAs ? [keptAs, Number(kept)] : [field.name, typed(field)];
+    for (const path of names.split(" ").map((name) => name.split("."))) {
       /** @type {Record<string, any>} */
       let place = body;
       for (const [at, name] of path.entries()) {
-        place[name] ??= at === path.length - 1 ? typed(field) : path[at + 1] === "0" ? [] : {};
+        place[name] ??= at === path.length - 1 ? value : path[at + 1] === "0" ? [] : {};
         place = place[name];
       }
     }
@@ -169,9 +179,11 @@ async function preview(form) {
   const edits = [];
   for (const field of fieldsOf(form)) {
     const shown = field instanceof HTMLSelectElement ? field.selectedOptions[0].text : field.value;
-    form.querySelector(`[data-of="${field.name}"]`)?.replaceChildren(shown);
-    if ("before" in field.dataset && "defaultValue" in field && field.defaultValue !== shown) {
-      edits.push({ name: field.name.replace(/.*\./, ""), before: field.defaultValue, after: shown });
+    const [name, before, place] = [labelOf(field), firstValue(field), find(`[data-of="${field.name}"]`, form)];
+    if (place) place.replaceChildren(shown);
+    else if (name && before !== shown) {
+      const after = field.dataset.type === "lines" ? shown.trim().replaceAll(/\s*\n\s*/g, ", ") : shown;
+      edits.push({ name, before, after: field.type === "password" ? "(hidden)" : after || (field.dataset.empty ?? "") });
     }
   }
   /** @param {Difference} difference */
@@ -192,12 +204,26 @@ async function apply(form) {
   await load();
 }
 
+/** What is wrong, in the words of the form and not those of REST. @param {HTMLFormElement} form @param {unknown} error */
+function inWordsOf(form, error) {
+  const problem = /** @type {Problem | undefined} */ (error instanceof Error ? error.cause : undefined);
+  const { conflict, command } = form.dataset;
+  if (conflict && problem?.reason === "CONDITION_FAILED") return conflict;
+  let text = reason(error).replace(/^invalid request: /, "");
+  for (const named of problem?.fields ?? []) {
+    const path = `${named.replaceAll(/\[(\d+)\]/g, ".$1").replace(".put.", ".")}.`;
+    const field = fieldsOf(form).find(({ name }) => name.split(" ").some((own) => path.startsWith(`${own}.`)));
+    text = text.replace(`${named}:`, `${(field && labelOf(field)) ?? named}:`);
+  }
+  return text.replace("all the same: force=", `all the same: ${command ?? "kvctl with"} --force `);
+}
+
 /** Nothing is typed or pressed meanwhile: what is applied is what was previewed, once. @param {HTMLFormElement} form @param {(form: HTMLFormElement) => Promise<void>} work */
 async function attempt(form, work) {
   const focused = /** @type {HTMLElement} */ (document.activeElement);
   say(find(".notice", form), "");
   form.inert = true;
-  await work(form).catch((error) => say(find(".notice", form), reason(error)));
+  await work(form).catch((error) => say(find(".notice", form), inWordsOf(form, error)));
   form.inert = false;
   (focused.hidden ? find("[data-close]", form) : focused).focus();
 }
@@ -213,14 +239,17 @@ async function openForm(name) {
 
 /** @param {Change} change */
 function showChange({ change, written_ms, key, key_base64, value, value_base64 }) {
-  const text = value ?? (value_base64 ? `base64:${value_base64}` : "");
+  const list = find("#changes");
+  const [isRedis, head] = ["redis" in list.dataset, atob(value_base64?.slice(0, 8) ?? "")];
+  if (isRedis && atob(key_base64 ?? "").startsWith("\xff")) return;
+  const type = isRedis && head.startsWith(REDIS_HEAD) && REDIS_TYPES[head.charCodeAt(REDIS_HEAD.length)];
+  const text = type ? `(${type})` : (value ?? (value_base64 ? `base64:${value_base64}` : ""));
   const parts = [
     new Date(written_ms).toLocaleTimeString(),
     change.padEnd(6),
     key ?? `base64:${key_base64}`,
     text.slice(0, 200),
   ];
-  const list = find("#changes");
   list.prepend(element("li", parts.join("  ").replaceAll("\n", "\\n")));
   list.children[CHANGES_SHOWN]?.remove();
 }

@@ -1,7 +1,8 @@
 //! A change as a form. The script makes a REST request of its fields, previews that, and sends it when it is confirmed.
 //!
 //! The name of a field is its path in the JSON body, as in `operations.0.value`, or several by blanks. An empty field is left
-//! out, unless it is marked `data-before`: that one is always sent, and previewed beside what it held.
+//! out, unless it is marked `data-before`: that one is always sent. While a field with `data-kept` is as it was shown, that number is
+//! sent in its place, under the name in `data-kept-as`. Each field that was changed is previewed beside what it held.
 
 use maud::{Markup, Render, html};
 use serde_json::Value;
@@ -27,6 +28,8 @@ pub(super) struct Form {
     fields: Vec<Markup>,
     has_dry_run: bool,
     is_final: bool,
+    conflict: Option<&'static str>,
+    command: Option<String>,
 }
 
 impl Form {
@@ -43,6 +46,16 @@ impl Form {
     /// It cannot be taken back.
     pub(super) fn for_good(self) -> Self {
         Self { is_final: true, ..self }
+    }
+
+    /// What it means that a condition does not hold.
+    pub(super) fn on_conflict(self, says: &'static str) -> Self {
+        Self { conflict: Some(says), ..self }
+    }
+
+    /// The same change by kvctl, which can switch off a check that refuses it.
+    pub(super) fn forced_by(self, command: String) -> Self {
+        Self { command: Some(command), ..self }
     }
 
     pub(super) fn field(mut self, label: &str, input: Markup) -> Self {
@@ -95,7 +108,8 @@ impl Form {
 
     pub(super) fn render(&self) -> Markup {
         html! {
-            form method="dialog" autocomplete="off" spellcheck="false" data-request=(self.request) data-dry-run[self.has_dry_run] {
+            form method="dialog" autocomplete="off" spellcheck="false" data-request=(self.request) data-dry-run[self.has_dry_run]
+                data-conflict=[self.conflict] data-command=[&self.command] {
                 h2 #change { (self.title) }
                 fieldset { @for field in &self.fields { (field) } }
                 div.preview hidden aria-live="polite" {

@@ -18,7 +18,7 @@ use maud::{Markup, html};
 
 use super::Shown;
 use super::form::{Form, chosen};
-use super::parts::{card, empty, facts, keyspace_choice, refusal};
+use super::parts::{card, empty, facts, keyspace_choice, known, refusal};
 use super::table::Table;
 use super::visit::Visit;
 use crate::problem::{Problem, invalid};
@@ -28,6 +28,17 @@ use crate::url;
 const PAGE_KEYS: u8 = 100;
 /// Of a key or a value in the table.
 const CHARS_SHOWN: usize = 56;
+
+/// Whether it is a database of Redis.
+fn is_redis(keyspace: &str) -> bool {
+    keyspace.strip_prefix("redis").is_some_and(|number| number.parse::<u32>().is_ok_and(|n| n.to_string() == number))
+}
+
+/// The type of a collection of Redis. Its row is the head of a tree, which only the commands of Redis read and write.
+fn collection(keyspace: &str, entry: &KeyValue) -> Option<&'static str> {
+    let kind = entry.value.strip_prefix(b"\xffkv\x01").filter(|_| is_redis(keyspace))?.first()?;
+    ["hash", "list", "set", "zset", "stream"].get(usize::from(kind.checked_sub(1)?)).copied()
+}
 
 /// What a value looks like; the cluster knows only bytes.
 fn kind(value: &[u8]) -> &'static str {
@@ -77,7 +88,7 @@ async fn content(visit: &Visit) -> Shown {
     let buttons = |entry: &KeyValue| {
         html! {
             @if visit.grants(Verb::Write, id).any(|grant| entry.key.starts_with(&grant.prefix)) {
-                button data-form={ "key/edit" (of(entry)) } { "Edit" }
+                @if collection(keyspace, entry).is_none() { button data-form={ "key/edit" (of(entry)) } { "Edit" } }
                 button data-form={ "key/delete" (of(entry)) } { "Delete" }
             }
         }
@@ -85,7 +96,7 @@ async fn content(visit: &Visit) -> Shown {
     if let Some(key) = visit.bytes("key") {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
         return Ok(
-            html! { (card(html! { code { (show(key)) } }, buttons(&entry), one(&entry))) (watch(keyspace, "key", key)) },
+            html! { (card(html! { code { (show(key)) } }, buttons(&entry), one(keyspace, &entry))) (watch(keyspace, "key", key)) },
         );
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
@@ -99,14 +110,16 @@ async fn content(visit: &Visit) -> Shown {
     let scan =
         ScanRequest { prefix: Bytes::copy_from_slice(prefix), page_size: PAGE_KEYS.into(), ..Default::default() };
     let (mut entries, cursor) = keys::page(call, keyspace, scan, visit.text("cursor")).await?;
+    // These rows hold the elements of collections.
+    entries.retain(|entry| !(is_redis(keyspace) && entry.key.starts_with(&[255])));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
     let title = human::count(entries.len(), "key") + if cursor.is_some() { ", and there may be more" } else { "" };
     let table = Table::new("keys", entries)
         .rows_max(PAGE_KEYS.into())
         .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&entry.key)) } } })
-        .text("Type", |entry| kind(&entry.value))
-        .prose("Value", |entry| html! { code { (brief(&entry.value)) } })
-        .right("Size", |entry| human::size(entry.value.len() as u64))
+        .text("Type", |entry| collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value)))
+        .prose("Value", |entry| known(bytes(keyspace, entry).map(|value| html! { code { (brief(value)) } })))
+        .right("Size", |entry| size(keyspace, entry))
         .right("Expires", expiry)
         .buttons(may_write, buttons)
         .render(
@@ -118,16 +131,29 @@ async fn content(visit: &Visit) -> Shown {
     Ok(html! { (watch(keyspace, "prefix", prefix)) (card(title, more, table)) })
 }
 
-fn one(entry: &KeyValue) -> Markup {
+/// The value, unless it is a collection.
+fn bytes<'e>(keyspace: &str, entry: &'e KeyValue) -> Option<&'e [u8]> {
+    collection(keyspace, entry).is_none().then_some(&entry.value)
+}
+
+fn size(keyspace: &str, entry: &KeyValue) -> Markup {
+    known(bytes(keyspace, entry).map(|value| human::size(value.len() as u64)))
+}
+
+fn one(keyspace: &str, entry: &KeyValue) -> Markup {
     html! {
         (facts(&[
-            ("Type", html! { (kind(&entry.value)) }),
-            ("Size", html! { (human::size(entry.value.len() as u64)) }),
+            ("Type", html! { (collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value))) }),
+            ("Size", size(keyspace, entry)),
             ("Expires", expiry(entry)),
             ("Written", html! { (human::moment(Timestamp(entry.commit_timestamp).millis())) }),
             ("Version", html! { (entry.commit_timestamp) }),
         ]))
-        pre.value { "\n" (plain(&entry.value).unwrap_or_else(|| show(&entry.value))) }
+        @if let Some(value) = bytes(keyspace, entry) {
+            pre.value { "\n" (plain(value).unwrap_or_else(|| show(value))) }
+        } @else {
+            (empty("A client of Redis reads and changes its elements."))
+        }
     }
 }
 
@@ -140,7 +166,7 @@ fn watch(keyspace: &str, by: &str, bytes: &[u8]) -> Markup {
     let path = format!("/v1/keyspaces/{}/watch?{by}={}", url::encode(keyspace), url::encode(bytes));
     html! { section.card data-keep=(path) {
         header { h2 { "Changes" } span.dim #watching {} div.beside { button data-watch=(path) { "Watch" } } }
-        ol #changes role="log" {}
+        ol #changes role="log" data-redis[is_redis(keyspace)] {}
     } }
 }
 
@@ -150,6 +176,7 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
     let Some(key) = visit.bytes("key") else {
         let says = html! { (chosen("operations.0.key conditions.0.key")) " is written, unless it exists." };
         let form = Form::new("New key", request, says)
+            .on_conflict("This key exists already.")
             .needed("Key", "operations.0.key conditions.0.key")
             .fixed("conditions.0.exists", false);
         return Ok(Some(value(form, b"").optional("Expires in", "operations.0.ttl", "never, or as in 30m")));
@@ -158,6 +185,7 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
     let form = |title, done| {
         let says = html! { b { (brief(key)) } " is " (done) ", unless somebody else has changed it meanwhile." };
         Form::new(format!("{title} {}", brief(key)), &request, says)
+            .on_conflict("Somebody else has changed or deleted this key meanwhile: close this, and look at it again.")
             .fixed("operations.0.key_base64 conditions.0.key_base64", STANDARD.encode(key))
             .fixed("conditions.0.version", entry.commit_timestamp.to_string())
     };
@@ -166,6 +194,9 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
         "edit" if LeaseId::of_key(key).is_some() => {
             return Err(invalid("key", "is a lease, which only its holder writes: delete it to end it"));
         }
+        "edit" if collection(visit.keyspace(), &entry).is_some() => {
+            return Err(invalid("key", "is a collection of Redis, which only its commands change"));
+        }
         "edit" if entry.lease_id != 0 => Some(
             value(form("Edit", "written"), &entry.value)
                 .fixed("operations.0.lease", LeaseId(entry.lease_id).to_string()),
@@ -173,7 +204,10 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
         "edit" => {
             let left =
                 entry.ttl_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms.div_ceil(1000))).to_string());
-            let ttl = html! { input name="operations.0.ttl" value=[left] placeholder="never, or as in 30m"; };
+            let ttl = html! {
+                input name="operations.0.ttl" value=[left] placeholder="never, or as in 30m" data-empty="never"
+                    data-kept=[(entry.expires_ms != 0).then_some(entry.expires_ms)] data-kept-as="operations.0.expires_ms";
+            };
             Some(value(form("Edit", "written"), &entry.value).field("Expires in", ttl))
         }
         _ => None,

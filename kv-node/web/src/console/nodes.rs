@@ -1,7 +1,7 @@
 //! Nodes, those in trouble first; one node; draining and removing them.
 
 use kv_proto::pb::access::v1::{SecurityMode, Verb};
-use kv_proto::pb::admin::v1::{Node, NodeState, NodeStatus};
+use kv_proto::pb::admin::v1::{Node, NodeState, NodeStatus, ShardListing};
 use kv_view::doctor::{Finding, Severity};
 use kv_view::human;
 use kv_view::nodes::{NodeRecordView, forecast, leaders, state_word};
@@ -11,6 +11,7 @@ use super::Shown;
 use super::alerts;
 use super::form::{Form, button};
 use super::parts::{Tone, card, command, facts, filter, known, node_link, seconds, shard_link, share, state};
+use super::shards::condition;
 use super::table::Table;
 use super::visit::Visit;
 use crate::problem::Problem;
@@ -128,8 +129,24 @@ fn one(row: &Row<'_>, summary: &Summary, visit: &Visit) -> Markup {
     html! {
         (card(format!("Node {}", node.node_id), html! { @if visit.may(Verb::Operate) { (buttons(row)) } }, about))
         @for finding in findings(summary, node.node_id).take(3) { (alerts::finding(finding, summary, 2)) }
-        (card("Replicas", html! {}, replicas.render(visit, "It tells of none.")))
+        @if row.status.is_some() {
+            (card("Replicas", html! {}, replicas.render(visit, "It tells of none.")))
+        } @else {
+            (card("Replicas, by the catalog", html! {}, placed(node.node_id, summary).render(visit, "It holds none.")))
+        }
     }
+}
+
+/// The shards that have a replica on a node.
+fn placed(node: u64, summary: &Summary) -> Table<'_, (u64, &ShardListing)> {
+    let held = summary.facts.shards.iter().filter_map(|listing| {
+        let shard = listing.shard.as_ref()?;
+        shard.replicas.iter().any(|replica| replica.node_id == node).then_some((shard.shard_id, listing))
+    });
+    Table::new("replicas", held)
+        .text("Shard", |(shard, _)| shard_link(*shard))
+        .text("Keyspace", |(_, listing)| listing.keyspace.clone())
+        .text("State of the shard", |(_, listing)| state(condition(listing).0, condition(listing).1))
 }
 
 pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
@@ -147,12 +164,14 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             format!("Drain node {id}"),
             format!("POST /v1/nodes/{id}/drain"),
             format!("Other nodes take over {held}."),
-        ),
+        )
+        .forced_by(format!("kvctl node drain {id}")),
         "undrain" => {
             Form::new(format!("Undrain node {id}"), format!("POST /v1/nodes/{id}/undrain"), "It takes replicas again.")
         }
         "remove" if row.node.state() == NodeState::Drained => {
             Form::new(format!("Remove node {id}"), format!("DELETE /v1/nodes/{id}"), "Its number is never used again.")
+                .forced_by(format!("kvctl node remove {id}"))
                 .for_good()
         }
         "remove" => Form::new(
@@ -160,6 +179,7 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             format!("DELETE /v1/nodes/{id}?force=not-drained"),
             format!("It is not let in again with its data. Other nodes rebuild {held}."),
         )
+        .forced_by(format!("kvctl node remove {id} --force not-drained"))
         .for_good(),
         "edit" => Form::new(
             format!("Edit node {id}"),

@@ -5,7 +5,7 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{Action, ActionState, ReplicaRole, Shard, ShardListing};
 use kv_view::actions::{kind_name, state_name};
 use kv_view::human;
-use kv_view::shards::{self, ShardView, leader_of, range, role, worst_lag};
+use kv_view::shards::{self, ShardView, lag_of, leader_of, range, role, worst_lag};
 use maud::{Markup, html};
 
 use super::Shown;
@@ -91,7 +91,7 @@ fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, visit: &Visit) 
         .text("Role", |replica| state(if replica.role == "down" { Tone::Bad } else { Tone::Good }, &replica.role))
         .number("Last index", human::grouped, |replica| replica.last_index)
         .number("Applied index", human::grouped, |replica| replica.applied_index)
-        .number("Lag", human::grouped, |replica| replica.lag)
+        .number("Lag", human::grouped, |replica| lag_of(listing, replica.replica))
         .number("Size", human::size, |replica| replica.data_bytes);
     html! {
         (card(format!("Shard {}", view.shard), html! { @if visit.may(Verb::Operate) { (buttons(shard)) } }, about))
@@ -119,13 +119,10 @@ fn actions(mut actions: Vec<&Action>, visit: &Visit) -> Markup {
                 @if action.to_node_id != 0 { " to node " (action.to_node_id) }
             }
         })
-        .prose("Remark", |action| {
-            if action.state() == ActionState::Done {
-                action.reason.clone()
-            } else {
-                format!("{} %, {}", action.percent, action.progress)
-            }
+        .prose("Progress", |action| {
+            known((action.state() != ActionState::Done).then(|| format!("{} %, {}", action.percent, action.progress)))
         })
+        .prose("Why it was begun", |action| action.reason.clone())
         .right("Begun", |action| ago(action.started_ms))
         .buttons(
             visit.may(Verb::Operate),

@@ -15,6 +15,8 @@ use super::table::Table;
 use super::visit::Visit;
 
 const ROWS: u32 = 8;
+/// Nodes sample one request in 64, and the shares of fewer than ten samples are chance.
+const HEAT_REQUESTS_MIN: u64 = 640;
 
 pub(super) async fn page(visit: &Visit) -> Shown {
     visit.summary()?;
@@ -53,8 +55,8 @@ async fn lists(visit: &Visit) -> Shown {
         .text("Request", |one| html! { a href={ "?id=" (one.id) } { code { (one.id) } } });
     let slowest = columns(slowest).right("When", |one| ago(one.began_us / 1000));
     let activity = ActivityView::of(&activity);
-    let heat = if activity.heat.is_empty() {
-        empty("Little or nothing was asked of this keyspace in the last ten minutes.")
+    let heat = if activity.heat.iter().flat_map(|row| &row.requests).sum::<u64>() < HEAT_REQUESTS_MIN {
+        empty("This keyspace had too few requests in the last ten minutes to tell where they go.")
     } else {
         chart::heat(&activity)
     };

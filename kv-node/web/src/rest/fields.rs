@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
+use kv_proto::limits::TTL_MS_MAX;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::{Consistency, Expiry, ReadOptions};
 
@@ -36,6 +37,9 @@ pub(super) fn version(name: &str, text: &str) -> Result<u64, Problem> {
 }
 
 pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Problem> {
+    if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(invalid(name, "has the unit M, which may mean two things: write m for minutes, or months"));
+    }
     humantime::parse_duration(text.trim())
         .map_err(|_| invalid(name, "is not a duration with a unit, as in 500ms, 30s or 2h"))
 }
@@ -53,6 +57,11 @@ pub(super) fn expiry(
     lease_ms: Option<u64>,
 ) -> Result<Option<Expiry>, Problem> {
     let ttl = ttl.map(|text| millis(&format!("{at}ttl"), &text)).transpose()?;
+    for (name, given) in [("ttl", ttl), ("ttl_ms", ttl_ms), ("lease_ms", lease_ms)] {
+        if given.is_some_and(|ms| !(1..=TTL_MS_MAX).contains(&ms)) {
+            return Err(invalid(format!("{at}{name}"), "must be between 1ms and 100 years"));
+        }
+    }
     let lease =
         lease.map(|text| text.parse::<LeaseId>().map_err(|why| invalid(format!("{at}lease"), why))).transpose()?;
     let given = [

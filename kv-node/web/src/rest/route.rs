@@ -149,6 +149,12 @@ fn misread(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
     if let Some(name) = why.strip_prefix("missing field `") {
         return invalid(format!("{path}.{name}").trim_matches(['.', '`']), "is needed");
     }
+    let is_document = ["map", "sequence"].iter().any(|kind| why.starts_with(&format!("invalid type: {kind}")));
+    if is_document && path.rsplit('.').next() == Some("value") {
+        let advice =
+            "is not a string: quote a JSON document, or PUT it as bare bytes (Content-Type: application/octet-stream)";
+        return invalid(kv_view::text::shorten(&path, 80), advice);
+    }
     let words = [
         ("u64", "a whole number from 0"),
         ("u32", "a whole number from 0 to 4294967295"),

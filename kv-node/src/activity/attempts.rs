@@ -1,0 +1,179 @@
+//! Which records under one trace id are attempts of one request. Pure.
+//!
+//! Invariants: an attempt follows one of the same call that failed so that callers try again; any other record begins a request, since
+//! a trace may hold many.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use kv_proto::pb::admin::v1::{RequestRecord, RequestStage};
+use kv_raft::timeline::keep;
+
+use super::record::{Detailed, Record, Stages};
+
+/// The only stage of a record that stands for several attempts.
+pub const STAGE: &str = "attempts";
+/// Clocks that are kept in step differ by less.
+pub(super) const CLOCKS_US: u64 = 10_000;
+/// No caller pauses for longer between attempts.
+const PAUSE_MAX_US: u64 = 10_000_000;
+/// Of requests that go on, of those that ended, and of the attempts of each: a few mebibytes in all.
+const REQUESTS_MAX: usize = 256;
+const ATTEMPTS_MAX: usize = 64;
+
+/// What a caller waits for that tries again after this failure; None if it does not.
+pub(super) fn awaited(failure: &str) -> Option<&'static str> {
+    Some(match failure {
+        "NO_LEADER" | "NOT_LEADER" | "OUTCOME_UNKNOWN" => "a leader",
+        "STALE_ROUTE" | "SHARD_NOT_FOUND" => "a shard that was moved or cut",
+        "LOCKED" | "YIELDED" => "other transactions",
+        "OVERLOADED" => "a node that was overloaded",
+        "DEADLINE_EXCEEDED" => "an answer that did not come",
+        "CLOCK_AHEAD" => "a clock to catch up",
+        "NOT_READY" | "READ_ONLY" | "INTERNAL" => "a node that could serve it",
+        _ => return None,
+    })
+}
+
+/// The requests that this node answered more than once, each as its attempts.
+#[derive(Default)]
+pub(super) struct Retried {
+    going_on: BTreeMap<(u128, &'static str), Vec<Detailed>>,
+    /// Only those that were slow.
+    ended: VecDeque<Vec<Detailed>>,
+}
+
+impl Retried {
+    /// Takes note of a record with this trace id.
+    pub(super) fn note(&mut self, id: u128, attempt: Detailed, slow_us: u64) {
+        let (name, goes_on) = ((id, attempt.record.call), awaited(attempt.record.failure).is_some());
+        let mut attempts = self.going_on.remove(&name).unwrap_or_default();
+        if is_given_up(&attempts, attempt.began_us) {
+            self.end(std::mem::take(&mut attempts), slow_us);
+        }
+        if attempts.is_empty() && !goes_on {
+            return;
+        }
+        attempts.truncate(ATTEMPTS_MAX - 1);
+        attempts.push(attempt);
+        if goes_on && self.going_on.len() < REQUESTS_MAX {
+            self.going_on.insert(name, attempts);
+        } else {
+            self.end(attempts, slow_us);
+        }
+    }
+
+    /// Ends those whose callers have not come back.
+    pub(super) fn sweep(&mut self, now_us: u64, slow_us: u64) {
+        for (name, attempts) in std::mem::take(&mut self.going_on) {
+            if is_given_up(&attempts, now_us) {
+                self.end(attempts, slow_us);
+            } else {
+                self.going_on.insert(name, attempts);
+            }
+        }
+    }
+
+    fn end(&mut self, attempts: Vec<Detailed>, slow_us: u64) {
+        if as_one(&attempts).is_some_and(|whole| u64::from(whole.record.took_us) >= slow_us) {
+            keep(&mut self.ended, attempts, REQUESTS_MAX);
+        }
+    }
+
+    pub(super) fn attempts(&self) -> impl Iterator<Item = &Detailed> {
+        self.ended.iter().chain(self.going_on.values()).flatten()
+    }
+
+    /// Each from its first attempt to the end of its last.
+    pub(super) fn requests(&self) -> impl Iterator<Item = Detailed> {
+        self.ended.iter().chain(self.going_on.values()).filter_map(|attempts| as_one(attempts))
+    }
+}
+
+fn is_given_up(attempts: &[Detailed], now_us: u64) -> bool {
+    attempts.last().is_some_and(|last| now_us.saturating_sub(last.ended_us()) > PAUSE_MAX_US)
+}
+
+fn as_one(attempts: &[Detailed]) -> Option<Detailed> {
+    let [first, .., last] = attempts else { return None };
+    let took_us = u32::try_from(last.ended_us().saturating_sub(first.began_us)).unwrap_or(u32::MAX);
+    let record = Record { arrived: first.record.arrived, took_us, ..last.record };
+    Some(Detailed { record, began_us: first.began_us, stages: Stages::One(STAGE), ..*last })
+}
+
+pub(super) fn ended_us(record: &RequestRecord) -> u64 {
+    record.began_us.saturating_add(record.took_us)
+}
+
+pub(super) fn is_forward(record: &RequestRecord) -> bool {
+    record.stages.first().is_some_and(|stage| stage.name == "forward")
+}
+
+/// Whether `copy` is what another node saw of `attempt`, which was sent on to it.
+pub(super) fn is_copy(copy: &RequestRecord, attempt: &RequestRecord) -> bool {
+    // Failures follow each other closely, so only an answer is given the benefit of the clocks.
+    let leeway = if is_forward(attempt) && copy.failure.is_empty() && !is_forward(copy) { CLOCKS_US } else { 0 };
+    let meanwhile = attempt.began_us.saturating_sub(leeway)..=ended_us(attempt).saturating_add(leeway);
+    (is_forward(attempt) || !attempt.failure.is_empty())
+        && (copy.node_id != attempt.node_id && copy.call == attempt.call && copy.took_us < attempt.took_us)
+        && meanwhile.contains(&copy.began_us.saturating_add(copy.took_us / 2))
+}
+
+/// A request as its caller saw it.
+pub struct Request<'a> {
+    /// The attempts before the last, by time.
+    pub(super) failed: Vec<&'a RequestRecord>,
+    pub(super) last: &'a RequestRecord,
+}
+
+impl<'a> Request<'a> {
+    /// Those that the records of all nodes under one id make up, the slowest first.
+    #[must_use]
+    pub fn all(records: &'a [RequestRecord]) -> Vec<Self> {
+        let mut attempts: Vec<_> =
+            records.iter().filter(|record| !records.iter().any(|other| is_copy(record, other))).collect();
+        attempts.sort_by_key(|attempt| attempt.began_us);
+        let mut all: Vec<Self> = Vec::new();
+        for attempt in attempts {
+            match all.iter_mut().rfind(|request| request.goes_on_with(attempt)) {
+                Some(request) => request.failed.push(std::mem::replace(&mut request.last, attempt)),
+                None => all.push(Self { failed: Vec::new(), last: attempt }),
+            }
+        }
+        all.sort_by_key(|request| std::cmp::Reverse(request.took_us()));
+        all
+    }
+
+    fn goes_on_with(&self, next: &RequestRecord) -> bool {
+        let pause_us = next.began_us.saturating_sub(ended_us(self.last));
+        self.last.call == next.call && awaited(&self.last.failure).is_some() && pause_us <= PAUSE_MAX_US
+    }
+
+    pub(super) fn attempts(&self) -> impl Iterator<Item = &'a RequestRecord> {
+        self.failed.iter().copied().chain([self.last])
+    }
+
+    pub(super) fn began_us(&self) -> u64 {
+        self.failed.first().unwrap_or(&self.last).began_us
+    }
+
+    pub(super) fn took_us(&self) -> u64 {
+        ended_us(self.last).saturating_sub(self.began_us())
+    }
+
+    /// What it waited for longest between its attempts, and for how long.
+    pub(super) fn longest_wait(&self) -> Option<(&'static str, u64)> {
+        let mut waits = BTreeMap::<_, u64>::new();
+        for (failed, next) in self.attempts().zip(self.attempts().skip(1)) {
+            *waits.entry(awaited(&failed.failure)?).or_default() += next.began_us.saturating_sub(failed.began_us);
+        }
+        waits.into_iter().max_by_key(|(_, waited_us)| *waited_us)
+    }
+
+    /// As one record, with the outcome of its last attempt.
+    #[must_use]
+    pub fn to_pb(&self) -> RequestRecord {
+        let (began_us, took_us) = (self.began_us(), self.took_us());
+        let stages = vec![RequestStage { name: STAGE.to_owned(), took_us }];
+        RequestRecord { began_us, took_us, stages, ..self.last.clone() }
+    }
+}
