@@ -1,7 +1,7 @@
 //! CLUSTER, and the commands about all keys as the cluster port answers them.
 //!
 //! Every node is a primary without replicas: Redis has no node that leads some slots and follows others, and clients that were told
-//! of one would leave it out when they ask all primaries.
+//! of one would leave it out when they ask all primaries. Only CLUSTER SLOTS names those that lead nothing as replicas.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -99,10 +99,14 @@ async fn slots(session: &Session, _: Args<'_>) -> Result<Reply> {
     let all = primaries(session).await?;
     let mut ranges: Vec<_> = all.iter().flat_map(|one| one.slots.iter().map(move |slots| (slots, one))).collect();
     ranges.sort_by_key(|(slots, _)| slots.start());
-    Ok(Reply::array(ranges.into_iter().map(|(slots, one)| {
-        let node = vec![one.host.clone().into(), one.port.into(), id(one.node).into(), Reply::Map(Vec::new())];
-        Reply::array(ends(slots).into_iter().chain([Reply::Array(node)]))
-    })))
+    let node = |one: &Primary| {
+        Reply::Array(vec![one.host.clone().into(), one.port.into(), id(one.node).into(), Reply::Map(Vec::new())])
+    };
+    // Clients forget the nodes that are not named here, even those they began with: if the leaders died, they would have nobody to ask.
+    let idle = || all.iter().filter(|one| one.slots.is_empty()).map(node);
+    Ok(Reply::array(
+        ranges.into_iter().map(|(slots, one)| Reply::array(ends(slots).into_iter().chain([node(one)]).chain(idle()))),
+    ))
 }
 
 async fn shards(session: &Session, _: Args<'_>) -> Result<Reply> {
