@@ -11,7 +11,7 @@ use kv_raft::data_engine::ReadView;
 use kv_raft::replica::Replica;
 use kv_values::fault::{Fault, Result};
 use kv_values::round::{Bundle, read_keys};
-use kv_values::rows::{Among, Position, Row, Rows, head_key};
+use kv_values::rows::{Among, Position, Row, Rows, head_key, is_script};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
@@ -62,8 +62,11 @@ impl Reader {
     }
 
     fn at_home(&self, key: &Bytes) -> Option<(&ReadView, Bytes)> {
-        let (view, encoded) = (&self.home.as_ref()?.view, self.database.space.encode(key));
-        view.range().contains(&encoded).then_some((view, encoded))
+        let (Home { replica, view }, encoded) = (self.home.as_ref()?, self.database.space.encode(key));
+        // Reading a script is no condition, so nothing would find out that a transaction which was answered has yet to write it here.
+        let is_settled = || replica.is_unlocked() && replica.last_commit() == view.last_commit();
+        let may_read = !is_script(key) || is_settled();
+        (may_read && view.range().contains(&encoded)).then_some((view, encoded))
     }
 
     fn briefly(&self) -> Database {

@@ -46,6 +46,12 @@ static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     tags
 });
 
+/// Whether the row with this key is the text of a script.
+#[must_use]
+pub fn is_script(key: &[u8]) -> bool {
+    key.starts_with(&[OURS, Sort::Script as u8])
+}
+
 impl Sort {
     /// What all keys of this sort begin with.
     pub(crate) fn prefix(self) -> Bytes {
