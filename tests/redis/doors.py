@@ -54,12 +54,8 @@ def connect(node: Node) -> closing[Connection]:
 
 def empty(server: Connection) -> None:
     """Has the selected database exist, without keys."""
-
-    def attempt() -> None:
-        answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]
-        assert answers == [OK, OK], answers
-
-    until(attempt)
+    answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]
+    assert answers == [OK, OK], answers
 
 
 def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:

@@ -12,6 +12,7 @@ from typing import Any
 
 from redis import Redis, WatchError
 from redis.client import PubSub
+from redis.exceptions import NoScriptError
 
 from containers import NET, WITHIN_SECONDS, Node, get, until
 from doors import CLUSTER_PORT, PORT, balancer, cluster, connect, empty, in_turn, lead, url
@@ -152,6 +153,14 @@ class RedisPyInResp2(Emptied):
             pipeline.mset({"balance": 2, "paid": 1})
             self.assertRaises(WatchError, pipeline.execute)
         self.assertEqual(self.third.mget("balance", "paid"), ["1", None])
+
+    def test_a_script_is_known_in_all_shards_from_its_loading_until_it_is_flushed(self) -> None:
+        for number in range(6):
+            name = self.one.script_load(f"return {number}")
+            self.assertEqual([self.other.evalsha(name, 1, key) for key in "abc"], [number] * 3)
+            self.one.script_flush()
+            for key in "abc":
+                self.assertRaises(NoScriptError, self.other.evalsha, name, 1, key)
 
     def test_a_lock_is_held_on_all_nodes(self) -> None:
         with self.one.lock("lock", timeout=600) as held:

@@ -121,13 +121,11 @@ class Rights(Closed):
                 self.assert_error(self.app.ask("EVAL", f"return redis.call({call})", 0), "(NOPERM|ERR ACL failure)")
         self.assertEqual(contents(self.admin), self.before)
 
-    def test_a_transaction_has_no_others(self) -> None:
-        replies = self.app.ask_all([("MULTI",), ("GET", "other"), ("SET", "other", "x"), ("EXEC",)])
-        # Refused when they are queued, or when they are run.
-        refusals = replies[-1].items or replies[1:3]
-        self.assertEqual(len(refusals), 2)
-        for reply in refusals:
-            self.assert_error(reply, "NOPERM ")
+    def test_nothing_is_applied_of_a_transaction_that_names_others(self) -> None:
+        for refused in (("GET", "other"), ("SET", "other", "x"), ("EVAL", "return redis.call('GET', 'other')", 0)):
+            with self.subTest(refused):
+                replies = self.app.ask_all([("MULTI",), ("SET", "app/own", "x"), refused, ("EXEC",)])
+                self.assert_error(replies[-1], "NOPERM ")
         self.assertEqual(contents(self.admin), self.before)
 
     def test_a_right_that_is_taken_away_ends_on_an_open_connection(self) -> None:

@@ -52,10 +52,10 @@ def with_results() -> None:
 def without_results() -> None:
     """A chord counts a part twice if that is sent again, so Celery promises nothing of it where connections are cut."""
     for number in numbers():
-        for queue in ("celery", "backlog"):
-            with surviving(OperationalError, RedisError):
-                double.apply_async((f"{queue}-{number}", number), queue=queue, ignore_result=True)
-                tell("sent", f"{queue}-{number}")
+        queue = "celery" if number % 4 else "backlog"
+        with surviving(OperationalError, RedisError):
+            double.apply_async((f"{queue}-{number}", number), queue=queue, ignore_result=True)
+            tell("sent", f"{queue}-{number}")
     wait_for(lambda: app.control.add_consumer("backlog", reply=True, limit=1))
 
 
