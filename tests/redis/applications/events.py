@@ -1,11 +1,13 @@
 """What the programs in Python share; programs.py says how they are run."""
 
 import os
+import re
 import select
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 URL = os.environ["REDIS_URL"]
 CONNECTIONS = os.environ["CONNECTIONS"]
@@ -14,6 +16,8 @@ IS_KEPT = CONNECTIONS == "kept"
 PATIENCE_SECONDS = 60
 PAUSE_SECONDS = 0.05
 JOBS_MAX = 10_000
+# On a busy machine a producer would get ever further ahead of its workers.
+AHEAD_MAX = 15
 
 
 def tell(kind: str, text: object) -> None:
@@ -21,12 +25,19 @@ def tell(kind: str, text: object) -> None:
     os.write(1, f"{kind} {text}\n".encode())
 
 
+def ahead() -> int:
+    """How many jobs are sent and not done, the backlog apart."""
+    told = Path("/dev/stdout").read_text()
+    return len(re.findall("(?m)^sent (?!backlog)", told)) - len(re.findall("(?m)^done ", told))
+
+
 def numbers() -> Iterator[int]:
-    """One after each pause, until the input ends."""
+    """One after each pause unless the workers are behind, until the input ends."""
     for number in range(JOBS_MAX):
         if select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
             return
-        yield number
+        if ahead() < AHEAD_MAX:
+            yield number
 
 
 @contextmanager
