@@ -23,7 +23,9 @@ use std::time::Duration;
 
 use kv_client::latest::Lane as Numbers;
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::ShardId;
 use kv_redis::Door;
+use kv_redis::node::Lane;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -37,6 +39,9 @@ use crate::watch::Feeds;
 /// For so long a job is tried. Many clients send nothing again by themselves, so it outlasts a few elections.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// What a round has at least: with less it would only leave outcomes unknown.
+const ROUND_MIN: Duration = Duration::from_secs(1);
+
 /// Rounds that are evaluated at once, and as many jobs that go alone. Each has a thread of the pool, and may wait for a read that needs one.
 const THREADS_MAX: usize = 32;
 
@@ -49,6 +54,8 @@ pub struct Redis {
     bundles: Queues<rounds::Waiting>,
     /// Apart from the node's own budget, which the batches of these jobs need.
     budget: Arc<Admission>,
+    /// For the buffers of connections, so that clients that read nothing keep no job out.
+    buffers: Arc<Admission>,
     threads_of_lanes: Arc<Semaphore>,
     threads_alone: Arc<Semaphore>,
     numbers: Arc<Numbers>,
@@ -61,11 +68,24 @@ impl Redis {
     /// With nothing to do yet.
     #[must_use]
     pub fn new(server: Server) -> Arc<Self> {
-        let budget = Arc::new(Admission::new(u32::MAX, server.shared().config.memory().requests));
+        let [budget, buffers] =
+            [(); 2].map(|()| Arc::new(Admission::new(u32::MAX, server.shared().config.memory().requests)));
         let [threads_of_lanes, threads_alone] = [(); 2].map(|()| Arc::new(Semaphore::new(THREADS_MAX)));
         let (jobs, bundles, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
-        Arc::new(Self { server, jobs, bundles, budget, threads_of_lanes, threads_alone, numbers, feeds, tasks, stop })
+        Arc::new(Self {
+            server,
+            jobs,
+            bundles,
+            budget,
+            buffers,
+            threads_of_lanes,
+            threads_alone,
+            numbers,
+            feeds,
+            tasks,
+            stop,
+        })
     }
 
     /// Begins what goes on in the background, once the node serves watches.
@@ -92,6 +112,17 @@ impl Redis {
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(work));
+    }
+
+    /// The failure of a job that has changed nothing; if its time ran out, with what is known here of the cause.
+    fn unapplied(&self, lane: Lane, error: ServiceError) -> ServiceError {
+        if error.outcome() == Outcome::NotApplied
+            && !matches!(error, ServiceError::DeadlineExceeded { .. } | ServiceError::NoLeader { .. })
+        {
+            return error;
+        }
+        let cause = self.shared().explain(error, lane.shard.map(ShardId)).cause;
+        crate::router::creating(if cause.is_empty() { "no leader has answered in time" } else { &cause })
     }
 
     /// As `notify-keyspace-events` has it now.

@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from wire import Address, Connection, Reply, redis_server
+from wire import Address, Connection, Reply, Word, redis_server
 
 Command = list[bytes]
 LENGTH = 30
@@ -103,8 +103,11 @@ def contents(server: Connection) -> list[tuple[bytes, Reply, Reply, bool]]:
     kinds = server.ask_all([("TYPE", key) for key in keys])
     reads = {b"string": "GET", b"list": "LRANGE 0 -1", b"hash": "HGETALL", b"set": "SMEMBERS"}
     reads |= {b"zset": "ZRANGE 0 -1 WITHSCORES", b"stream": "XRANGE - +"}
-    asked = [(reads[kind.text].split(), key) for key, kind in zip(keys, kinds, strict=True)]
-    answers = server.ask_all([one for (name, *rest), key in asked for one in ((name, key, *rest), ("TTL", key))])
+    asked: list[Sequence[Word]] = []
+    for key, kind in zip(keys, kinds, strict=True):
+        name, *rest = reads[kind.text].split()
+        asked += [(name, key, *rest), ("TTL", key)]
+    answers = server.ask_all(asked)
     found = []
     for key, kind, value, ttl in zip(keys, kinds, answers[::2], answers[1::2], strict=True):
         together = {b"hash": 2, b"set": 1}.get(kind.text)
@@ -123,7 +126,8 @@ def differences(table: Table, addresses: Sequence[Address], seeds: range) -> Ite
                 theirs, own = (table.normal(command, reply) for reply in both)
                 if theirs != own:
                     earlier = "\n".join(f"    {b' '.join(one)[:150]!r}" for one in commands[:at])
-                    yield f"seed {seed}: {command!r:.400}\n  Redis: {theirs!r:.600}\n  we:    {own!r:.600}\n  after\n{earlier}"
+                    said = f"  Redis: {theirs!r:.600}\n  we:    {own!r:.600}"
+                    yield f"seed {seed}: {command!r:.400}\n{said}\n  after\n{earlier}"
                     break
             else:
                 for left, right in zip([*contents(redis), None], [*contents(ours), None], strict=False):

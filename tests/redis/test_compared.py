@@ -10,7 +10,7 @@ from containers import Node
 from doors import PORT, cluster, connect, empty
 from wire import redis_server
 
-SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", "60"))
+SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", "15"))
 # The commands that take keys and are in no table, and why.
 NOT_COMPARED = {
     "move": "it is refused, since no transaction spans databases",

@@ -193,6 +193,9 @@ impl Context {
         loader.finish().await?;
         drop(progress);
         seen.left_out.iter().for_each(|what| self.output.note(&format!("not taken over: {what}")));
+        if seen.left_out.iter().any(|what| what.starts_with("streams") || what.starts_with("keys of database")) {
+            self.output.note("--typed brings all of a dump of Redis, with its types, for clients of Redis");
+        }
         if args.dry_run { self.show_seen(&seen) } else { self.show_done(&seen, loader.done) }
     }
 

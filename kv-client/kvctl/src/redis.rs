@@ -127,7 +127,7 @@ fn refusal(error: &RedisError, doing: &str) -> Failure {
     if begins(UNKNOWN) {
         failure
             .ending(Exit::Usage)
-            .advise("commands about a connection or a node, as MULTI and INFO, need redis-cli at the port for Redis")
+            .advise("check its spelling; commands about a connection or a node, as MULTI and INFO, need redis-cli at the port for Redis")
     } else if MISTAKES.into_iter().any(begins) {
         failure.ending(Exit::Usage)
     } else {

@@ -160,7 +160,7 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
     for replica in &shard.replicas {
         let status = status_of(listing, replica);
         let role = role(listing, replica);
-        let lag = leader.and_then(|leader| leader.followers.iter().find(|lag| lag.replica_id == replica.replica_id));
+        let lag = kv_view::shards::lag_of(listing, replica.replica_id);
         let number = |read: fn(&ReplicaStatus) -> u64| {
             Text::from(status.map_or_else(|| human::NOTHING.to_owned(), |status| human::grouped(read(status))))
         };
@@ -175,7 +175,7 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
             number(|status| status.applied_index),
             number(|status| status.durable_index),
             number(|status| status.purged_index),
-            lag.map_or_else(|| human::NOTHING.to_owned(), |lag| human::grouped(lag.lag)).into(),
+            lag.map_or_else(|| human::NOTHING.to_owned(), human::grouped).into(),
             status.map_or_else(|| human::NOTHING.to_owned(), |status| human::size_on_disk(status.data_bytes)).into(),
             status.map_or(human::NOTHING, |status| if status.hibernated { "yes" } else { "no" }).into(),
         ]);

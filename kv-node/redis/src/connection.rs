@@ -1,6 +1,6 @@
 //! One connection: a single task reads requests, begins them when it is their turn, and writes their replies in order.
 //!
-//! Invariants: what a job publishes is published even if its client has gone; after an outcome that is not known no reply is sent.
+//! Invariants: what a job publishes is published even if its client has hung up; after an outcome that is not known no reply is sent.
 //!
 //! Not here: what a request is (request); when it is its turn (order).
 
@@ -11,13 +11,14 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_resp::Reply;
 use kv_values::spec::Effect;
+use tokio::time::interval;
 
 pub use self::wire::Stream;
 use self::wire::Wire;
@@ -29,6 +30,12 @@ use crate::order::{Order, Turn};
 use crate::request::{Decoded, words_of};
 use crate::session::Session;
 use crate::transaction::Transaction;
+
+/// A client that hangs up on a command that has taken so long has given it up, and may send it again: it is withdrawn, if it has not begun.
+const ABANDONED: Duration = Duration::from_secs(2);
+
+/// A client that lets more replies pile up behind those that it has not read is disconnected.
+const UNSENT_BYTES_MAX: usize = 64 << 20;
 
 struct Connection {
     session: Session,
@@ -62,6 +69,13 @@ struct Owed {
     is_muted: bool,
 }
 
+impl Owed {
+    fn is_abandoned(&self) -> bool {
+        // One that blocks ends by itself.
+        self.began.elapsed() > ABANDONED && self.command.is_some_and(|command| !command.spec.effect.blocks())
+    }
+}
+
 enum Work {
     /// Before it ran.
     Refused(Failure),
@@ -75,9 +89,14 @@ enum Work {
 pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
     let gone = session.client.gone.clone();
     let (mut gone, mut connection) = (pin!(gone.cancelled().fuse()), Connection::new(stream, session));
+    let mut looks = None;
     poll_fn(|context| {
         if gone.poll_unpin(context).is_ready() {
             connection.wire.stop_reading();
+            looks = Some(interval(ABANDONED / 10));
+        }
+        while looks.as_mut().is_some_and(|looks| looks.poll_tick(context).is_ready()) {
+            connection.is_cut |= connection.owed.front().is_some_and(Owed::is_abandoned);
         }
         connection.poll(context)
     })
@@ -85,10 +104,20 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
     connection.session.client.gone.cancel();
     connection.session.shared.leave(&connection.session.client);
     connection.wire.close().await;
+    if connection.is_cut {
+        // Jobs that have not begun never do.
+        return;
+    }
     while !connection.owed.is_empty() {
         let _ = poll_fn(|context| connection.poll_first(context)).await;
         connection.owed.pop_front();
     }
+}
+
+fn evaluated(session: &Session, pending: &mut Pending, context: &mut Context<'_>) -> Poll<Result<Reply>> {
+    let answer = ready!(Pin::new(pending).poll(context)).map_err(|_| Failure::Close)??;
+    session.shared.publish(answer.publications);
+    Poll::Ready(Ok(answer.reply))
 }
 
 impl Drop for Connection {
@@ -122,6 +151,10 @@ impl Connection {
             let mut has_moved = self.wire.read(context, is_stalled, self.transaction.bytes());
             while self.answer(context) | self.begin_all() {
                 has_moved = true;
+            }
+            if self.wire.is_full() && self.unsent(context) > UNSENT_BYTES_MAX {
+                self.is_cut = true;
+                self.session.client.kill();
             }
             self.take_mail();
             has_moved |= self.wire.write(context);
@@ -158,19 +191,28 @@ impl Connection {
         has_moved
     }
 
+    /// Bytes of the replies that have come while the client has to read first.
+    fn unsent(&mut self, context: &mut Context<'_>) -> usize {
+        let mut bytes = 0;
+        for owed in &mut self.owed {
+            if let Work::Job(pending) = &mut owed.work
+                && let Poll::Ready(result) = evaluated(&self.session, pending, context)
+            {
+                owed.work = Work::Done(result);
+            }
+            bytes += if let Work::Done(Ok(reply)) = &owed.work { reply.bytes() } else { 0 };
+        }
+        bytes
+    }
+
     fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<Result<Reply>> {
-        let mut evaluated = |pending: &mut Pending| {
-            let answer = ready!(Pin::new(pending).poll(context)).map_err(|_| Failure::Close)??;
-            self.session.shared.publish(answer.publications);
-            Poll::Ready(Ok(answer.reply))
-        };
         match self.owed.front_mut().map(|owed| &mut owed.work) {
             None => Poll::Pending,
             Some(Work::Refused(failure)) => Poll::Ready(Err(failure.clone())),
             Some(Work::Done(result)) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
-            Some(Work::Job(pending)) => evaluated(pending),
+            Some(Work::Job(pending)) => evaluated(&self.session, pending, context),
             Some(Work::Watch(pending, keys)) => {
-                let reply: Result<Reply> = ready!(evaluated(pending));
+                let reply: Result<Reply> = ready!(evaluated(&self.session, pending, context));
                 self.watches -= 1;
                 Poll::Ready(self.transaction.watch(self.settings.database, keys, reply?))
             }

@@ -67,7 +67,7 @@ pub trait Node: Send + Sync {
 /// Whoever is at the other end of a connection.
 #[tonic::async_trait]
 pub trait Caller: Send + Sync {
-    /// The same connection as a user, by a password; or, under the name `default`, by a key or a token.
+    /// The same connection as a user, by a password; or, under its name or `default`, by a key or a token.
     async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn Caller>, ServiceError>;
 
     /// Who it is now; `Unauthenticated` if it has to log in first.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kv_client::latest::Lane as Numbers;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::keys::{self, Layout};
@@ -21,6 +23,7 @@ use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{self as pb, RequestHeader};
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::{Redis, unknown};
 use crate::access::caller::Caller;
@@ -42,6 +45,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(super) struct Database {
     pub(super) server: Server,
     pub(super) numbers: Arc<Numbers>,
+    pub(super) stop: CancellationToken,
     pub(super) name: String,
     pub(super) space: Space,
     pub(super) until: Instant,
@@ -56,12 +60,14 @@ impl Redis {
     pub(super) fn space(&self, name: String) -> Result<Space, ServiceError> {
         let header = RequestHeader { keyspace: name, ..RequestHeader::default() };
         let space = self.shared().situation(&self.shared().view.load()).space(&header)?;
-        if space.layout != Layout::Hash {
-            let why =
-                format!("keyspace {:?} is in ranges, and that of a database is hashed: delete it", header.keyspace);
-            return Err(ServiceError::Refused { why, force: String::new() });
-        }
-        Ok(space)
+        let has_age =
+            self.shared().view.load().policies().of(space.id.0).is_some_and(|policy| policy.max_age.is_some());
+        let why = match space.layout {
+            Layout::Hash if !has_age => return Ok(space),
+            Layout::Hash => "has a greatest age of keys, by which values would lose their older pages: take that back",
+            Layout::Range => "is in ranges, and that of a database is hashed: delete it",
+        };
+        Err(ServiceError::Refused { why: format!("keyspace {:?} {why}", header.keyspace), force: String::new() })
     }
 
     /// A database comes to exist with its first use.
@@ -69,12 +75,12 @@ impl Redis {
         self.check_level()?;
         let name = keyspace(database);
         let space = match self.space(name.clone()) {
-            Err(ServiceError::KeyspaceNotFound { .. }) => Box::pin(self.create(&name)).await?,
+            Err(ServiceError::KeyspaceNotFound { .. }) => self.create(&name).boxed().await?,
             found => found?,
         };
         let (server, numbers, owner) =
             (self.server.clone(), Arc::clone(&self.numbers), rand::random_range(1..u64::MAX));
-        Ok(Database { server, numbers, name, space, until, conflicts: 0, owner })
+        Ok(Database { server, numbers, stop: self.stop.clone(), name, space, until, conflicts: 0, owner })
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
@@ -151,7 +157,12 @@ impl Database {
         Ok(written.succeeded)
     }
 
-    async fn call(&self, request: Request) -> Result<Response, ServiceError> {
+    /// Behind a pointer, or the whole way of a request would be compiled into each caller.
+    fn call(&self, request: Request) -> BoxFuture<'_, Result<Response, ServiceError>> {
+        Box::pin(self.insist(request))
+    }
+
+    async fn insist(&self, request: Request) -> Result<Response, ServiceError> {
         let mut write = requests::is_write(&request).then(|| self.numbers.begin());
         let (mut is_unknown, mut began) = (false, 0);
         loop {

@@ -39,7 +39,7 @@ impl Redis {
             let shard = lane.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
             let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
                 // Without a shard, as after a merge, any node can evaluate it.
-                None | Some((RoutePlan::Serve, _)) => self.evaluate(lane, Arc::clone(&bundle)).await,
+                None | Some((RoutePlan::Serve, _)) => self.evaluate(lane, Arc::clone(&bundle), until).await,
                 Some((RoutePlan::Refuse(error), _)) => {
                     tried.clear();
                     Err(error)

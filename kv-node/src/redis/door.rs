@@ -171,6 +171,6 @@ impl Node for Behind {
     }
 
     fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
-        Some(Box::new(self.redis.budget.admit(bytes as u64).ok()?))
+        Some(Box::new(self.redis.buffers.admit(bytes as u64).ok()?))
     }
 }

@@ -2,16 +2,17 @@
 //!
 //! Invariants: a lane has one bundle on its way, and what that leaves unanswered goes first in the next: so jobs keep their order.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
 use kv_redis::node::{Lane, Pending};
-use kv_values::round::{Answer, Bundle};
+use kv_values::round::{Answer, Bundle, may_write};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{PATIENCE, Redis};
+use super::{PATIENCE, ROUND_MIN, Redis};
 use crate::admission::Permit;
 use crate::errors::deadline;
 
@@ -77,8 +78,8 @@ impl Redis {
         let (now, mut jobs, mut callers) =
             (Instant::now(), Vec::with_capacity(taken.len()), Vec::with_capacity(taken.len()));
         for Waiting { job, caller, .. } in taken {
-            if caller.deadline <= now {
-                let _ = caller.answer.send(Err(deadline("queue", Outcome::NotApplied)));
+            if caller.deadline <= now + ROUND_MIN {
+                let _ = caller.answer.send(Err(self.unapplied(lane, deadline("queue", Outcome::NotApplied))));
             } else if !caller.answer.is_closed() {
                 jobs.push(job);
                 callers.push(caller);
@@ -89,7 +90,16 @@ impl Redis {
         let mut answers = match self.deliver(lane, Arc::clone(&bundle), until).await {
             Ok(answers) => answers.into_iter(),
             Err(error) => {
-                callers.into_iter().for_each(|caller| drop(caller.answer.send(Err(error.clone()))));
+                if error.outcome() == Outcome::Unknown {
+                    // What comes after them would overtake them, if they are still applied.
+                    let cut: HashSet<_> = bundle.jobs.iter().map(|job| job.connection).collect();
+                    self.jobs.retain(lane, |waiting| !cut.contains(&waiting.job.connection));
+                }
+                let unapplied = self.unapplied(lane, error.clone());
+                for (caller, job) in callers.into_iter().zip(&bundle.jobs) {
+                    let is_open = error.outcome() == Outcome::Unknown && may_write(job);
+                    let _ = caller.answer.send(Err(if is_open { &error } else { &unapplied }.clone()));
+                }
                 return Vec::new();
             }
         };

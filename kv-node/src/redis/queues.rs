@@ -38,6 +38,13 @@ impl<T> Queues<T> {
         Some(queue.drain(..count).collect())
     }
 
+    /// Drops what waits in a lane and does not pass.
+    pub(super) fn retain(&self, lane: Lane, passes: impl FnMut(&T) -> bool) {
+        if let Some(queue) = self.0.lock().as_mut().and_then(|lanes| lanes.get_mut(&lane)) {
+            queue.retain(passes);
+        }
+    }
+
     /// Drops what waits, and whatever comes.
     pub(super) fn close(&self) {
         self.0.lock().take();

@@ -5,8 +5,9 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_proto::pb::v1::UserRange;
 use kv_values::commands::find;
+use kv_values::round::may_write;
 use kv_values::rows::keyspace;
-use kv_values::spec::Effect;
+use kv_values::spec::{Effect, Spec};
 
 use super::Redis;
 use crate::access::caller::{Caller, Standing};
@@ -48,11 +49,16 @@ impl Redis {
         let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));
         let used = Use {
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
-            is_write: known().any(|(spec, _)| spec.effect.writes() || spec.effect == Effect::Script),
-            // Its batch tells.
-            adds: false,
+            is_write: may_write(job),
+            adds: known().any(|(spec, _)| adds(spec)),
             keys: &|| known().flat_map(|(spec, words)| spec.keys.of(words)).map(|key| &key[..]).collect(),
         };
         self.server.account(caller, &view, policy, &used)
     }
+}
+
+/// Whether a command may take more space; one that is named for taking something away does not.
+fn adds(spec: &Spec) -> bool {
+    let takes_away = ["del", "unlink", "flush", "rem", "pop", "trim", "expire", "ack", "destroy"];
+    (spec.effect.writes() || spec.effect == Effect::Script) && !takes_away.iter().any(|word| spec.name.contains(word))
 }

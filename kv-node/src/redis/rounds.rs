@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
@@ -24,8 +25,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::calls::Database;
-use super::rows::{Home, Reader};
-use super::{PATIENCE, Redis, stopping};
+use super::rows::{Home, READS_AT_ONCE, Reader};
+use super::{PATIENCE, ROUND_MIN, Redis, stopping};
 use crate::errors::{deadline, internal, locked};
 
 /// For each job of a bundle; None of one that is to be sent again.
@@ -34,14 +35,12 @@ pub(super) type Answers = Result<Vec<Option<Answer>>, ServiceError>;
 /// Bundles that one round looks at.
 const BUNDLES_MAX: usize = 256;
 
-/// After so many attempts that could not read a value, its job fails alone.
-const READS_MAX: u32 = 4;
-
-/// A keyspace that asks to wait so long has no room.
-const NO_ROOM: Duration = Duration::from_secs(5);
+/// Once a round has tried for so long, a job whose rows cannot be read fails alone. An election takes less.
+const READS: Duration = Duration::from_secs(2);
 
 pub(super) struct Waiting {
     bundle: Arc<Bundle>,
+    until: Instant,
     answers: oneshot::Sender<Answers>,
 }
 
@@ -49,7 +48,7 @@ pub(super) struct Waiting {
 enum Miss {
     /// What it read was changed.
     Conflict,
-    /// A row could not be read, or not with its head.
+    /// A row could not be read.
     Unread,
     /// The keyspace takes no writes.
     Closed(ServiceError),
@@ -58,15 +57,15 @@ enum Miss {
 
 impl Redis {
     /// Has a bundle evaluated here. Dropping the future takes it out if its round has not begun.
-    pub(super) async fn evaluate(self: &Arc<Self>, lane: Lane, bundle: Arc<Bundle>) -> Answers {
+    pub(super) async fn evaluate(self: &Arc<Self>, lane: Lane, bundle: Arc<Bundle>, until: Instant) -> Answers {
         if self.stop.is_cancelled() {
             return Err(stopping());
         }
         if lane.shard.is_none() {
-            return Ok(self.round(lane, [bundle].into()).await?.pop().unwrap_or_default());
+            return Ok(self.round(lane, [bundle].into(), until).boxed().await?.pop().unwrap_or_default());
         }
         let (answers, answered) = oneshot::channel();
-        if self.bundles.push(lane, Waiting { bundle, answers }) {
+        if self.bundles.push(lane, Waiting { bundle, until, answers }) {
             self.spawn(Arc::clone(self).lead(lane));
         }
         answered.await.unwrap_or_else(|_| Err(internal("the node stopped", Outcome::Unknown)))
@@ -78,22 +77,31 @@ impl Redis {
             let mut room = 0..BUNDLES_MAX;
             let Some(mut taken) = self.bundles.next(lane, left, |_| room.next().is_some()) else { return };
             taken.retain(|waiting| !waiting.answers.is_closed());
-            let answered = self.round(lane, taken.iter().map(|waiting| Arc::clone(&waiting.bundle)).collect()).await;
+            left = Vec::new();
+            let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
+            let answered =
+                self.round(lane, taken.iter().map(|waiting| Arc::clone(&waiting.bundle)).collect(), until).await;
             let mut taken = taken.into_iter();
             match answered {
                 Ok(all) => all.into_iter().zip(&mut taken).for_each(|(own, one)| drop(one.answers.send(Ok(own)))),
                 Err(error) => taken.by_ref().for_each(|one| drop(one.answers.send(Err(error.clone())))),
             }
-            left = taken.collect();
+            left.extend(taken);
         }
     }
 
-    async fn round(&self, lane: Lane, bundles: Arc<[Arc<Bundle>]>) -> Result<Vec<Vec<Option<Answer>>>, ServiceError> {
-        let until = Instant::now() + PATIENCE;
+    async fn round(
+        &self,
+        lane: Lane,
+        bundles: Arc<[Arc<Bundle>]>,
+        until: Instant,
+    ) -> Result<Vec<Vec<Option<Answer>>>, ServiceError> {
+        let began = Instant::now();
+        let until = until.clamp(began + ROUND_MIN, began + PATIENCE);
         let mut database = self.open(lane.database, until).await?;
         let mut context =
             Context { database: lane.database, notifications: self.notifications(), ..Context::default() };
-        let mut unread = 0;
+        let mut misses = 0;
         loop {
             let home = self.home(lane, &database)?;
             match self.attempt((lane, &database), home, &bundles, context.clone()).await {
@@ -104,7 +112,7 @@ impl Redis {
                     return Ok(round.answers);
                 }
                 Err(Miss::Conflict) => database.conflicts += 1,
-                Err(Miss::Unread) => unread += 1,
+                Err(Miss::Unread) => {}
                 // Reads go on. A repeat needs a row of its own to be answered at all.
                 Err(Miss::Closed(why)) if context.refusal.is_none() => {
                     context.refusal = Some(format!("READONLY You can't write against a read only replica. {why}"));
@@ -122,10 +130,9 @@ impl Redis {
             if Instant::now() >= until {
                 return Err(locked(ShardId(lane.shard.unwrap_or(0))));
             }
-            context.is_last_try = unread >= READS_MAX;
-            let misses = database.conflicts + unread;
+            (context.is_last_try, misses) = (began.elapsed() >= READS, misses + 1);
             if misses > 1 {
-                sleep(Duration::from_millis(rand::random_range(0..=misses.min(20)).into())).await;
+                sleep(Duration::from_millis(rand::random_range(0..=misses.min(20)))).await;
             }
         }
     }
@@ -155,10 +162,10 @@ impl Redis {
             }
             None => None,
         };
-        let mut reader = Reader::new(database.clone(), home.clone());
-        reader.fetch(bundles).await;
+        let reader = Reader::new(database.clone(), home.clone());
         context.now = self.shared().clock.now().millis();
         let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
+        let is_scan = bundles.iter().flat_map(|bundle| &bundle.jobs).all(round::only_scans);
         let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
         let evaluated = kv_raft::blocking::spawn_blocking(move || {
             let (_place, reader) = (place, Rc::new(reader));
@@ -167,9 +174,7 @@ impl Redis {
         });
         let (mut round, stayed_home) = match evaluated.await {
             Ok(Ok(evaluated)) => evaluated,
-            Ok(Err(Fault::Torn | Fault::Unreadable | Fault::Defer | Fault::Abort(_) | Fault::Error(_))) => {
-                return Err(Miss::Unread);
-            }
+            Ok(Err(fault)) => return Err(if fault == Fault::Torn { Miss::Conflict } else { Miss::Unread }),
             Err(_) => return Err(Miss::Failed(stopping())),
         };
         let holds = if !round.batch.edits.is_empty() {
@@ -181,20 +186,18 @@ impl Redis {
                 })?;
             }
             database.commit(std::mem::take(&mut round.batch)).await.map_err(refused)?
-        } else if lane.shard.is_none() {
-            // A scan promises no moment.
+        } else if is_scan {
             true
         } else {
             let home = home.filter(|_| stayed_home && !round.saw_expired);
-            confirm(database, home, &mut round).await?
+            confirm(database, home, &round).await?
         };
         if holds { Ok(round) } else { Err(Miss::Conflict) }
     }
 }
 
 fn refused(error: ServiceError) -> Miss {
-    let is_full = matches!(error, ServiceError::Overloaded { retry_after, .. } if retry_after >= NO_ROOM);
-    if is_full || matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
+    if matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
         Miss::Closed(error)
     } else {
         Miss::Failed(error)
@@ -202,14 +205,14 @@ fn refused(error: ServiceError) -> Miss {
 }
 
 /// Whether all that a round without edits has read was so at one moment since its jobs came.
-async fn confirm(database: &Database, home: Option<Home>, round: &mut Round) -> Result<bool, Miss> {
+async fn confirm(database: &Database, home: Option<Home>, round: &Round) -> Result<bool, Miss> {
     if let Some(Home { replica, view }) = home {
         let confirmed = timeout_at(database.until, replica.read(ReadMode::Linearizable)).await;
         let Ok(now) = confirmed.map_err(|_| Miss::Failed(deadline("read", Outcome::NotApplied)))? else {
             return Ok(false);
         };
         // In this order: a transaction that is not locked any more has been applied.
-        if replica.is_unlocked() && replica.last_commit() == view.last_commit() && now.range() == view.range() {
+        if replica.is_unlocked() && view.is_latest() && now.range() == view.range() {
             return Ok(true);
         }
     }
@@ -217,13 +220,16 @@ async fn confirm(database: &Database, home: Option<Home>, round: &mut Round) -> 
     // A version that is found twice was there in between. A key that is missing twice may have come and gone, which only the log can tell.
     if (2..=BATCH_OPERATIONS_MAX).contains(&conditions.len()) && conditions.iter().any(|(_, version)| version.is_none())
     {
-        let batch = round.batch.clone();
-        match database.commit(batch).await.map_err(refused) {
+        match database.commit(round.batch.clone()).await {
             Ok(holds) => return Ok(holds),
-            Err(Miss::Closed(_)) => {}
-            Err(Miss::Conflict | Miss::Unread | Miss::Failed(_)) => return Ok(false),
+            Err(error) if error.outcome() == Outcome::Unknown => return Ok(false),
+            // The log takes no such batch.
+            Err(_) => {}
         }
     }
-    let found = try_join_all(conditions.iter().map(|(key, _)| database.get(key))).await.map_err(|_| Miss::Unread)?;
-    Ok(found.iter().zip(conditions).all(|(row, (_, version))| row.as_ref().map(|row| row.version) == *version))
+    let again = |(key, version): (Bytes, Option<u64>)| async move {
+        Ok(database.get(&key).await?.map(|row| row.version) == version)
+    };
+    let all = stream::iter(conditions.clone()).map(again).buffer_unordered(READS_AT_ONCE).try_all(future::ready);
+    all.await.map_err(|_: ServiceError| Miss::Unread)
 }

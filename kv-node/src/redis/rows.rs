@@ -1,17 +1,17 @@
 //! The rows of a round: those of its shard straight from this node's replica, all others by requests. Reading blocks.
 
-use std::cell::Cell;
-use std::collections::{BTreeSet, HashMap};
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use kv_proto::limits::KEY_BYTES_MAX;
 use kv_raft::data_engine::ReadView;
 use kv_raft::replica::Replica;
 use kv_values::fault::{Fault, Result};
-use kv_values::round::{Bundle, read_keys};
-use kv_values::rows::{Among, Position, Row, Rows, head_key, is_script};
+use kv_values::rows::{Among, Position, Row, Rows, is_script, user_key};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
@@ -20,8 +20,11 @@ use super::calls::Database;
 /// A shard that does not answer keeps the jobs of a lane waiting for so long in each attempt: an election fits into two.
 const READ: Duration = Duration::from_secs(1);
 
-/// Rows that are asked for at once before a round; more are read one by one.
-const FETCHED_MAX: usize = 16_384;
+/// Rows that are asked for together, and the bytes of all such rows; more are read one by one.
+const FETCHED_MAX: (usize, usize) = (4096, 8 << 20);
+
+/// Requests of a round that are on their way together.
+pub(super) const READS_AT_ONCE: usize = 128;
 
 /// The replica that a round reads.
 #[derive(Clone)]
@@ -34,26 +37,21 @@ pub(super) struct Home {
 pub(super) struct Reader {
     database: Database,
     home: Option<Home>,
-    fetched: HashMap<Bytes, Result<Option<Row>>>,
+    fetched: RefCell<HashMap<Bytes, Result<Option<Row>>>>,
+    fetched_bytes: Cell<usize>,
     has_left_home: Cell<bool>,
     runtime: Handle,
 }
 
 impl Reader {
     pub(super) fn new(database: Database, home: Option<Home>) -> Self {
-        Self { database, home, fetched: HashMap::new(), has_left_home: Cell::new(false), runtime: Handle::current() }
+        let (fetched, fetched_bytes, has_left_home) = Default::default();
+        Self { database, home, fetched, fetched_bytes, has_left_home, runtime: Handle::current() }
     }
 
-    /// Reads all keys of other shards together that these jobs name.
-    pub(super) async fn fetch(&mut self, bundles: &[Arc<Bundle>]) {
-        let whole = kv_proto::keys::keyspace_range(self.database.space.id);
-        if self.home.as_ref().is_some_and(|home| home.view.range().covers(&whole)) {
-            return;
-        }
-        let named = bundles.iter().flat_map(|bundle| &bundle.jobs).flat_map(read_keys).map(head_key);
-        let keys: BTreeSet<_> = named.filter(|key| self.at_home(key).is_none()).take(FETCHED_MAX).collect();
-        let rows = join_all(keys.iter().map(|key| self.ask(key))).await;
-        self.fetched = keys.into_iter().zip(rows).collect();
+    /// Waits on this thread, and not beyond the end of the node.
+    pub(super) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+        self.runtime.block_on(self.database.stop.run_until_cancelled(read)).unwrap_or(Err(Fault::Unreadable))
     }
 
     /// Whether all that was read is of this node's replica.
@@ -76,7 +74,7 @@ impl Reader {
     fn ask(&self, key: &Bytes) -> impl Future<Output = Result<Option<Row>>> + use<> {
         let (database, key) = (self.briefly(), key.clone());
         async move {
-            if database.conflicts > 1 {
+            if database.conflicts > 1 && user_key(&key).is_some() {
                 // A key is held from its first reading on, and a write that was on its way by then has to land.
                 let _ = database.get(&key).await;
                 sleep(Duration::from_millis(database.conflicts.min(10).into())).await;
@@ -97,10 +95,33 @@ impl Rows for Reader {
             return Ok(found.map(|found| Row { value: found.value, version: found.commit.0, expires }));
         }
         self.has_left_home.set(true);
-        self.fetched.get(key).cloned().unwrap_or_else(|| self.runtime.block_on(self.ask(key)))
+        self.fetched.borrow().get(key).cloned().unwrap_or_else(|| self.wait(self.ask(key)))
+    }
+
+    fn expect(&self, keys: &mut dyn Iterator<Item = Bytes>) {
+        let whole = kv_proto::keys::keyspace_range(self.database.space.id);
+        if self.home.as_ref().is_some_and(|home| home.view.range().covers(&whole)) {
+            return;
+        }
+        let (mut fetched, mut seen) = (self.fetched.borrow_mut(), HashSet::new());
+        let is_new =
+            |key: &Bytes| key.len() <= KEY_BYTES_MAX && self.at_home(key).is_none() && !fetched.contains_key(key);
+        let keys: Vec<_> = keys.take(FETCHED_MAX.0).filter(is_new).filter(|key| seen.insert(key.clone())).collect();
+        let mut rows =
+            stream::iter(keys).map(|key| self.ask(&key).map(|row| (key, row))).buffer_unordered(READS_AT_ONCE);
+        let _ = self.wait(async {
+            while self.fetched_bytes.get() < FETCHED_MAX.1
+                && let Some((key, row)) = rows.next().await
+            {
+                let bytes = key.len() + row.iter().flatten().map(|row| row.value.len()).sum::<usize>();
+                self.fetched_bytes.set(self.fetched_bytes.get() + bytes);
+                fetched.insert(key, row);
+            }
+            Ok(())
+        });
     }
 
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
-        self.runtime.block_on(self.briefly().scan(among, from, most)).map_err(|_| Fault::Unreadable)
+        self.wait(async { self.briefly().scan(among, from, most).await.map_err(|_| Fault::Unreadable) })
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_server::{RedisPeerService, RedisPeerServiceServer};
@@ -15,9 +16,8 @@ use kv_redis::node::Lane;
 use kv_resp::Reply;
 use kv_values::commands::find;
 use kv_values::fault::Fault;
-use kv_values::round::{Answer, Bundle, bundle_name};
+use kv_values::round::{Answer, Bundle, bundle_name, may_write, only_scans};
 use kv_values::rows::DATABASES;
-use kv_values::spec::Effect;
 use tokio::time::{Instant, timeout_at};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -27,7 +27,7 @@ use super::deliver::slot_of;
 use super::lanes::bytes;
 use crate::access::caller::{Caller, Standing};
 use crate::controller::run::now_ms;
-use crate::errors::deadline;
+use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, Faults, GrpcTimeout, grpc_timeout};
 
 /// A bundle ends with a largest transaction of the door.
@@ -48,9 +48,9 @@ pub fn add(routes: Routes, redis: &Arc<Redis>, door: &Arc<Door>) -> Routes {
         .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(BUNDLE_BYTES_MAX))
 }
 
-/// How long its caller waits, and what its commands do.
-fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<(Duration, Vec<Effect>), ServiceError> {
-    let (mut faults, mut effects) = (Faults::default(), Vec::new());
+/// How long its caller waits.
+fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
+    let mut faults = Faults::default();
     if request.database >= DATABASES {
         faults.add("database", format!("is {}; at most {}", request.database, DATABASES - 1));
     }
@@ -63,14 +63,14 @@ fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<(
             Ok(spec) if spec.name == "watch" => {
                 faults.add(format!("commands[{at}]"), "is WATCH, which takes a connection: use a script")
             }
-            Ok(spec) => effects.push(spec.effect),
+            Ok(_) => {}
             Err(Fault::Error(why)) => faults.add(format!("commands[{at}]"), why),
             Err(Fault::Abort(_) | Fault::Defer | Fault::Torn | Fault::Unreadable) => {
                 faults.add(format!("commands[{at}]"), "is none")
             }
         }
     }
-    Ok((faults.finish(validate::header_of(&request.header), cluster, grpc)?, effects))
+    faults.finish(validate::header_of(&request.header), cluster, grpc)
 }
 
 impl Api {
@@ -81,14 +81,14 @@ impl Api {
         grpc: GrpcTimeout,
     ) -> Result<Vec<Reply>, ServiceError> {
         let (redis, shared) = (&self.redis, self.redis.shared());
-        let (timeout, effects) = check(&request, shared.cluster_id(), grpc)?;
+        let timeout = check(&request, shared.cluster_id(), grpc)?;
         let (until, ExecuteRequest { header, database, commands }) = (Instant::now() + timeout, request);
         let job = Job { commands, is_transaction: true, rights: redis.rights(caller, database)?, ..Job::default() };
         redis.admit(caller, database, &job)?;
         let _permit = redis.budget.admit(bytes(&job) as u64)?;
+        let (writes, is_scan) = (may_write(&job), only_scans(&job));
         let mut bundle = Bundle { jobs: vec![job], ..Bundle::default() };
-        let (slot, writes) =
-            (slot_of(&bundle), effects.iter().any(|effect| effect.writes() || *effect == Effect::Script));
+        let slot = slot_of(&bundle);
         if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
             // Nobody is told the answers of another user.
             let user = match caller.standing(shared.view.load().access(), now_ms)? {
@@ -98,20 +98,14 @@ impl Api {
             let name = bundle_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
             (bundle.name, bundle.is_repeat) = (Some(name), true);
         }
-        let is_scan = !writes && effects.contains(&Effect::Scans);
         let lane = Lane { database, shard: (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)) };
-        loop {
-            let delivered = timeout_at(until, redis.deliver(lane, Arc::new(bundle.clone()), until)).await;
-            let answers = delivered.map_err(|_| deadline("propose", Outcome::Unknown))??;
-            match answers.into_iter().flatten().next() {
-                Some(Answer { reply, publications, .. }) => {
-                    self.door.publish(publications);
-                    return replies(reply);
-                }
-                // An earlier attempt wrote nothing, and took the name: every attempt goes on under the same next one.
-                None => bundle.name = bundle.name.map(|name| [&name[..], b"+"].concat().into()),
-            }
-        }
+        let delivered = timeout_at(until, redis.deliver(lane, Arc::new(bundle), until).boxed()).await;
+        let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
+        let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(lane, error) })?;
+        let answer =
+            answers.into_iter().flatten().next().ok_or_else(|| internal("a job was not answered", Outcome::Unknown))?;
+        self.door.publish(answer.publications);
+        replies(answer.reply)
     }
 }
 
@@ -125,7 +119,7 @@ fn replies(reply: Reply) -> Result<Vec<Reply>, ServiceError> {
         Some(("NOPERM", _)) => {
             ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("do this: {why}") }
         }
-        Some(("LOADING", _)) => crate::router::creating(&why),
+        Some(("LOADING" | "TRYAGAIN", _)) => crate::router::creating(&why),
         Some(_) | None => ServiceError::Refused { why, force: String::new() },
     })
 }
@@ -150,7 +144,7 @@ impl RedisPeerService for Api {
         let _permit = self.redis.budget.admit(jobs.iter().map(bytes).sum::<usize>() as u64)?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
         let (lane, bundle) = (Lane { database, shard: Some(shard_id) }, Bundle { jobs, name: Some(bundle), is_repeat });
-        let answers = timeout_at(until, self.redis.evaluate(lane, Arc::new(bundle))).await;
+        let answers = timeout_at(until, self.redis.evaluate(lane, Arc::new(bundle), until)).await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
         Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(Answer::to_pb).collect() }))
     }

@@ -10,7 +10,6 @@ use kv_proto::slot::Slot;
 use kv_values::fault::Fault;
 use kv_values::rows::{Batch, DATABASES, Rows};
 use kv_values::sweep::{garbage, orphans};
-use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use super::calls::Database;
@@ -39,18 +38,18 @@ impl Redis {
     }
 
     async fn sweep_one(&self, database: Database, finds_orphans: bool) {
-        let (reader, runtime, stop) = (Reader::new(database.clone(), None), Handle::current(), self.stop.clone());
-        let now = self.shared().clock.wall_millis();
+        let (reader, now) = (Reader::new(database.clone(), None), self.shared().clock.wall_millis());
         let swept = kv_raft::blocking::spawn_blocking(move || {
+            let reader = Rc::new(reader);
             let commit = |batch: Batch| {
-                let (began, database) =
-                    (Instant::now(), Database { until: Instant::now() + PATIENCE, ..database.clone() });
-                let done = runtime.block_on(stop.run_until_cancelled(database.commit(batch)));
+                let began = Instant::now();
+                let database = Database { until: began + PATIENCE, ..database.clone() };
+                reader.wait(async { database.commit(batch).await.map_err(|_| Fault::Unreadable) })?;
                 // Half of the time is for others.
                 std::thread::sleep(began.elapsed());
-                done.and_then(Result::ok).map(drop).ok_or(Fault::Unreadable)
+                Ok(())
             };
-            let rows: Rc<dyn Rows> = Rc::new(reader);
+            let rows = Rc::clone(&reader) as Rc<dyn Rows>;
             finds_orphans.then(|| orphans(&rows, now, &commit)).transpose().and_then(|_| garbage(&rows, &commit))
         });
         if !matches!(swept.await, Ok(Ok(()))) {

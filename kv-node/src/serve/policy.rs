@@ -54,14 +54,11 @@ impl Server {
         let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
         let is_write = requests::is_write(request);
+        // A node writes for callers of Redis, whose commands were judged: one that deletes may have to note something, too.
+        let adds = is_write && *caller != Caller::Node && sealed::adds(request);
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
         let keys = || sealed::keys(request).into_iter().map(|key| &key[..]).collect();
-        self.account(
-            caller,
-            view,
-            policy,
-            &Use { does, is_write, adds: is_write && sealed::adds(request), keys: &keys },
-        )?;
+        self.account(caller, view, policy, &Use { does, is_write, adds, keys: &keys })?;
         // What is copied from another cluster ends when it does there.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             sealed::limit_age(request, max_age, now_ms())?;

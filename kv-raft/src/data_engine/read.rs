@@ -79,6 +79,13 @@ impl ReadView {
         self.progress.last_commit
     }
 
+    /// Whether all that was read from it until now is of the state in which it was taken.
+    #[must_use]
+    pub fn is_latest(&self) -> bool {
+        // Rows can be read a moment before their progress is published.
+        self.holding.unwritten.read().last_commit().max(self.holding.progress().last_commit) == self.last_commit()
+    }
+
     pub(crate) fn session_clock(&self) -> SessionClock {
         self.progress.session_clock
     }

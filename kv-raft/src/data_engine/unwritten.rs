@@ -266,6 +266,8 @@ struct Rows {
     begun: u64,
     /// How many rows the last one had: the next one is laid out for as many, since growing looks at all keys again.
     usual: usize,
+    /// Of the last chunk that was taken.
+    last_commit: Timestamp,
 }
 
 impl Rows {
@@ -278,6 +280,11 @@ impl Rows {
 pub(crate) struct Unchanging<'a>(RwLockReadGuard<'a, Rows>);
 
 impl Unchanging<'_> {
+    /// No row that can be read is of a later commit, unless a snapshot brought it.
+    pub(crate) fn last_commit(&self) -> Timestamp {
+        self.0.last_commit
+    }
+
     /// The row that the table of the latest state is to hold under its key, if RocksDB may not hold it yet; None in it if the
     /// key is deleted.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
@@ -300,6 +307,7 @@ impl Unwritten {
             let usual = rows.usual;
             rows.gathering.latest.reserve(usual);
         }
+        rows.last_commit = progress.last_commit;
         rows.gathering.add(changed, progress);
         store.unwritten().changed(before, rows.gathering.bytes);
     }

@@ -25,7 +25,7 @@ use kv_resp::Reply;
 
 use crate::args::Args;
 use crate::db::{Db, denied};
-use crate::fault::{Fault, Result};
+use crate::fault::{Fault, Result, TOO_LONG};
 use crate::spec::{Spec, Table};
 
 /// Runs a command, given the words after its name.
@@ -100,6 +100,11 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
     });
     match db.settle().and(ran) {
         Ok(reply) => reply,
+        // Redis would have taken it, so no transaction is prepared to go on without.
+        Err(Fault::Error(text)) if Fault::Error(text.clone()) == TOO_LONG => {
+            db.fail(Fault::Abort(text.into_owned()));
+            ended()
+        }
         Err(Fault::Error(text)) => Reply::Error(text),
         Err(fault) => {
             db.fail(fault);

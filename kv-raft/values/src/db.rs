@@ -121,6 +121,11 @@ impl Db {
         self.source.hold(bytes)
     }
 
+    /// These keys are about to be read, which is quicker together.
+    pub fn expect(&self, keys: impl Iterator<Item = Bytes>) {
+        self.source.rows.expect(&mut keys.filter(|key| self.may_read(key)).map(|key| head_key(&key)));
+    }
+
     /// What a key holds.
     pub fn kind(&mut self, key: &Bytes) -> Result<Option<Kind>> {
         Ok(self.head(key)?.value.as_ref().map(Value::kind))
@@ -285,9 +290,22 @@ impl Db {
         if let Some(row) = row.filter(|_| !is_over) {
             self.hold(row.value.len())?;
             (head.read, head.expires) = (Some(row.version), row.expires);
-            head.value = Some(Value::decode(row.value, &self.source)?);
+            head.value = Some(self.decode(key, row.value)?);
         }
         self.add(key, head)
+    }
+
+    /// A head that another client has made up, or copied from another key, is the string of its bytes: it leads to nobody's pages.
+    fn decode(&self, key: &Bytes, head: Bytes) -> Result<Value> {
+        let Ok(value) = Value::decode(head.clone(), &self.source) else { return Ok(Value::String(head)) };
+        if let Value::Collection(collection) = &value
+            && collection.has_pages()
+            && self.source.rows.get(&collection.id().key(Sort::Owner, None))?.is_none_or(|owner| owner.value != key)
+        {
+            // Or it was renamed since it was read.
+            return if self.context.is_last_try { Ok(Value::String(head)) } else { Err(Fault::Torn) };
+        }
+        Ok(value)
     }
 
     fn add(&mut self, key: &Bytes, head: Head) -> Result<usize> {

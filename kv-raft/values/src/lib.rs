@@ -3,7 +3,7 @@
 //! A key is a row, its head. A string is that row's value as it is. Every other type is one or two trees, whose roots lie in the head and
 //! whose other pages are rows of their own. Every change rewrites the head, so its version is that of the whole value.
 //!
-//! Invariants: nothing here writes or waits, and only the limit of a script goes by a clock; what was evaluated holds only once its conditions were found to; no row and no
+//! Invariants: nothing here writes or waits, and only the limits of a round and of scripts go by a clock; what was evaluated holds only once its conditions were found to; no row and no
 //! argument makes it panic.
 //!
 //! Not here: connections (kv-redis); committing a batch, and who does (kv-node, redis).

@@ -11,6 +11,7 @@ mod remembered;
 
 use std::borrow::Borrow;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
@@ -21,11 +22,15 @@ pub use self::remembered::{bundle_name, is_bundle_name};
 use crate::commands::{call, find};
 pub use crate::db::Context;
 use crate::db::Db;
-use crate::fault::{Fault, Result, damaged};
-use crate::rows::{Batch, Edit, Rows};
+use crate::fault::{Fault, Result};
+use crate::rows::{Batch, Edit, Rows, head_key};
+use crate::spec::Effect;
 
 /// A round takes no further job once it has touched so many keys or holds so many bytes: what is left of a batch is for its last job.
 const FULL: (usize, usize) = (BATCH_OPERATIONS_MAX / 4, BATCH_BYTES_MAX / 4);
+
+/// Nor once it has taken so long: those that it has are answered first.
+const LONG: Duration = Duration::from_millis(100);
 
 /// Rows that go ahead of a batch at once.
 const AHEAD_BYTES: usize = 1 << 20;
@@ -93,8 +98,24 @@ pub fn first_key(job: &Job) -> Option<&Bytes> {
     named.or(job.watched.first().map(|watched| &watched.key))
 }
 
+fn effects(job: &Job) -> impl Iterator<Item = Effect> {
+    job.commands.iter().filter_map(|command| Some(find(&command.words).ok()?.effect))
+}
+
+/// Whether it has a command that can change anything.
+#[must_use]
+pub fn may_write(job: &Job) -> bool {
+    effects(job).any(|effect| effect.writes() || effect == Effect::Script)
+}
+
+/// Whether it only goes through keys, which promises no moment.
+#[must_use]
+pub fn only_scans(job: &Job) -> bool {
+    job.watched.is_empty() && effects(job).all(|effect| effect == Effect::Scans)
+}
+
 /// The keys that a job is known to read, which can be fetched together before.
-pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
+fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
     let named = job.commands.iter().flat_map(|pb::Command { words }| match find(words) {
         Ok(spec) if !is_blind(spec.name, words) => spec.keys.of(words),
         Ok(_) | Err(_) => Vec::new(),
@@ -112,6 +133,7 @@ fn is_blind(name: &str, words: &[Bytes]) -> bool {
 /// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`Fault::Torn`].
 pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
     let bundles: &[&Bundle] = &bundles.iter().map(Borrow::borrow).collect::<Vec<_>>();
+    rows.expect(&mut bundles.iter().flat_map(|bundle| &bundle.jobs).flat_map(read_keys).map(head_key));
     let mut plan = Plan { jobs_max: if context.takes_one { 1 } else { usize::MAX }, refusal: None };
     loop {
         let (taken, mut round) = match attempt(bundles, rows, context, &plan)? {
@@ -160,7 +182,7 @@ enum Attempt {
 fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Plan) -> Result<Attempt> {
     let mut db = Db::new(Rc::clone(rows), context.clone());
     let (mut answers, mut stored, mut taken, mut is_full) = (Vec::new(), Batch::default(), 0, false);
-    let mut reply_bytes = 0;
+    let (mut reply_bytes, began) = (0, Instant::now());
     for bundle in bundles {
         if let Some(name) = &bundle.name {
             // The same bundle twice in one round would not find the answers that the first is about to store.
@@ -187,6 +209,7 @@ fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &P
                 (Err(fault), false) => (Reply::error(text(fault)).into(), false),
                 (Err(fault), true) => return Ok(Attempt::Spoilt { job: taken, refusal: text(fault) }),
             };
+            is_full |= began.elapsed() > LONG;
             reply_bytes += answer.reply.bytes();
             own.push((answer, wrote));
             taken += 1;
@@ -217,7 +240,9 @@ fn text(fault: Fault) -> String {
         Fault::Abort(text) => text,
         Fault::Error(text) => text.into_owned(),
         Fault::Unreadable => "LOADING a shard that holds some of these keys does not answer".to_owned(),
-        Fault::Defer | Fault::Torn => text(damaged()),
+        Fault::Defer | Fault::Torn => {
+            "TRYAGAIN the value changes faster than it can be read, or its pages were changed by other means than commands".to_owned()
+        }
     }
 }
 
@@ -234,9 +259,7 @@ fn run(db: &mut Db, job: &Job) -> (Result<Answer>, bool) {
         Ok(true) => call(db, job.commands.first().map_or(&[], |command| &command.words)),
     };
     let effects = db.end_job();
-    let blocks = || {
-        !job.is_transaction && job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect.blocks()))
-    };
+    let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);
     let answer = Answer { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }

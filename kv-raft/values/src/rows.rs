@@ -90,6 +90,11 @@ pub(crate) struct ValueId {
 }
 
 impl ValueId {
+    /// One that nothing has, in the slot of a key.
+    pub(crate) fn new(key: &[u8]) -> Self {
+        Self { slot: Slot::of(key), number: rand::random() }
+    }
+
     /// With a page's number, or as the prefix of all.
     pub(crate) fn key(self, sort: Sort, page: Option<u64>) -> Bytes {
         let page = page.map(u64::to_be_bytes);
@@ -134,6 +139,9 @@ pub(crate) fn below(prefix: Bytes) -> Among {
 pub trait Rows {
     /// One row, which may have expired.
     fn get(&self, key: &Bytes) -> Result<Option<Row>>;
+
+    /// These are about to be read: where that takes a request, they can be asked for together.
+    fn expect(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
 
     /// Up to so many keys, maybe none, and where the scan goes on if it does.
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)>;

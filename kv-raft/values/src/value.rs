@@ -138,7 +138,7 @@ impl Value {
 
 impl Collection {
     pub(crate) fn new(kind: Kind, key: &[u8], source: &Rc<Source>) -> Self {
-        let pages = Pages::new(source, ValueId { slot: Slot::of(key), number: rand::random() });
+        let pages = Pages::new(source, ValueId::new(key));
         let (main, index) = (Tree::new(&pages), Tree::new(&pages));
         Self { main, index, kind, summary: Bytes::new(), is_summary_changed: false, pages, written: (0, 0) }
     }
@@ -180,7 +180,12 @@ impl Collection {
     }
 
     pub(crate) fn id(&self) -> ValueId {
-        self.pages.id
+        self.pages.id.get()
+    }
+
+    /// Before its first pages are written. They may go ahead of its head, and must not be those of another attempt.
+    pub(crate) fn name_anew(&self, key: &[u8]) {
+        self.pages.id.set(ValueId::new(key));
     }
 
     /// Whether rows beside its head were ever written.

@@ -82,11 +82,17 @@ async fn info(session: &Session, _: Args<'_>) -> Result<Reply> {
     enabled(session)?;
     let all = timeout(PATIENCE, primaries(session)).await.ok().and_then(Result::ok).unwrap_or_default();
     let assigned: usize = all.iter().flat_map(|one| &one.slots).map(ExactSizeIterator::len).sum();
-    let state = if assigned == usize::from(SLOTS) { "ok" } else { "fail" };
+    let node = &session.shared.node;
+    let heard = [node.others(), vec![node.facts().node]].concat();
+    let lacks_majority = |nodes: &[u64]| 2 * nodes.iter().filter(|node| heard.contains(node)).count() <= nodes.len();
+    let shards = if assigned == 0 { Vec::new() } else { node.slots().await? };
+    let failed: usize = shards.iter().filter(|shard| lacks_majority(&shard.nodes)).map(|shard| shard.slots.len()).sum();
+    let ok = assigned.saturating_sub(failed);
+    let state = if ok == usize::from(SLOTS) { "ok" } else { "fail" };
     let (known, size) = (all.len().max(1), all.iter().filter(|one| !one.slots.is_empty()).count());
     Ok(Reply::Text(format!(
-        "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{assigned}\r\n\
-         cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{known}\r\ncluster_size:{size}\r\n\
+        "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{known}\r\ncluster_size:{size}\r\n\
          cluster_current_epoch:0\r\ncluster_my_epoch:0\r\n"
     )))
 }

@@ -24,6 +24,9 @@ const KEPT_BYTES_MAX: usize = 64 << 10;
 /// How long a connection that ends waits for its client to take more.
 const LINGER: Duration = Duration::from_secs(5);
 
+/// The same for one whose unread replies take all the room that there is.
+const STALLED: Duration = Duration::from_secs(30);
+
 /// A connection, in the clear or secured.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -148,9 +151,10 @@ impl Wire {
         let has_moved = done.is_ready();
         match done {
             Poll::Ready(result) => self.is_broken |= result.is_err(),
-            Poll::Pending if self.is_reading => {}
+            Poll::Pending if self.is_reading && !self.is_full() => {}
             Poll::Pending => {
-                let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(LINGER)));
+                let patience = if self.is_reading { STALLED } else { LINGER };
+                let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(patience)));
                 self.is_broken |= linger.as_mut().poll(context).is_ready();
             }
         }

@@ -41,6 +41,17 @@ async fn a_pipeline_over_many_shards_goes_on_in_one_lane_until_it_ends() {
 }
 
 #[tokio::test]
+async fn a_command_that_waits_long_is_withdrawn_once_its_client_has_hung_up() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    cluster.world.state.lock().paused = Some([].into());
+    client.send("INCR b").await;
+    cluster.until(paused(1)).await;
+    drop(client);
+    cluster.until(|state| state.paused.iter().flatten().all(|(.., answer)| answer.is_closed())).await;
+}
+
+#[tokio::test]
 async fn a_long_pipeline_is_served_although_nothing_is_read_before_its_end() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);

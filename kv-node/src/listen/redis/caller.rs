@@ -79,8 +79,10 @@ impl Connected {
 #[tonic::async_trait]
 impl node::Caller for Connected {
     async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn node::Caller>, ServiceError> {
-        let caller = match self.shown(secret) {
-            Ok(caller @ Caller::User(_)) if user == "default" => caller,
+        let is_named =
+            |caller: &Caller| caller.name(self.redis.shared().view.load().access()) == format!("user {user}");
+        let caller = match self.shown(secret.trim()) {
+            Ok(caller @ Caller::User(_)) if user == "default" || is_named(&caller) => caller,
             Ok(_) | Err(_) => self.by_password(user, secret).await?,
         };
         let _counted = self.redis.shared().count_connection(&caller)?;

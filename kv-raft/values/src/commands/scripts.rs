@@ -94,7 +94,7 @@ fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let keys = args.take_many(count).map_err(|_| error("ERR Number of keys can't be greater than number of args"))?;
     let (name, text) = if is_by_name { stored(db, given)?.ok_or(NO_SCRIPT)? } else { (sha1(given), given.clone()) };
     let mut script = parse(&name, &text)?;
-    sandbox::with(|sandbox| {
+    sandbox::with(db.scripts_began(), |sandbox| {
         let function = sandbox.compiled(&script)?;
         if !is_by_name {
             db.keep_script(&name, &text, false)?;
@@ -109,7 +109,7 @@ fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn load(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let text = args.take()?;
     let name = sha1(text);
-    sandbox::with(|sandbox| sandbox.compiled(&parse(&name, text)?).map(drop))?;
+    sandbox::with(db.scripts_began(), |sandbox| sandbox.compiled(&parse(&name, text)?).map(drop))?;
     db.keep_script(&name, text, true)?;
     Ok(name.into())
 }

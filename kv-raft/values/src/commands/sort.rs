@@ -54,6 +54,13 @@ impl<'a> Pattern<'a> {
         }
     }
 
+    /// Before these are looked up one by one.
+    fn expect(&self, db: &Db, elements: &[Bytes]) {
+        if let Self::Key(before, after, _) = *self {
+            db.expect(elements.iter().map(|element| [before, element, after].concat().into()));
+        }
+    }
+
     fn look_up(self, db: &mut Db, element: &Bytes) -> Result<Option<Bytes>> {
         let (key, field) = match self {
             Self::Itself => return Ok(Some(element.clone())),
@@ -143,6 +150,7 @@ impl<'a> Query<'a> {
 
     /// Elements with equal numbers go by their bytes, and those with equal texts stay in their order.
     fn sorted(&self, db: &mut Db, elements: Vec<Bytes>) -> Result<Vec<Bytes>> {
+        self.by.expect(db, &elements);
         let mut weighed = Vec::with_capacity(elements.len());
         for element in elements {
             let weight = self.by.look_up(db, &element)?;
@@ -181,7 +189,9 @@ fn read(db: &mut Db, key: &Bytes, kind: Kind, positions: Range<u64>) -> Result<V
 
 fn sort(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, mut query, mut found) = (args.take()?, Query::parse(args)?, Vec::new());
-    for element in query.elements(db, key)? {
+    let elements = query.elements(db, key)?;
+    query.gets.iter().for_each(|pattern| pattern.expect(db, &elements));
+    for element in elements {
         for pattern in &query.gets {
             let value = pattern.look_up(db, &element)?;
             db.hold(size_of::<Reply>() + value.as_ref().map_or(0, Bytes::len))?;

@@ -1,5 +1,7 @@
 //! What a job does beside changing keys: messages, keyspace notifications, and the wish to wait.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Publication, Rights, Wait};
 
@@ -12,6 +14,8 @@ pub struct Effects {
     pub(crate) publications: Vec<Publication>,
     pub(crate) wait: Option<Wait>,
     pub(crate) wrote: bool,
+    /// When its first script began.
+    scripts_began: Option<Instant>,
     /// What ends it: no later command runs, whatever a script catches.
     pub(crate) fault: Option<Fault>,
 }
@@ -66,6 +70,11 @@ impl Db {
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.effects.fault.is_some()
+    }
+
+    /// All scripts of a job share one limit of time.
+    pub(crate) fn scripts_began(&mut self) -> Instant {
+        *self.effects.scripts_began.get_or_insert_with(Instant::now)
     }
 
     pub(crate) fn begin_job(&mut self, rights: Option<Rights>) {

@@ -30,12 +30,16 @@ impl Db {
             }
             let value = head.value.map(|value| {
                 let Value::Collection(collection) = &value else { return value.encode(&mut batch.edits) };
+                if !collection.has_pages() {
+                    collection.name_anew(&key);
+                }
                 let (owner, had_pages) = (collection.id().key(Sort::Owner, None), collection.has_pages());
                 let edits = if had_pages { &mut batch.edits } else { &mut unseen };
                 let first = edits.len();
                 let encoded = value.encode(edits);
                 // Before its pages, so that the sweep finds those of a batch that never comes.
-                if if had_pages { head.is_renamed } else { edits.len() > first } {
+                let has_new_owner = if had_pages { head.is_renamed } else { edits.len() > first };
+                if has_new_owner {
                     edits.insert(first, Edit::put(owner, key.clone()));
                 }
                 encoded

@@ -1,6 +1,7 @@
 //! The answers of a bundle, stored by the batch that applies it: sent again, to any leader, it is answered from there.
 //!
-//! Only jobs that wrote are remembered, and those before them on the same connection. The others did nothing, and are evaluated again.
+//! Only jobs that wrote are remembered, and those before them on the same connection. The others did nothing, and are evaluated again; but a
+//! repeat settles those that might have written, since an earlier attempt may still come.
 
 use std::collections::HashSet;
 
@@ -10,7 +11,7 @@ use kv_proto::pb::redis::v1::EvaluateResponse;
 use kv_proto::slot::Slot;
 use prost::Message as _;
 
-use super::{Answer, Bundle};
+use super::{Answer, Bundle, may_write};
 use crate::fault::{Fault, Result};
 use crate::rows::{Batch, Edit, Rows, Sort};
 
@@ -60,7 +61,7 @@ pub(super) fn store(bundle: &Bundle, answers: &[(Answer, bool)], now: u64, batch
     }
     let (mut kept, mut writers) = (vec![Default::default(); bundle.jobs.len()], HashSet::new());
     for ((job, (answer, wrote)), place) in bundle.jobs.iter().zip(answers).zip(&mut kept).rev() {
-        if *wrote || writers.contains(&job.connection) {
+        if *wrote || (bundle.is_repeat && may_write(job)) || writers.contains(&job.connection) {
             writers.insert(job.connection);
             *place = Answer::to_pb(Some(answer.clone()));
         }

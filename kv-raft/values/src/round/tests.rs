@@ -64,7 +64,7 @@ fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_lat
     let (memory, first) = (Memory::default(), named(&["GETDEL a"]));
     assert_eq!(replies(&memory, &[Bundle { is_repeat: true, ..first.clone() }]), [Some(Reply::Null)]);
     memory.run("SET a job");
-    assert_eq!((replies(&memory, &[first]), memory.run("GET a")), (vec![None], "job".into()));
+    assert_eq!((replies(&memory, &[first]), memory.run("GET a")), (vec![Some(Reply::Null)], "job".into()));
 }
 
 #[test]
@@ -96,6 +96,10 @@ fn what_no_batch_holds_is_refused_whole_unless_it_is_a_new_value() {
     let memory = Memory::default();
     let pairs: String = (0..5000).map(|number| format!(" {number} x")).collect();
     assert!(matches!(memory.run(&format!("MSET{pairs}")), Reply::Error(text) if text.contains("4096 rows")));
+    let too_long = job(&["SET a 1", &format!("SET b {}", "x".repeat(2 << 20))]);
+    assert!(
+        matches!(memory.execute(too_long, &Context::default()).reply, Reply::Error(text) if text.contains("maximum"))
+    );
     assert_eq!(memory.count(b""), 0);
     large_list(&memory, "a");
     memory.run(&format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(3000)));
@@ -109,6 +113,35 @@ fn the_replies_of_a_transaction_are_bounded_together() {
     large_list(&memory, "a");
     let answer = memory.execute(job(&["LRANGE a 0 -1"; 100]), &Context::default());
     assert!(matches!(answer.reply, Reply::Error(text) if text.contains("256 MiB")));
+}
+
+#[test]
+fn a_head_that_was_copied_to_another_key_leads_to_no_pages() {
+    let memory = Memory::default();
+    large_list(&memory, "a");
+    let copy = Edit::put("b".into(), memory.get(&"a".into()).unwrap().unwrap().value);
+    memory.commit(&Batch { conditions: Vec::new(), edits: vec![copy] });
+    let run = |line| memory.execute(job(&[line]), &Context { is_last_try: true, ..Context::default() }).reply;
+    assert!(matches!(run("LPOP b"), Reply::Error(text) if text.starts_with("WRONGTYPE")));
+    assert_eq!(run("DEL b"), Reply::Integer(1));
+    memory.sweep(u64::MAX);
+    assert!(matches!(run("LRANGE a 0 -1"), Reply::Array(all) if all.len() == 3000));
+}
+
+#[test]
+fn pages_that_go_ahead_of_a_batch_that_fails_touch_no_value() {
+    let memory = Memory::default();
+    memory.run("RPUSH a first");
+    let push = format!("RPUSH a{}", format!(" {}", "y".repeat(1000)).repeat(5000));
+    let late = evaluate(&[bundle(&[&push])], &(Rc::new(memory.clone()) as Rc<dyn Rows>), &Context::default()).unwrap();
+    memory.run(&format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(10)));
+    let before = memory.run("LRANGE a 0 -1");
+    assert!(
+        !late.ahead.is_empty() && late.ahead.iter().all(|ahead| memory.commit(ahead)) && !memory.commit(&late.batch)
+    );
+    assert!(
+        memory.execute(job(&["LRANGE a 0 -1"]), &Context { is_last_try: true, ..Context::default() }).reply == before
+    );
 }
 
 #[test]

@@ -49,17 +49,17 @@ pub(super) struct Stored {
 /// Reads them, and remembers those that are no longer needed.
 pub(super) struct Pages {
     pub(super) source: Rc<Source>,
-    pub(super) id: ValueId,
+    pub(super) id: Cell<ValueId>,
     freed: RefCell<Vec<u64>>,
 }
 
 impl Pages {
     pub(super) fn new(source: &Rc<Source>, id: ValueId) -> Rc<Self> {
-        Rc::new(Self { source: Rc::clone(source), id, freed: RefCell::default() })
+        Rc::new(Self { source: Rc::clone(source), id: Cell::new(id), freed: RefCell::default() })
     }
 
     pub(super) fn read(&self, Stored { page, stamp }: Stored) -> Result<Reader> {
-        let row = self.source.rows.get(&self.id.key(Sort::Page, Some(page)))?.ok_or(Fault::Torn)?;
+        let row = self.source.rows.get(&self.id.get().key(Sort::Page, Some(page)))?.ok_or(Fault::Torn)?;
         let mut reader = Reader(row.value);
         if reader.number()? == stamp { Ok(reader) } else { Err(Fault::Torn) }
     }

@@ -39,8 +39,8 @@ impl Run {
         Self { began: Cell::new(Instant::now()), steps, is_ended, is_resp3, seed }
     }
 
-    pub(super) fn begin(&self) {
-        self.began.set(Instant::now());
+    pub(super) fn begin(&self, began: Instant) {
+        self.began.set(began);
         self.is_resp3.set(false);
         self.seed.set(None);
     }

@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -47,10 +48,10 @@ pub(super) struct Sandbox {
     lua: Lua,
 }
 
-/// Lends the state of this thread for one script.
-pub(super) fn with<T>(work: impl FnOnce(&Sandbox) -> Result<T>) -> Result<T> {
+/// Lends the state of this thread for one script, whose time counts from then.
+pub(super) fn with<T>(began: Instant, work: impl FnOnce(&Sandbox) -> Result<T>) -> Result<T> {
     let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
-    sandbox.run.begin();
+    sandbox.run.begin(began);
     let result = work(&sandbox);
     let (lua, is_ended) = (&sandbox.lua, sandbox.run.is_ended.get());
     if !is_ended
