@@ -195,8 +195,8 @@ class Commands(Case):
         self.assertRegex(self.kvctl(0, *redis, "show", "board"), r"MEMBER +SCORE\nann +1.5\nbob +2\n")
         self.assertNotIn("hex:", self.kvctl(0, "-k", "redis10", "scan"))
         self.assertIn("not found", self.kvctl(1, *redis, "show", "none"))
-        for command in (["scan"], ["get", "board", "-o", "table"]):
-            self.assertIn("(zset: kvctl redis -n 10 show KEY)", self.kvctl(0, "-k", "redis10", *command))
+        for words in (["scan"], ["get", "board", "-o", "table"]):
+            self.assertIn("(zset: kvctl redis -n 10 show KEY)", self.kvctl(0, "-k", "redis10", *words))
 
 
 class Check(Case):

@@ -156,7 +156,6 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
         ">SIZE",
         "ASLEEP?",
     ]);
-    let leader = leader_of(listing);
     for replica in &shard.replicas {
         let status = status_of(listing, replica);
         let role = role(listing, replica);

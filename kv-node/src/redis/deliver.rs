@@ -86,10 +86,11 @@ impl Redis {
         match timeout_at(until, leader.evaluate(timed(request, left))).await {
             Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(Answer::from_pb).collect()),
             // A connection that breaks says so in many ways.
-            Ok(Err(status)) => Err(match ServiceError::from_status(&status) {
-                ServiceError::Foreign { .. } => crate::errors::outcome_unknown(ShardId(lane.shard.unwrap_or(0))),
-                told => told,
-            }),
+            Ok(Err(status)) => {
+                let told = ServiceError::from_status(&status);
+                let is_broken = matches!(told, ServiceError::Foreign { .. });
+                Err(if is_broken { crate::errors::outcome_unknown(ShardId(lane.shard.unwrap_or(0))) } else { told })
+            }
             Err(_) => Err(deadline("forward", Outcome::Unknown)),
         }
     }

@@ -57,7 +57,7 @@ impl Server {
         // A node writes for callers of Redis, whose commands were judged: one that deletes may have to note something, too.
         let adds = is_write && *caller != Caller::Node && sealed::adds(request);
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
-        let keys = || sealed::keys(request).into_iter().map(|key| &key[..]).collect();
+        let keys = || sealed::keys(request);
         self.account(caller, view, policy, &Use { does, is_write, adds, keys: &keys })?;
         // What is copied from another cluster ends when it does there.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {

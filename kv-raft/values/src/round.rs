@@ -115,7 +115,7 @@ pub fn only_scans(job: &Job) -> bool {
 }
 
 /// The keys that a job is known to read, which can be fetched together before.
-fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
+pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
     let named = job.commands.iter().flat_map(|pb::Command { words }| match find(words) {
         Ok(spec) if !is_blind(spec.name, words) => spec.keys.of(words),
         Ok(_) | Err(_) => Vec::new(),

@@ -60,7 +60,7 @@ pub(super) fn rewritten(words: Words, database: u64, held: &mut Held, now_ms: u6
             None
         }
         // It is sent on only if no key existed, and this can be cut into parts.
-        (b"MSETNX", _) => Some([&words!["MSET", key], rest].concat()),
+        (b"MSETNX", _) => Some([words!["MSET", key], rest.to_vec()].concat()),
         (b"XADD" | b"XTRIM", _) => without_limit(&words),
         _ => None,
     };
