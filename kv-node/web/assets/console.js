@@ -183,7 +183,11 @@ async function preview(form) {
     if (place) place.replaceChildren(shown);
     else if (name && before !== shown) {
       const after = field.dataset.type === "lines" ? shown.trim().replaceAll(/\s*\n\s*/g, ", ") : shown;
-      edits.push({ name, before, after: field.type === "password" ? "(hidden)" : after || (field.dataset.empty ?? "") });
+      edits.push({
+        name,
+        before,
+        after: field.type === "password" ? "(hidden)" : after || (field.dataset.empty ?? ""),
+      });
     }
   }
   /** @param {Difference} difference */
