@@ -127,6 +127,12 @@ async fn web(
     ConnectInfo(from): ConnectInfo<Remote>,
     mut request: Request,
 ) -> Response {
+    // A client of gRPC that took the wrong port would read a body as a message, and say nothing that helps.
+    if request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+        && request.uri().path().starts_with("/kv.")
+    {
+        return StatusCode::NOT_FOUND.into_response();
+    }
     let refuse = |error| ([(CONNECTION, "close")], Problem::from(error)).into_response();
     let Some(serving) = status.web.load_full() else {
         return refuse(ServiceError::NotReady {
