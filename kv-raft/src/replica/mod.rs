@@ -148,6 +148,7 @@ pub struct Replica {
     changing: tokio::sync::Mutex<()>,
     tasks: TaskTracker,
     stopping: CancellationToken,
+    machine_is_left: Arc<AtomicBool>,
 }
 
 impl Replica {
@@ -168,7 +169,7 @@ impl Replica {
         let (data, metrics) = (shared.data.clone(), Arc::clone(&shared.metrics));
         let machine = spawn_blocking(move || data.state_machine(shard, wait, metrics));
         let mut machine = machine.await.map_err(|e| StartError::Consensus(e.to_string()))??;
-        let (views, needed) = (machine.checks(), machine.needed());
+        let (views, needed, machine_is_left) = (machine.checks(), machine.needed(), machine.is_left());
         let holding = shared.data.holding(shard)?;
         let (quarantined, expiries) = (holding.watch_quarantine(), Arc::clone(&holding.expiries));
         let leased = Arc::clone(&holding.leased);
@@ -216,6 +217,7 @@ impl Replica {
             changing: tokio::sync::Mutex::new(()),
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
+            machine_is_left,
             context: shared,
         });
         failpoint!("replica.begun");
@@ -311,6 +313,7 @@ impl Replica {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(shard = %self.shard, %error, "consensus did not end cleanly");
         }
+        self.machine_is_left.store(true, Ordering::Release);
         self.tasks.close();
         self.tasks.wait().await;
     }

@@ -31,6 +31,7 @@ mod transactions;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use futures::future::BoxFuture;
@@ -96,6 +97,7 @@ pub struct StateMachine {
     metrics: Arc<RaftMetrics>,
     checks: Option<Arc<NewestView>>,
     needed: Holds<u64>,
+    is_left: Arc<AtomicBool>,
 }
 
 impl DataEngine {
@@ -113,7 +115,7 @@ impl DataEngine {
             crate::simulated::saw(shard, crate::simulated::Event::Loaded { replica, applied });
         }
         let core = Arc::new(Mutex::new(core));
-        Ok(StateMachine { shard, core, log, metrics, checks: None, needed: Holds::default() })
+        Ok(StateMachine { shard, core, log, metrics, checks: None, needed: Holds::default(), is_left: Arc::default() })
     }
 
     /// Transactions that had not ended at a replica that no state machine runs for. Blocking.
@@ -141,6 +143,11 @@ impl StateMachine {
         self.needed.clone()
     }
 
+    /// To be set once consensus has ended: nobody learns any more what becomes of entries.
+    pub(crate) fn is_left(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_left)
+    }
+
     /// The entry just applied may ask for a check: the view shows exactly its state.
     fn take_check(&self, batch: Option<&CommandBatch>) -> Result<(), DataError> {
         let Some(checks) = &self.checks else { return Ok(()) };
@@ -151,6 +158,36 @@ impl StateMachine {
             checks.put(off_async_threads(|| CheckView::take(core.engine(), core.holding()))?);
         }
         Ok(())
+    }
+
+    async fn apply_all(
+        &self,
+        entries: &mut (impl Stream<Item = io::Result<EntryResponder<ShardRaft>>> + Unpin),
+    ) -> io::Result<()> {
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
+        while let Some(item) = entries.next().await {
+            let (entry, responder) = item?;
+            if let EntryPayload::Normal(batch) = &entry.payload
+                && let Some((stamp, order)) = batch.changes_range()
+            {
+                self.apply_chunk(std::mem::take(&mut chunk), std::mem::take(&mut bytes)).await?;
+                self.change_range((entry, responder), stamp, order).await?;
+                continue;
+            }
+            let mut order = None;
+            if let EntryPayload::Normal(batch) = &entry.payload {
+                bytes += batch.as_bytes().len();
+                order = batch.is_order().then(|| batch.clone());
+            }
+            chunk.push((entry, responder));
+            if chunk.len() >= CHUNK_ENTRIES || bytes >= CHUNK_BYTES || order.is_some() {
+                self.apply_chunk(std::mem::take(&mut chunk), bytes).await?;
+                self.take_check(order.as_ref())?;
+                bytes = 0;
+            }
+        }
+        self.apply_chunk(chunk, bytes).await
     }
 
     async fn apply_chunk(&self, entries: Vec<EntryResponder<ShardRaft>>, bytes: usize) -> io::Result<()> {
@@ -242,30 +279,13 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<ShardRaft>>> + Unpin + OptionalSend,
     {
-        let mut chunk = Vec::new();
-        let mut bytes = 0;
-        while let Some(item) = entries.next().await {
-            let (entry, responder) = item?;
-            if let EntryPayload::Normal(batch) = &entry.payload
-                && let Some((stamp, order)) = batch.changes_range()
-            {
-                self.apply_chunk(std::mem::take(&mut chunk), std::mem::take(&mut bytes)).await?;
-                self.change_range((entry, responder), stamp, order).await?;
-                continue;
-            }
-            let mut order = None;
-            if let EntryPayload::Normal(batch) = &entry.payload {
-                bytes += batch.as_bytes().len();
-                order = batch.is_order().then(|| batch.clone());
-            }
-            chunk.push((entry, responder));
-            if chunk.len() >= CHUNK_ENTRIES || bytes >= CHUNK_BYTES || order.is_some() {
-                self.apply_chunk(std::mem::take(&mut chunk), bytes).await?;
-                self.take_check(order.as_ref())?;
-                bytes = 0;
-            }
+        let applied = self.apply_all(&mut entries).await;
+        // Consensus ends without waiting for this, so data and log may have been destroyed under it, which is no fault.
+        if applied.is_err() && self.is_left.load(Ordering::Acquire) {
+            while let Some(Ok(_)) = entries.next().await {}
+            return Ok(());
         }
-        self.apply_chunk(chunk, bytes).await
+        applied
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {

@@ -370,3 +370,14 @@ fn sessions_that_are_not_written_are_known_to_the_next_machine() {
     let repeated = reply_to(&second, &batch(2, Timestamp::from_millis(2), &[command]));
     assert_eq!(repeated.0, written.0, "it is not applied again");
 }
+
+#[tokio::test]
+async fn entries_that_find_their_replica_destroyed_are_a_fault_only_while_consensus_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
+    engine.destroy(SHARD).unwrap();
+    let late = || futures::stream::iter(recorded(1, 3).into_iter().map(|entry| Ok((entry, None))));
+    assert!(machine.apply(late()).await.is_err());
+    machine.is_left().store(true, Ordering::Release);
+    machine.apply(late()).await.unwrap();
+}
