@@ -6,6 +6,7 @@
 
 pub mod errors;
 
+pub mod codec;
 pub mod keys;
 pub mod slot;
 pub mod positions;

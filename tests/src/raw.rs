@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bytes::{Buf as _, BufMut as _, Bytes};
 use kv_client::tls::connector::Connector;
 use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
@@ -12,7 +11,6 @@ use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::secured;
@@ -59,43 +57,5 @@ pub fn refusal<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, Status>) -
     match answer {
         Ok(answer) => bail!("answered instead of refused: {answer:?}"),
         Err(status) => Ok(ServiceError::from_status(&status)),
-    }
-}
-
-/// Sends and takes bytes as they are, in place of protobuf.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct BytesCodec;
-
-impl Codec for BytesCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }

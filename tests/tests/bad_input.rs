@@ -375,7 +375,7 @@ async fn raw_put(channel: Channel, bytes: &'static [u8]) -> Result<tonic::Respon
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.map_err(|e| tonic::Status::unknown(e.to_string()))?;
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/kv.v1.KvService/Put");
-    grpc.unary(tonic::Request::new(Bytes::from_static(bytes)), path, kv_tests::raw::BytesCodec).await
+    grpc.unary(tonic::Request::new(Bytes::from_static(bytes)), path, kv_proto::codec::BytesCodec).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,12 +8,13 @@ use futures::future::join_all;
 use kv_client::latest::access::{
     CreateKeyRequest, DeleteUserRequest, LoginRequest, NamedGrant, SaveRoleRequest, SaveUserRequest, Verb,
 };
+use kv_proto::codec::BytesCodec;
 use kv_proto::pb::access::v1::GetCallerRequest;
 use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{PutRequest, ScanRequest, ScanStreamRequest, Session};
 use kv_tests::cluster::Cluster;
-use kv_tests::raw::{self, BytesCodec};
+use kv_tests::raw;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
 use prost::Message as _;
