@@ -226,8 +226,9 @@ pub fn check_level(shared: &NodeShared, catalog: &CatalogView, needed: u32) -> R
     if needed <= level {
         return Ok(());
     }
-    if needed <= catalog.feature_levels().0 {
-        let why = "it is taking up a new feature level".to_owned();
+    // A level that is on its way here may be in force already: this node's copy of the catalog can be behind.
+    if needed <= catalog.feature_levels().1 {
+        let why = "it is taking up a new feature level (`kvctl upgrade status` shows what that waits for)".to_owned();
         return Err(ServiceError::NotReady { why, retry_after: TAKES_UP });
     }
     let why = format!(
