@@ -137,9 +137,8 @@ async fn an_empty_folder_needs_to_know_whether_to_bootstrap_or_to_join() -> Resu
 /// One way to damage a data folder.
 struct Damage {
     what: &'static str,
-    /// Which file: the largest with this ending.
-    ending: &'static str,
-    below: Option<&'static str>,
+    /// Of a data folder.
+    files: fn(&Path) -> Result<Vec<PathBuf>>,
     harm: fn(&Path) -> Result<()>,
 }
 
@@ -152,35 +151,27 @@ async fn damaged_files_are_named_and_nothing_starts_on_them() -> Result<()> {
     node.kill().await?;
     copy_folder(&node.data_dir(), &pristine)?;
 
+    let manifest = |folder: &Path| Ok(vec![largest_named(folder, "MANIFEST-")?]);
+    let log = |folder: &Path| Ok(vec![largest_file(&folder.join("log"), ".log")?]);
     let damages = [
-        Damage { what: "a truncated table", ending: ".sst", below: None, harm: |file| truncate(file, 60) },
+        // All of them: a node that was killed while it flushed or compacted leaves tables that nothing needs.
+        Damage { what: "truncated tables", files: tables, harm: |file| truncate(file, 60) },
         // Where it is cut decides what is missing. Here it is tables, which are in the manifest before all data.
-        Damage { what: "a truncated manifest", ending: "MANIFEST-", below: None, harm: |file| keep_only(file, 200) },
-        Damage {
-            what: "a flipped bit in a manifest",
-            ending: "MANIFEST-",
-            below: None,
-            harm: |file| flip_bit(file, 30),
-        },
-        Damage {
-            what: "a flipped bit inside a log",
-            ending: ".log",
-            below: Some("log"),
-            harm: |file| flip_bit(file, 30),
-        },
+        Damage { what: "a truncated manifest", files: manifest, harm: |file| keep_only(file, 200) },
+        Damage { what: "a flipped bit in a manifest", files: manifest, harm: |file| flip_bit(file, 30) },
+        Damage { what: "a flipped bit inside a log", files: log, harm: |file| flip_bit(file, 30) },
     ];
-    for Damage { what, ending, below, harm } in damages {
+    for Damage { what, files, harm } in damages {
         restore(&pristine, &node)?;
-        let within = below.map_or(node.data_dir(), |part| node.data_dir().join(part));
-        let file =
-            if ending.starts_with('.') { largest_file(&within, ending)? } else { largest_named(&within, ending)? };
-        harm(&file)?;
+        let files = files(&node.data_dir())?;
+        files.iter().try_for_each(|file| harm(file))?;
         // An engine that is sound may have been opened and closed again.
-        let engine = file.parent().context("a file lies in a folder")?;
+        let engine = files.first().and_then(|file| file.parent()).context("a file lies in a folder")?;
         let before: BTreeSet<PathBuf> = files_below(engine)?.into_iter().collect();
-        let (status, said) = node.start_refused().await.with_context(|| format!("{what}: {}", file.display()))?;
-        ensure!(!status.success(), "{what}: it started on {}", file.display());
-        ensure!(said.contains(&file_name(&file)), "{what}: {} is not named in: {said}", file_name(&file));
+        let (status, said) = node.start_refused().await.with_context(|| format!("{what}: {files:?}"))?;
+        ensure!(!status.success(), "{what}: it started on {files:?}");
+        let is_named = files.iter().any(|file| said.contains(&file_name(file)));
+        ensure!(is_named, "{what}: none of {files:?} is named in: {said}");
         let after: BTreeSet<PathBuf> = files_below(engine)?.into_iter().collect();
         let deleted: Vec<&PathBuf> = before.difference(&after).collect();
         ensure!(deleted.is_empty(), "{what}: deleted were {deleted:?}");
@@ -266,7 +257,13 @@ async fn fill(node: &NodeProcess) -> Result<()> {
     for key in 0..KEYS {
         kv.put(put(&format!("key{key}"), 2000)).await?;
     }
-    wait::until("a table of the data engine", WITHIN, || async { largest_file(&node.data_dir(), ".sst") }).await?;
+    // The first is whole and in the manifest once there is a second.
+    wait::until("two tables of the data engine", WITHIN, || async {
+        written(node, "more").await?;
+        ensure!(tables(&node.data_dir())?.len() > 1, "there are fewer");
+        Ok(())
+    })
+    .await?;
     for key in 0..KEYS / 4 {
         kv.put(put(&format!("late{key}"), 2000)).await?;
     }
@@ -276,6 +273,12 @@ async fn fill(node: &NodeProcess) -> Result<()> {
 fn restore(pristine: &Path, node: &NodeProcess) -> Result<()> {
     node.wipe()?;
     copy_folder(pristine, &node.data_dir())
+}
+
+fn tables(below: &Path) -> Result<Vec<PathBuf>> {
+    let is_table =
+        |file: &PathBuf| file_name(file).ends_with(".sst") && fs::metadata(file).is_ok_and(|is| is.len() > 0);
+    Ok(files_below(below)?.into_iter().filter(is_table).collect())
 }
 
 fn largest_named(below: &Path, beginning: &str) -> Result<PathBuf> {
