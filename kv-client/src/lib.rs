@@ -31,6 +31,9 @@
 //!
 //! The modules in the order a request meets them:
 
+#[cfg(test)]
+mod vectors;
+
 mod client;
 mod redis;
 pub mod latest;

@@ -1,14 +1,12 @@
 //! Addresses that lead nowhere, or to somebody else.
 
-mod fake;
-
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fake::{Act, Fake, Silent};
 use kv_client::admin::pb;
 use kv_client::{Client, ClientBuilder, Error, Outcome, ServiceError, ShardId};
 use kv_proto::errors as wire;
+use kv_spec::fake::{self, Act, Fake, Silent};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// What nothing here takes unless it hangs.

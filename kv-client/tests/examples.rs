@@ -1,7 +1,5 @@
 //! The programs in `examples/` do what they say, though nodes refuse and answers are lost.
 
-mod fake;
-
 #[allow(dead_code, missing_docs, unreachable_pub)]
 #[path = "../examples/lock.rs"]
 mod lock;
@@ -15,9 +13,9 @@ mod retry;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fake::{Act, Fake};
 use futures::future::join_all;
 use kv_client::Client;
+use kv_spec::fake::{Act, Fake};
 use tokio::time::timeout;
 
 /// What nothing here takes unless it hangs.

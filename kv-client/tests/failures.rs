@@ -1,11 +1,8 @@
 //! What a request does when nodes refuse, break, stay silent or die.
 
-mod fake;
-
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fake::{Act, Fake, Silent};
 use futures::future::join_all;
 use kv_client::connection::{
     CallError, ConnectionError, ConnectionOptions, NodeConnection, NodePool, pipeline_call, pipeline_reply,
@@ -14,6 +11,7 @@ use kv_client::{CasResult, Client, Consistency, Error, Outcome, ServiceError};
 use kv_proto::errors as wire;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1 as pb;
+use kv_spec::fake::{self, Act, Fake, Silent};
 use std::future::IntoFuture as _;
 use tokio::time::Instant;
 

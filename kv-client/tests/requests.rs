@@ -1,15 +1,13 @@
 //! What requests return when nothing goes wrong, over one shard and over many.
 
-mod fake;
-
 use std::time::{Duration, UNIX_EPOCH};
 
-use fake::{Act, Fake};
 use futures::{StreamExt as _, TryStreamExt as _};
 use kv_client::{BatchResult, Bytes, CasResult, Client, Consistency, Cursor, Entry, Error, ServiceError, TimeToLive};
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, Layout};
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
+use kv_spec::fake::{self, Act, Fake};
 
 fn name(number: usize) -> String {
     format!("key:{number:04}")

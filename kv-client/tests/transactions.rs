@@ -1,13 +1,11 @@
 //! Transactions run again until what they read holds, and write nothing before.
 
-mod fake;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use fake::Fake;
 use kv_client::{Client, Error, Outcome, Transaction};
+use kv_spec::fake::Fake;
 
 /// The first run finds itself overtaken by whoever writes these keys after it read `a`.
 async fn overtaken(client: &Client, writes: bool) -> (String, u32) {

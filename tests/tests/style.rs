@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
 /// The folders with code of ours.
-const CRATES: [&str; 19] = [
+const CRATES: [&str; 20] = [
     "kv-proto",
     "kv-proto/resp",
     "kv-net",
@@ -24,6 +24,7 @@ const CRATES: [&str; 19] = [
     "kv-client/mirror",
     "kv-client/backup",
     "kv-client/view",
+    "kv-client/spec",
     "kv-client/kvctl",
     "tests",
     "tests/bench",

@@ -12,7 +12,7 @@ mod pool;
 mod pipeline;
 
 mod calls;
-mod circuit;
+pub(crate) mod circuit;
 mod credentials;
 mod error;
 

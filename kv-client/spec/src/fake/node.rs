@@ -14,6 +14,7 @@ use kv_proto::pb::v1::pipeline_call::Request as Call;
 use kv_proto::pb::v1::pipeline_reply::Response as Reply;
 use tokio::runtime::Runtime;
 use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Act, KEYSPACE, Sent, State, not_leader, stale_route};
@@ -40,7 +41,7 @@ pub fn start(node: u64, address: &str, state: &Arc<State>) -> (String, Runtime) 
     let service = KvServiceServer::new(node.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let server = Server::builder().add_service(service).add_service(AdminServiceServer::new(node));
         server.serve_with_incoming(incoming).await.unwrap();
     });
@@ -82,9 +83,9 @@ fn failure(error: &ServiceError) -> Done {
     Done::Reply(Reply::Failure(error.to_failure()))
 }
 
-/// Says who served what was sent on.
-fn served(node_id: u64, mut reply: Reply) -> Reply {
-    let header = Some(pb::ResponseHeader { node_id, ..Default::default() });
+/// Says who served what was sent on, and when.
+fn served(node_id: u64, timestamp: u64, mut reply: Reply) -> Reply {
+    let header = Some(pb::ResponseHeader { node_id, timestamp, ..Default::default() });
     match &mut reply {
         Reply::Get(response) => response.header = header,
         Reply::Put(response) => response.header = header,
@@ -119,6 +120,8 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
             epoch: header.epoch,
             session: header.session.as_ref().map(|session| (session.client_id.clone(), session.sequence)),
             lowest_unfinished: header.session.as_ref().map_or(0, |session| session.lowest_unfinished),
+            began: header.began,
+            seen: header.seen_timestamp,
             named,
             onward,
         });
@@ -138,7 +141,7 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
                 inner.store.serve(inner.hashed, &shard.range, &header, call);
                 return Done::Break;
             }
-            None => {}
+            Some(Act::Serve) | None => {}
         }
         if shard.leader != node && onward && !inner.alive.contains(&shard.leader) {
             return failure(&ServiceError::NoLeader { shard: shard.id.into(), retry_after: SOON });
@@ -149,7 +152,8 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
         if header.epoch != shard.epoch {
             return failure(&stale_route(inner));
         }
-        Done::Reply(served(shard.leader, inner.store.serve(inner.hashed, &shard.range, &header, call)))
+        let reply = inner.store.serve(inner.hashed, &shard.range, &header, call);
+        Done::Reply(served(shard.leader, inner.store.clock, reply))
     })
 }
 
@@ -164,35 +168,39 @@ impl KvService for Node {
 
     async fn pipeline(&self, request: Request<Streaming<pb::PipelineRequest>>) -> Result<Response<Replies>, Status> {
         let (node, state) = (self.node, self.state.clone());
-        let replies = request.into_inner().then(move |message| {
-            let message = message.unwrap();
-            let reverse = state.change(|inner| {
-                inner.messages.push(message.calls.len());
-                inner.reverse
-            });
-            let (mut replies, mut wait, mut breaks) = (vec![], Duration::ZERO, false);
-            for call in message.calls {
-                match answer(node, &state, call.request.unwrap()) {
-                    Done::Reply(reply) => replies.push(pb::PipelineReply { id: call.id, response: Some(reply) }),
-                    Done::Nothing => {}
-                    Done::Late(reply, after) => {
-                        wait = after;
-                        replies.push(pb::PipelineReply { id: call.id, response: Some(reply) });
-                    }
-                    Done::Break => {
-                        breaks = true;
-                        break;
+        let replies =
+            request.into_inner().filter_map(|message| std::future::ready(message.ok())).then(move |message| {
+                let reverse = state.change(|inner| {
+                    inner.messages.push(message.calls.len());
+                    inner.reverse
+                });
+                let (mut replies, mut wait, mut breaks) = (vec![], Duration::ZERO, false);
+                for call in message.calls {
+                    match answer(node, &state, call.request.unwrap()) {
+                        Done::Reply(reply) => replies.push(pb::PipelineReply { id: call.id, response: Some(reply) }),
+                        Done::Nothing => {}
+                        Done::Late(reply, after) => {
+                            wait = after;
+                            replies.push(pb::PipelineReply { id: call.id, response: Some(reply) });
+                        }
+                        Done::Break => {
+                            breaks = true;
+                            break;
+                        }
                     }
                 }
-            }
-            if reverse {
-                replies.reverse();
-            }
-            async move {
-                tokio::time::sleep(wait).await;
-                if breaks { Err(Status::unavailable("stream dropped")) } else { Ok(pb::PipelineResponse { replies }) }
-            }
-        });
+                if reverse {
+                    replies.reverse();
+                }
+                async move {
+                    tokio::time::sleep(wait).await;
+                    if breaks {
+                        Err(Status::unavailable("stream dropped"))
+                    } else {
+                        Ok(pb::PipelineResponse { replies })
+                    }
+                }
+            });
         // tonic ends the stream at its first error.
         Ok(Response::new(Box::pin(replies)))
     }

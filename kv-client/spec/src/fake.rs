@@ -1,6 +1,8 @@
 //! A cluster in one process that behaves as scripts tell it: nodes that serve, refuse, point elsewhere, stay silent,
 //! drop their streams, or die. Data is one map that all nodes share, since replication is not what is tested here.
-#![allow(dead_code, missing_docs, unreachable_pub, clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
+//!
+//! It panics where a client breaks the protocol.
+#![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod admin;
 mod node;
@@ -32,6 +34,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// What a node does with the next call instead of serving it.
 #[derive(Clone, Debug)]
 pub enum Act {
+    /// Serves it all the same.
+    Serve,
     /// Answers so.
     Fail(ServiceError),
     /// The same, with what the node knows of the cause.
@@ -57,6 +61,8 @@ pub struct Sent {
     pub epoch: u64,
     pub session: Option<(Bytes, u64)>,
     pub lowest_unfinished: u64,
+    pub began: u64,
+    pub seen: u64,
     /// Whether it named the cluster.
     pub named: bool,
     /// Whether it was to be sent on.
@@ -215,6 +221,12 @@ impl Fake {
         self.state.inner.lock().alive.remove(&node);
         // A runtime cannot be waited for inside of another one.
         std::thread::spawn(move || runtime.shutdown_timeout(PATIENCE)).join().unwrap();
+    }
+
+    /// The node goes on, but only other nodes reach it, as behind the network of containers.
+    pub fn hide(&mut self, node: u64) {
+        self.kill(node);
+        self.state.inner.lock().alive.insert(node);
     }
 
     /// Starts the node again where it was.

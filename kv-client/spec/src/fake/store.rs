@@ -29,7 +29,8 @@ fn ttl_ms(expiry: Option<pb::Expiry>) -> Option<u64> {
 pub struct Store {
     entries: BTreeMap<Bytes, Row>,
     sessions: BTreeMap<(Bytes, u64), Reply>,
-    clock: u64,
+    /// The version of the last write.
+    pub clock: u64,
     /// Writes that were applied, not answered from a session.
     pub applied: usize,
 }

@@ -1,0 +1,218 @@
+//! The driver of the Rust client: each line of the input is a request, and all are worked on at once.
+//!
+//! Not here: the caller's end (driver).
+
+mod transaction;
+mod data;
+mod request;
+
+use std::collections::BTreeMap;
+use std::io::BufRead as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kv_client::connection::Credentials;
+use kv_client::tls::connector::{Connector, Trust};
+use kv_client::{Client, Commit, Keyspace, Lease, Lock, LockMode, WatchPosition, WatchStream};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use self::request::{Request, entry, given, text};
+use self::transaction::Running;
+use crate::driver::{Answer, Failure};
+
+/// Answers requests until the input ends.
+///
+/// # Errors
+/// If a line is no request.
+pub fn serve() -> anyhow::Result<()> {
+    let (runtime, made, mut tasks) = (tokio::runtime::Runtime::new()?, Arc::new(Made::default()), JoinSet::new());
+    for line in std::io::stdin().lock().lines() {
+        let (request, made): (Request, _) = (serde_json::from_str(&line?)?, Arc::clone(&made));
+        let answered = async move {
+            match made.obey(&request).await {
+                Ok(ok) => println!("{}", json!({"id": request.id, "ok": ok})),
+                Err(error) => println!("{}", json!({"id": request.id, "error": error})),
+            }
+        };
+        tasks.spawn_on(answered, runtime.handle());
+        while tasks.try_join_next().is_some() {}
+    }
+    Ok(())
+}
+
+/// Things of one kind, by the names that the caller gave them.
+struct Named<T>(Mutex<BTreeMap<String, Arc<T>>>);
+
+impl<T> Default for Named<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T> Named<T> {
+    fn add(&self, name: Option<&String>, thing: T) -> Answer<()> {
+        self.0.lock().insert(given(name)?.clone(), Arc::new(thing));
+        Ok(())
+    }
+
+    fn get(&self, name: Option<&String>) -> Answer<Arc<T>> {
+        self.0.lock().get(given(name)?).cloned().ok_or_else(|| Failure::broken(format!("nothing is named {name:?}")))
+    }
+
+    fn take(&self, name: Option<&String>) -> Answer<T> {
+        let thing = self.0.lock().remove(given(name)?).and_then(Arc::into_inner);
+        thing.ok_or_else(|| Failure::broken(format!("{name:?} is not there, or in use")))
+    }
+}
+
+#[derive(Default)]
+struct Made {
+    clients: Named<Client>,
+    transactions: Named<Running>,
+    watches: Named<(tokio::sync::Mutex<Option<WatchStream>>, CancellationToken)>,
+    leases: Named<Lease>,
+    locks: Named<Lock>,
+}
+
+impl Made {
+    async fn obey(&self, request: &Request) -> Answer {
+        let Request { client, txn, watch, lease, lock, .. } = request;
+        match request.op.as_str() {
+            "connect" => return self.connect(request).await,
+            "close" => self.clients.get(client.as_ref())?.close().await,
+            "begin" => {
+                let running = Running::begin(&self.keyspace(request)?, request.timeout());
+                let state = running.state().await?;
+                return self.transactions.add(txn.as_ref(), running).map(|()| state);
+            }
+            _ if txn.is_some() => return self.transactions.get(txn.as_ref())?.obey(request).await,
+            "watch" => return self.watch(request).await,
+            "next" => return self.next(request).await,
+            "stop" => {
+                let watch = self.watches.get(watch.as_ref())?;
+                watch.1.cancel();
+                watch.0.lock().await.take();
+            }
+            "lease" => {
+                let made = self.keyspace(request)?.lease(given(request.ttl())?).await?;
+                let id = format!("{:016x}", made.id().0);
+                return self.leases.add(lease.as_ref(), made).map(|()| json!({"lease_id": id}));
+            }
+            "revoke" => self.leases.take(lease.as_ref())?.revoke().await?,
+            "lock" => return self.lock(request).await,
+            "release" => self.locks.take(lock.as_ref())?.release().await?,
+            "claims" => return self.claims(request).await,
+            "lost" if lock.is_some() => self.locks.get(lock.as_ref())?.lost().await,
+            "lost" => self.leases.get(lease.as_ref())?.lost().await,
+            _ => {
+                let lease = lease.as_ref().map(|name| self.leases.get(Some(name))).transpose()?.map(|lease| lease.id());
+                let guard = request.guard.as_ref().map(|name| self.locks.get(Some(name))).transpose()?;
+                return data::obey(&self.keyspace(request)?, request, lease, guard.as_deref()).await;
+            }
+        }
+        Ok(json!({}))
+    }
+
+    fn keyspace(&self, request: &Request) -> Answer<Keyspace> {
+        Ok(self.clients.get(request.client.as_ref())?.keyspace(request.keyspace.as_deref().unwrap_or("default")))
+    }
+
+    async fn connect(&self, request: &Request) -> Answer {
+        let mut builder = Client::builder().endpoints(request.endpoints.clone());
+        builder = request.timeout().into_iter().fold(builder, |builder, timeout| builder.timeout(timeout));
+        if let Some(ms) = request.connect_timeout_ms {
+            builder = builder.connect_timeout(Duration::from_millis(ms));
+        }
+        builder = request.cluster_id.iter().fold(builder, |builder, id| builder.cluster_id(id));
+        if let Some(pem) = &request.ca {
+            let tls = Trust::roots(pem.as_bytes()).and_then(|trust| Connector::new(trust, None));
+            builder = builder.tls(tls.map_err(|error| Failure::broken(error.to_string()))?);
+        }
+        let password = request.user.as_ref().zip(request.password.as_ref());
+        let password = password.map(|(user, password)| Credentials::password(user, password));
+        builder =
+            builder.credentials(request.bearer.as_ref().map(Credentials::bearer).or(password).unwrap_or_default());
+        let client = builder.build().await.map_err(|error| {
+            let is_silent = matches!(error, kv_client::Error::Connection { .. });
+            let failure = Failure::from(error);
+            if is_silent { Failure { reason: "UNREACHABLE".to_owned(), ..failure } } else { failure }
+        })?;
+        let answer = json!({"cluster_id": client.cluster_id()});
+        self.clients.add(request.client.as_ref(), client).map(|()| answer)
+    }
+
+    async fn watch(&self, request: &Request) -> Answer {
+        let watch = self.keyspace(request)?.watch();
+        let mut watch = match (&request.key, &request.prefix, &request.start, &request.end) {
+            (Some(key), ..) => watch.key(key),
+            (_, Some(prefix), ..) => watch.prefix(prefix),
+            (_, _, None, None) => watch,
+            (_, _, start, end) => watch.range(&start.clone().unwrap_or_default(), &end.clone().unwrap_or_default()),
+        };
+        watch = if request.keys_only { watch.keys_only() } else { watch };
+        watch = if request.previous { watch.previous() } else { watch };
+        if let Some(after) = &request.after {
+            let byte = |at| u8::from_str_radix(after.get(at..at + 2)?, 16).ok();
+            let bytes: Option<Vec<u8>> = (0..after.len()).step_by(2).map(byte).collect();
+            watch = watch.after(given(bytes.and_then(WatchPosition::from_bytes))?);
+        }
+        let stream = watch.await?;
+        let answer = json!({"position": position(&stream)});
+        self.watches.add(request.watch.as_ref(), (Some(stream).into(), CancellationToken::new())).map(|()| answer)
+    }
+
+    async fn next(&self, request: &Request) -> Answer {
+        let (stream, stopped) = &*self.watches.get(request.watch.as_ref())?;
+        let mut stream = stream.lock().await;
+        let Some(stream) = stream.as_mut() else { return Ok(json!({"events": null})) };
+        let commit = stopped.run_until_cancelled(stream.try_next()).await.transpose()?.flatten();
+        Ok(json!({"events": commit.as_ref().map(events), "position": position(stream)}))
+    }
+
+    async fn lock(&self, request: &Request) -> Answer {
+        let mut claim = self.keyspace(request)?.lock(given(request.name.as_ref())?);
+        claim = match request.mode.as_deref().unwrap_or("exclusive") {
+            "exclusive" => claim,
+            "shared" => claim.shared(),
+            among => claim.among(given(among.strip_prefix("among:").and_then(|most| most.parse().ok()))?),
+        };
+        claim = request.owner.iter().fold(claim, |claim, owner| claim.owner(owner));
+        claim = request.ttl().into_iter().fold(claim, |claim, ttl| claim.ttl(ttl));
+        let lock = match request.wait_ms {
+            Some(ms) => claim.within(Duration::from_millis(ms)).await?,
+            None => Some(claim.await?),
+        };
+        let answer = json!({"token": lock.as_ref().map(|lock| lock.token().0.to_string())});
+        lock.map_or(Ok(()), |lock| self.locks.add(request.lock.as_ref(), lock)).map(|()| answer)
+    }
+
+    async fn claims(&self, request: &Request) -> Answer {
+        let claims = self.keyspace(request)?.lock(given(request.name.as_ref())?).claims().await?;
+        let claim = |claim: &kv_client::LockClaim| {
+            let mode = match claim.mode {
+                LockMode::Exclusive => "exclusive".to_owned(),
+                LockMode::Shared => "shared".to_owned(),
+                LockMode::Among(most) => format!("among:{most}"),
+            };
+            json!({"owner": claim.owner, "mode": mode, "token": claim.token.0.to_string(), "holds": claim.holds})
+        };
+        Ok(json!({"claims": claims.iter().map(claim).collect::<Vec<_>>()}))
+    }
+}
+
+fn position(stream: &WatchStream) -> String {
+    stream.position().to_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn events(commit: &Commit) -> Vec<Value> {
+    let event = |(place, event): (usize, &kv_client::Event)| {
+        let (value, previous) = (event.value().map(|value| text(value)), commit.previous.get(place).cloned().flatten());
+        let version = event.version().0.to_string();
+        json!({"key": text(event.key()), "value": value, "version": version, "previous": previous.map(entry)})
+    };
+    commit.events.iter().enumerate().map(event).collect()
+}

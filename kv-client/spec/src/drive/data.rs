@@ -1,0 +1,104 @@
+//! The driver's reads and writes outside of transactions.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use kv_client::{Batch, BatchResult, CasResult, Keyspace, LeaseId, Lock, TimeToLive};
+use serde_json::{Value, json};
+
+use super::request::{Condition, Expected, Operation, Request, entry, given};
+use crate::driver::{Answer, Failure};
+
+/// The request with each option for which there is a value.
+macro_rules! with {
+    ($request:expr $(, $option:ident = $value:expr)*) => {{
+        let request = $request;
+        $(let request = match $value { Some(value) => request.$option(value), None => request };)*
+        request
+    }};
+}
+pub(super) use with;
+
+pub(super) async fn obey(keys: &Keyspace, request: &Request, lease: Option<LeaseId>, guard: Option<&Lock>) -> Answer {
+    let (key, timeout, read) = (given(request.key.as_ref()), request.timeout(), request.consistency());
+    Ok(match request.op.as_str() {
+        "get" => json!({"entry": with!(keys.get(key?).consistency(read), timeout = timeout).await?.map(entry)}),
+        "get_many" => {
+            let found = with!(keys.batch_get(&request.keys).consistency(read), timeout = timeout).await?;
+            json!({"entries": found.into_iter().map(|found| found.map(entry)).collect::<Vec<_>>()})
+        }
+        "scan" => scan(keys, request).await?,
+        "put" => {
+            let put = keys.put(key?, given(request.value.as_ref())?);
+            json!({"version": with!(put, ttl = request.ttl(), lease = lease, timeout = timeout).await?.0.to_string()})
+        }
+        "delete" => {
+            let deleted = with!(keys.delete(key?), timeout = timeout).await?;
+            json!({"version": deleted.version.0.to_string(), "deleted": deleted.existed})
+        }
+        "compare_and_set" => compare_and_set(keys, request).await?,
+        "batch" => batch(guard.map_or(keys.batch(), |lock| lock.guard(keys.batch())), request).await?,
+        "expire" => {
+            let key = key?;
+            let expire = request.ttl().map_or_else(|| keys.persist(key), |ttl| keys.expire(key, ttl));
+            json!({"exists": with!(expire, timeout = timeout).await?})
+        }
+        "time_to_live" => match with!(keys.ttl(key?), timeout = timeout).await? {
+            Some(TimeToLive::Left(left)) => json!({"exists": true, "ttl_ms": left.as_millis()}),
+            forever_or_never => json!({"exists": forever_or_never.is_some(), "ttl_ms": null}),
+        },
+        "snapshot" => {
+            let taken = with!(keys.snapshot(), keep = request.keep_ms.map(Duration::from_millis), timeout = timeout);
+            json!({"at": taken.await?.timestamp().0.to_string()})
+        }
+        other => return Err(Failure::broken(format!("{other:?} is no op"))),
+    })
+}
+
+async fn scan(keys: &Keyspace, request: &Request) -> Answer {
+    let scan = if request.keys_only { keys.scan().keys_only() } else { keys.scan() };
+    let scan = with!(scan, prefix = &request.prefix, start = &request.start, end = &request.end);
+    let scan = with!(scan, limit = request.limit, page_size = request.page_size, timeout = request.timeout());
+    let entries: Vec<Value> = scan.consistency(request.consistency()).stream().map_ok(entry).try_collect().await?;
+    Ok(json!({"entries": entries}))
+}
+
+async fn compare_and_set(keys: &Keyspace, request: &Request) -> Answer {
+    let Condition { key, expected } = given(request.condition.as_ref())?;
+    let change = keys.compare_and_set(key);
+    let change = match expected {
+        Expected::Value(value) => change.expect_value(value),
+        Expected::Version(version) => change.expect_version(version.0),
+        Expected::Exists(true) => change.expect_exists(),
+        Expected::Exists(false) => change.expect_absent(),
+    };
+    let change = match &request.value {
+        Some(value) => change.set(value),
+        None => change.delete(),
+    };
+    Ok(match with!(change, ttl = request.ttl(), timeout = request.timeout()).await? {
+        CasResult::Applied { version } => json!({"applied": true, "version": version.0.to_string()}),
+        CasResult::Refused { current } => json!({"applied": false, "current": current.map(entry)}),
+    })
+}
+
+async fn batch(batch: Batch, request: &Request) -> Answer {
+    let batch = request.conditions.iter().fold(batch, |batch, Condition { key, expected }| match expected {
+        Expected::Value(value) => batch.require_value(key, value),
+        Expected::Version(version) => batch.require_version(key, version.0),
+        Expected::Exists(true) => batch.require_exists(key),
+        Expected::Exists(false) => batch.require_absent(key),
+    });
+    let batch =
+        request.operations.iter().fold(batch, |batch, Operation { key, value, ttl_ms }| match (value, ttl_ms) {
+            (Some(value), Some(ms)) => batch.put_for(key, value, Duration::from_millis(*ms)),
+            (Some(value), None) => batch.put(key, value),
+            (None, _) => batch.delete(key),
+        });
+    Ok(match with!(batch, timeout = request.timeout()).await? {
+        BatchResult::Applied { version, .. } => json!({"applied": true, "version": version.0.to_string()}),
+        BatchResult::Refused { condition, current } => {
+            json!({"applied": false, "failed_condition": condition, "current": current.map(entry)})
+        }
+    })
+}

@@ -1,0 +1,170 @@
+//! Plays scenarios: a driver makes requests, fake nodes answer as they were told, and what was sent where is compared with the script.
+//!
+//! `connect [nN]` makes the client, which knows that node or all. `put KEY VALUE`, `get KEY`, `add KEY` (one more, in a transaction) and `scan`
+//! make a request, within `timeout=MS` if that is given, and print its calls and its result; with `calls=no` the result alone.
+//! `start put KEY VALUE` only waits until the call has come, and `finish` for its result. `applied` counts the writes that took effect, and `seen` is what the
+//! last call said that its client has seen.
+//!
+//! Not here: the commands for nodes (stage).
+
+use std::error::Error;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use goldenscript::{Command, Context};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::driver::{Answer, Driver, Pending};
+use crate::stage::{Stage, Words, node};
+
+/// Where the scenarios of the project lie.
+pub const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
+
+/// What no request takes unless it hangs.
+const PATIENCE_MS: u64 = 20_000;
+
+/// Plays a scenario or all of a folder, and prints how each went.
+///
+/// # Errors
+/// If one goes otherwise than its script says, or the driver does not end by itself.
+pub fn play_all(scenarios: &Path, program: &[String]) -> Result<()> {
+    let mut files = vec![scenarios.to_owned()];
+    if scenarios.is_dir() {
+        files = scenarios.read_dir()?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
+        files.sort();
+    }
+    ensure!(!files.is_empty(), "{} holds no scenario", scenarios.display());
+    let runtime = Runtime::new()?;
+    let driver = runtime.block_on(async { Driver::start(program) })?;
+    let mut failed = 0;
+    for file in &files {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        let script = std::fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?;
+        let mut player =
+            Player { runtime: &runtime, driver: &driver, name: &name, stage: Stage::default(), started: None };
+        let played = goldenscript::generate(&mut player, &script).with_context(|| format!("playing {name}"))?;
+        runtime.block_on(driver.ask("close", json!({"client": name}))).context("closing the client")?;
+        if played == script {
+            println!("ok     {name}");
+        } else {
+            failed += 1;
+            println!("FAILED {name}\n{}", difference(&script, &played));
+        }
+    }
+    runtime.block_on(driver.finish())?;
+    ensure!(failed == 0, "{failed} of {} scenarios went otherwise", files.len());
+    Ok(())
+}
+
+/// The first paragraph that is not the same.
+fn difference(script: &str, played: &str) -> String {
+    let pair = script.split("\n\n").zip(played.split("\n\n")).find(|(expected, found)| expected != found);
+    let (expected, found) = pair.unwrap_or((script, played));
+    format!("== the script says\n{expected}\n== but it went\n{found}\n")
+}
+
+struct Player<'a> {
+    runtime: &'a Runtime,
+    driver: &'a Driver,
+    /// Of the scenario, and of its client.
+    name: &'a str,
+    stage: Stage,
+    started: Option<Pending>,
+}
+
+impl goldenscript::Runner for Player<'_> {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
+        Ok(self.runtime.block_on(self.obey(&line(command)))?)
+    }
+}
+
+fn line(command: &Command) -> String {
+    [command.name.clone()].into_iter().chain(command.args.iter().map(ToString::to_string)).collect::<Vec<_>>().join(" ")
+}
+
+fn text(value: &Value, pointer: &str) -> Option<String> {
+    Some(value.pointer(pointer)?.as_str()?.to_owned())
+}
+
+fn result(answer: Answer<String>) -> String {
+    answer.unwrap_or_else(|failure| format!("error {} {}", failure.outcome, failure.reason))
+}
+
+impl Player<'_> {
+    async fn obey(&mut self, line: &str) -> Result<String> {
+        let words = Words::of(line);
+        Ok(match words.at(0)? {
+            "connect" => {
+                let fake = self.stage.fake()?;
+                let endpoints =
+                    words.at(1).map_or(Ok(fake.addresses()), |one| node(one).map(|one| vec![fake.address(one)]))?;
+                let fields = json!({"client": self.name, "endpoints": endpoints, "timeout_ms": PATIENCE_MS});
+                self.driver.ask("connect", fields).await?;
+                String::new()
+            }
+            "put" | "get" | "add" | "scan" => {
+                let result = result(self.request(&words).await?);
+                let mut lines = self.stage.sent(0).await?;
+                // How often a node is polled until another one is found alive again depends on time.
+                lines.dedup();
+                lines.retain(|_| words.option("calls") != Some("no"));
+                lines.push(result);
+                lines.join("\n")
+            }
+            "start" => {
+                let fields = json!({"client": self.name, "key": words.at(2)?, "value": words.at(3)?});
+                self.started = Some(self.driver.send(words.at(1)?, fields).await);
+                self.stage.sent(1).await?.join("\n")
+            }
+            "finish" => {
+                let answer = self.started.take().context("nothing was started")?.answer().await;
+                self.stage.sent(0).await?;
+                result(answer.map(|_| "written".to_owned()))
+            }
+            "applied" => format!("{} applied", self.stage.fake()?.with(|inner| inner.store.applied)),
+            "seen" => format!("seen {}", self.stage.fake()?.sent().last().context("nothing was sent")?.seen),
+            _ => self.stage.obey(line).await.map(|_| String::new())?,
+        })
+    }
+
+    async fn request(&self, words: &Words<'_>) -> Result<Answer<String>> {
+        let timeout: u64 = words.option("timeout").map_or(Ok(PATIENCE_MS), str::parse)?;
+        let (client, key) = (self.name, words.at(1));
+        Ok(match words.at(0)? {
+            "put" => {
+                let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "value": words.at(2)?});
+                self.driver.ask("put", fields).await.map(|_| "written".to_owned())
+            }
+            "get" => {
+                let found = self.driver.ask("get", json!({"client": client, "timeout_ms": timeout, "key": key?})).await;
+                found.map(|found| {
+                    text(&found, "/entry/value").map_or("absent".to_owned(), |value| format!("value {value}"))
+                })
+            }
+            "scan" => self.driver.ask("scan", json!({"client": client, "page_size": 2})).await.map(|found| {
+                let entries = found.get("entries").and_then(Value::as_array).into_iter().flatten();
+                format!("keys {}", entries.filter_map(|entry| text(entry, "/key")).collect::<Vec<_>>().join(" "))
+            }),
+            "add" => self.add(key?).await,
+            other => bail!("{other:?} is no request"),
+        })
+    }
+
+    async fn add(&self, key: &str) -> Answer<String> {
+        let txn = self.name;
+        self.driver.ask("begin", json!({"client": self.name, "txn": txn})).await?;
+        loop {
+            let found = self.driver.ask("get", json!({"txn": txn, "key": key})).await?;
+            let sum = text(&found, "/entry/value").and_then(|value| value.parse().ok()).unwrap_or(0_u64) + 1;
+            self.driver.ask("put", json!({"txn": txn, "key": key, "value": sum.to_string()})).await?;
+            let ended = self.driver.ask("end", json!({"txn": txn})).await?;
+            match text(&ended, "/state").unwrap_or_default().as_str() {
+                "running" => {}
+                state => return Ok(format!("{state} {sum}")),
+            }
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The commands that tell a fake cluster what to do, and its account of what it was sent.
+//!
+//! Not here: what a client is told to do (scenario).
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
+use kv_proto::keys;
+use kv_proto::slot::Slot;
+use serde_json::{Value, json};
+
+use crate::fake::{Act, Fake, KEYSPACE, Sent};
+
+/// What `yielded` says that the write began at.
+const BEGAN: u64 = 77;
+
+/// A fake cluster, once it was begun.
+#[derive(Default)]
+pub struct Stage {
+    fake: Option<Fake>,
+    /// How many of the calls were told.
+    told: usize,
+    /// Client ids as they appear, since they are random.
+    clients: Vec<Bytes>,
+}
+
+/// The words of a command.
+pub(crate) struct Words<'a>(Vec<&'a str>);
+
+impl<'a> Words<'a> {
+    pub(crate) fn of(line: &'a str) -> Self {
+        Self(line.split_whitespace().collect())
+    }
+
+    pub(crate) fn at(&self, place: usize) -> Result<&'a str> {
+        self.0.get(place).copied().with_context(|| format!("{:?} lacks a word", self.0.join(" ")))
+    }
+
+    pub(crate) fn option(&self, name: &str) -> Option<&'a str> {
+        self.0.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+    }
+}
+
+pub(crate) fn node(word: &str) -> Result<u64> {
+    Ok(word.strip_prefix('n').context("a node is n1, n2, ..")?.parse()?)
+}
+
+fn act(what: &str, hint: u64) -> Result<Act> {
+    let (shard, retry_after) = (ShardId(10), Duration::from_millis(1));
+    let fail = |error: ServiceError| Act::Explain(error.into());
+    Ok(match what {
+        "not_leader" => Act::NotLeader(hint),
+        "no_leader" => fail(ServiceError::NoLeader { shard, retry_after }),
+        "outcome_unknown" => fail(ServiceError::OutcomeUnknown { shard, retry_after }),
+        "overloaded" => fail(ServiceError::Overloaded { queue: "proposals".to_owned(), retry_after }),
+        "session_stale" => fail(ServiceError::SessionStale { sequence: 1 }),
+        "yielded" => fail(ServiceError::Yielded { began: BEGAN }),
+        "invalid" => fail(ServiceError::invalid("key", "is empty")),
+        "drop_before" => Act::DropBefore,
+        "drop_after" => Act::DropAfter,
+        "hold" => Act::Hold,
+        "serve" => Act::Serve,
+        other => bail!("{other:?} is nothing a node does"),
+    })
+}
+
+impl Stage {
+    /// Carries out one command.
+    ///
+    /// # Errors
+    /// If it is none, or no cluster was begun.
+    pub async fn obey(&mut self, line: &str) -> Result<Value> {
+        let words = Words::of(line);
+        let subject = || node(words.at(1)?);
+        match words.at(0)? {
+            "nodes" => {
+                let fake = Fake::hashed(words.at(1)?.parse()?, words.option("shards").unwrap_or("1").parse()?);
+                let endpoints = fake.addresses();
+                *self = Self { fake: Some(fake), ..Self::default() };
+                return Ok(json!({"endpoints": endpoints}));
+            }
+            "sent" => return Ok(json!({"sent": self.sent(words.at(1).unwrap_or("0").parse()?).await?})),
+            "reply" => {
+                let act = act(words.at(2)?, words.option("hint").map_or(Ok(0), node)?)?;
+                self.fake()?.script(subject()?, [act]);
+            }
+            "lead" => self.fake()?.lead(subject()?, subject()?),
+            "kill" => self.fake()?.kill(subject()?),
+            "hide" => self.fake()?.hide(subject()?),
+            "restart" => self.fake()?.restart(subject()?),
+            "reverse" => self.fake()?.with(|inner| inner.reverse = true),
+            "split" => self.split(words.at(1)?.parse()?)?,
+            other => bail!("{other:?} is no command"),
+        }
+        Ok(json!({}))
+    }
+
+    pub(crate) fn fake(&mut self) -> Result<&mut Fake> {
+        self.fake.as_mut().context("begin with nodes")
+    }
+
+    fn split(&mut self, slot: u16) -> Result<()> {
+        let at = keys::encode_at(KEYSPACE, Some(Slot::new(slot).context("no such slot")?), b"");
+        let fake = self.fake()?;
+        let shard = fake.with(|inner| Some(inner.shards.iter().find(|shard| shard.range.contains(&at))?.id));
+        fake.split(shard.context("no shard holds the slot")?, at);
+        Ok(())
+    }
+
+    /// The calls that came since this was asked last, once there are so many.
+    pub(crate) async fn sent(&mut self, least: usize) -> Result<Vec<String>> {
+        let told = self.told;
+        let fake = self.fake()?;
+        fake.until(|inner| inner.sent.len() >= told + least).await;
+        let sent = fake.sent();
+        self.told = sent.len();
+        Ok(sent.iter().skip(told).map(|sent| self.describe(sent)).collect())
+    }
+
+    /// What is as a rule so goes without saying.
+    fn describe(&mut self, sent: &Sent) -> String {
+        let mut line = format!("send n{} {} shard={} epoch={}", sent.node, sent.kind, sent.shard, sent.epoch);
+        let mut add = |word: String| write!(line, " {word}").expect("writing to text");
+        if let Some((client, sequence)) = &sent.session {
+            if !self.clients.contains(client) {
+                self.clients.push(client.clone());
+            }
+            let client = self.clients.iter().position(|known| known == client).expect("just noted");
+            add(format!("client={client} seq={sequence}"));
+            if sent.lowest_unfinished != *sequence {
+                add(format!("lowest={}", sent.lowest_unfinished));
+            }
+        }
+        if sent.began != 0 {
+            add(format!("began={}", sent.began));
+        }
+        if sent.onward {
+            add("forward".to_owned());
+        }
+        line
+    }
+}

@@ -1,0 +1,321 @@
+//! Writes what the pure parts of this client decide to `spec/vectors`, where the clients in other languages read it.
+//!
+//! Not here: the form of the files (spec/README.md).
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_proto::errors::{Outcome, REASONS, ServiceError};
+use kv_proto::ids::{KeyspaceId, ShardId};
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout};
+use kv_proto::limits::SESSION_WINDOW_MAX;
+use kv_proto::pb::v1 as pb;
+use kv_proto::positions::Positions;
+use kv_proto::slot::Slot;
+use kv_proto::timestamp::Timestamp;
+use prost::Message as _;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::budget::Budget;
+use crate::connection::circuit::{Admission, Circuit};
+use crate::connection::{CallFailure, ConnectionError};
+use crate::data::Entry;
+use crate::lock::read_claims;
+use crate::retry::{Attempt, Decision, decide};
+use crate::session::Lane;
+
+/// One case on a line, so that a change shows as what it is.
+fn keep(name: &str, cases: impl IntoIterator<Item = Value>) {
+    let lines: Vec<String> = cases.into_iter().map(|case| format!("  {case}")).collect();
+    let text = format!("[\n{}\n]\n", lines.join(",\n"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("spec/vectors/{name}.json"));
+    if std::env::var_os("WRITE_DOCS").is_some() {
+        std::fs::write(&path, &text).unwrap();
+    }
+    let is_kept = std::fs::read_to_string(&path).is_ok_and(|kept| kept == text);
+    assert!(is_kept, "{name}.json says otherwise: WRITE_DOCS=1 writes it, and all clients have to follow");
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn word(variant: impl std::fmt::Debug) -> String {
+    format!("{variant:?}").to_lowercase()
+}
+
+/// `google.rpc.ErrorInfo`, with its metadata in the same order each time.
+#[derive(Clone, PartialEq, prost::Message)]
+struct ErrorInfo {
+    #[prost(string, tag = "1")]
+    reason: String,
+    #[prost(string, tag = "2")]
+    domain: String,
+    #[prost(btree_map = "string, string", tag = "3")]
+    metadata: BTreeMap<String, String>,
+}
+
+fn failure(error: &ServiceError, change: impl Fn(&mut ErrorInfo)) -> pb::Failure {
+    let mut failure = error.to_failure();
+    if let Some(detail) = failure.details.first_mut() {
+        let mut info = ErrorInfo::decode(detail.value.as_slice()).unwrap();
+        change(&mut info);
+        detail.value = info.encode_to_vec();
+    }
+    failure
+}
+
+fn failures() -> Vec<pb::Failure> {
+    use ServiceError as E;
+    let (shard, retry_after, text) = (ShardId(7), Duration::from_millis(50), || "some".to_owned());
+    let route = |leader_node_id| pb::ShardRoute { shard_id: 7, epoch: 2, leader_node_id, ..Default::default() };
+    let hint = |shard, current| Box::new(pb::RouteHint { shard, current });
+    let errors = [
+        E::invalid("key", "is empty"),
+        E::DeadlineMissing,
+        E::DeadlineExceeded { stage: "queue".to_owned(), outcome: Outcome::NotApplied },
+        E::DeadlineExceeded { stage: "propose".to_owned(), outcome: Outcome::Unknown },
+        E::KeyspaceNotFound { name: text() },
+        E::ShardNotFound { shard },
+        E::NotFound { what: text(), name: text() },
+        E::AlreadyExists { what: text(), name: text() },
+        E::ClusterMismatch { ours: text(), theirs: text() },
+        E::CursorMismatch,
+        E::CrossShard { first: shard, second: ShardId(8) },
+        E::NotLeader { hint: hint(Some(route(2)), vec![]) },
+        E::NotLeader { hint: hint(Some(route(0)), vec![]) },
+        E::NotLeader { hint: hint(None, vec![]) },
+        E::StaleRoute { hint: hint(None, vec![route(2)]) },
+        E::StaleRoute { hint: hint(None, vec![]) },
+        E::NoLeader { shard, retry_after },
+        E::OutcomeUnknown { shard, retry_after },
+        E::SessionStale { sequence: 3 },
+        E::Locked { shard, retry_after },
+        E::Yielded { began: (1 << 56) + 1 },
+        E::ClockAhead { shard, retry_after },
+        E::Overloaded { queue: text(), retry_after },
+        E::ReadOnly { why: text(), retry_after: Duration::from_millis(1500) },
+        E::SnapshotUnavailable { asked: 1, why: text() },
+        E::PositionCollected { since: 1 },
+        E::Conflict { what: text(), planned: 1, found: 2 },
+        E::Refused { why: text(), force: String::new() },
+        E::KeyspaceClosed { name: text(), why: text() },
+        E::NotReady { why: text(), retry_after },
+        E::Unauthenticated { why: text() },
+        E::PermissionDenied { who: text(), what: text() },
+        E::Internal { why: text(), outcome: Outcome::NotApplied },
+        E::Internal { why: text(), outcome: Outcome::Unknown },
+        E::Foreign { code: Code::Unavailable, message: "no healthy upstream".to_owned() },
+        E::Foreign { code: Code::ResourceExhausted, message: "too large".to_owned() },
+    ];
+    for reason in REASONS {
+        assert!(errors.iter().any(|error| error.reason() == reason), "no vector has the reason {reason}");
+    }
+    let strange = [
+        failure(&E::NoLeader { shard, retry_after }, |info| info.reason = "OF_A_LATER_BUILD".to_owned()),
+        failure(&E::DeadlineMissing, |info| info.domain = "proxy.example".to_owned()),
+    ];
+    errors.iter().map(|error| failure(error, |_| ())).chain(strange).collect()
+}
+
+#[test]
+fn errors() {
+    let case = |failure: pb::Failure| {
+        let error = ServiceError::from_failure(failure.clone());
+        json!({
+            "failure": hex(&failure.encode_to_vec()),
+            "reason": error.reason(),
+            "outcome": error.outcome().to_string(),
+            "retry": word(error.retry()),
+            "retry_after_ms": error.retry_after().map(|wait| wait.as_millis()),
+        })
+    };
+    keep("errors", failures().into_iter().map(case));
+}
+
+#[test]
+fn retry() {
+    let (address, why) = (|| Arc::<str>::from("n1:1"), String::new);
+    let silences = [
+        ("circuit_open", ConnectionError::CircuitOpen { address: address(), retry_after: Duration::from_millis(500) }),
+        ("unreachable", ConnectionError::Unreachable { address: address(), why: why() }),
+        ("lost", ConnectionError::Lost { address: address(), why: why(), sent: true }),
+        ("timed_out", ConnectionError::TimedOut { address: address(), sent: true }),
+        ("closed", ConnectionError::Closed),
+    ];
+    let silences = silences.map(|(name, error)| (("silence", name.to_owned()), CallFailure::from(error)));
+    let told = |told: pb::Failure| (("failure", hex(&told.encode_to_vec())), ServiceError::from_failure(told).into());
+    let mut cases = Vec::new();
+    for ((field, what), error) in silences.into_iter().chain(failures().into_iter().map(told)) {
+        let usual = [1, 2, 3, 4, 5, 100].map(|number| (number, 5000, true));
+        for (number, remaining, budget) in usual.into_iter().chain([(3, 5000, false), (1, 50, true), (1, 51, true)]) {
+            let attempt = Attempt { number, repeatable: true, remaining: Duration::from_millis(remaining), budget };
+            let decision = decide(&error, attempt);
+            let decided = match decision {
+                Decision::Fail => json!({"decision": "fail"}),
+                Decision::TooLate => json!({"decision": "too_late"}),
+                Decision::Retry { step, least, window } => {
+                    json!({"decision": word(step), "least_ms": least.as_millis(), "window_ms": window.as_millis()})
+                }
+            };
+            let mut case = json!({field: what, "attempt": number, "remaining_ms": remaining, "budget": budget});
+            case.as_object_mut().unwrap().extend(decided.as_object().unwrap().clone());
+            cases.push(case);
+            if number == 1 && decision == Decision::Fail {
+                break;
+            }
+        }
+    }
+    keep("retry", cases);
+}
+
+#[test]
+fn keys() {
+    let tags = ["{user1}:name", "{user1}:mail", "a{b}{c}", "a{}{b}", "a{{b}}c", "{", "}{", "{a", "a}{b}", "lock:{é}:1"];
+    let texts = ["", "a", "b", "123456789", "schlüssel", "鍵", "🔑"].into_iter().chain(tags).map(str::as_bytes);
+    let keys = texts.chain([&[0][..], &[0xff, 0xfe, 0x80], &[b'{', 0xff, b'}', 0]]);
+    let case = |(key, id): (&[u8], u32)| {
+        let encoded = |layout| hex(&keys::encode(KeyspaceId(id), layout, key));
+        let (slot, hashed, ranged) = (Slot::of(key).get(), encoded(Layout::Hash), encoded(Layout::Range));
+        json!({"key": hex(key), "keyspace_id": id, "slot": slot, "hashed": hashed, "ranged": ranged})
+    };
+    keep("keys", keys.zip([2, 258, 0x8000_0001].into_iter().cycle()).map(case));
+}
+
+#[test]
+fn sessions() {
+    let full = format!("begin a, pass {}, begin b, look a, look b", SESSION_WINDOW_MAX - 2);
+    let scripts = [
+        "begin a, look a, finish a, begin b, look b",
+        "begin a, begin b, begin c, finish b, look c, finish a, look c, finish c, begin d, look d",
+        "pass 5000, begin a, look a",
+        &format!("{full}, begin c, look c, look b, finish a, look b, finish b, finish c, begin d, look d"),
+    ];
+    let case = |script: &str| {
+        let (lane, mut writes, mut clients) = (Lane::new(), BTreeMap::new(), Vec::new());
+        let step = |step| {
+            let (verb, name) = str::split_once(step, ' ').unwrap();
+            match verb {
+                "begin" => drop(writes.insert(name, lane.begin())),
+                "finish" => drop(writes.remove(name)),
+                "pass" => {
+                    let count: usize = name.parse().unwrap();
+                    (0..count).for_each(|_| drop(lane.begin()));
+                    return json!({verb: count});
+                }
+                _ => {
+                    let pb::Session { client_id, sequence, lowest_unfinished } = writes.get(name).unwrap().session();
+                    if !clients.contains(&client_id) {
+                        clients.push(client_id.clone());
+                    }
+                    let client = clients.iter().position(|known| *known == client_id);
+                    let (sequence, lowest) = (sequence.to_string(), lowest_unfinished.to_string());
+                    return json!({verb: name, "client": client, "sequence": sequence, "lowest_unfinished": lowest});
+                }
+            }
+            json!({verb: name})
+        };
+        json!({"steps": script.split(", ").map(step).collect::<Vec<_>>()})
+    };
+    keep("sessions", scripts.map(case));
+}
+
+#[test]
+fn circuit() {
+    let doubling = [10, 20, 40, 80, 160, 320, 500, 500].into_iter().scan(0, |now, wait| {
+        let failed = std::mem::replace(now, *now + wait + 1);
+        Some([(failed, "fail"), (*now - 2, "ask"), (*now, "ask")])
+    });
+    let probed = [(0, "ask"), (0, "fail"), (1, "ask"), (11, "ask"), (900, "ask"), (901, "succeed"), (901, "ask")];
+    let anew = [(0, "fail"), (11, "ask"), (11, "fail"), (32, "ask"), (32, "succeed"), (40, "fail"), (51, "ask")];
+    let case = |steps: Vec<(u64, &str)>| {
+        let (mut circuit, start) = (Circuit::new(), Instant::now());
+        let step = |(at_ms, what)| {
+            let now = start + Duration::from_millis(at_ms);
+            match what {
+                "fail" => circuit.failed(now, 0.0),
+                "succeed" => circuit.succeeded(),
+                _ => {
+                    let admission = match circuit.admit(now) {
+                        Admission::Go => "go",
+                        Admission::Probe => "probe",
+                        Admission::Refused { .. } => "refused",
+                    };
+                    return json!({"at_ms": at_ms, "do": what, "admission": admission});
+                }
+            }
+            json!({"at_ms": at_ms, "do": what})
+        };
+        json!({"steps": steps.into_iter().map(step).collect::<Vec<_>>()})
+    };
+    keep("circuit", [probed.to_vec(), anew.to_vec(), doubling.flatten().collect()].map(case));
+}
+
+#[test]
+fn budget() {
+    let case = |turns: &[(usize, usize)]| {
+        let budget = Budget::new();
+        let turn = |(earn, spend): &(usize, usize)| {
+            (0..*earn).for_each(|_| budget.earn());
+            [json!({"earn": earn}), json!({"spend": spend, "granted": (0..*spend).filter(|_| budget.spend()).count()})]
+        };
+        json!({"steps": turns.iter().flat_map(turn).collect::<Vec<_>>()})
+    };
+    keep("budget", [case(&[(0, 5000), (4, 1), (1, 2), (12, 3)]), case(&[(100, 1), (100, 5000)])]);
+}
+
+#[test]
+fn locks() {
+    let queues: [&[(&str, u64)]; 9] = [
+        &[],
+        &[("exclusive b", 10), ("exclusive a", 9)],
+        &[("exclusive b", (1 << 56) + 1), ("exclusive a", 1 << 56)],
+        &[("shared a", 1), ("shared b", 2), ("exclusive c", 3), ("shared d", 4)],
+        &[("exclusive worker 7", 1), ("shared b", 2)],
+        &[("among:2 a", 1), ("among:2 b", 2), ("among:2 c", 3)],
+        &[("among:2 a", 1), ("exclusive b", 2), ("among:3 c", 3)],
+        &[("shared", 1), ("among:2 b", 2), ("among:2 c", 3), ("shared d", 4)],
+        &[("among:some new", 1), ("shared b", 2)],
+    ];
+    let case = |queue: &[(&str, u64)]| {
+        let entry = |(value, token): &(&str, u64)| {
+            let (key, value) = (token.to_string().into(), Bytes::copy_from_slice(value.as_bytes()));
+            Entry { key, value, version: Timestamp(*token) }
+        };
+        let claims = read_claims(&queue.iter().map(entry).collect::<Vec<_>>());
+        let holders: Vec<_> =
+            claims.iter().filter(|claim| claim.holds).map(|claim| claim.token.0.to_string()).collect();
+        let claim = |(value, token): &(&str, u64)| json!({"value": value, "token": token.to_string()});
+        json!({"claims": queue.iter().map(claim).collect::<Vec<_>>(), "holders": holders})
+    };
+    keep("locks", queues.map(case));
+}
+
+#[test]
+fn positions() {
+    let stories: [&[(&[u8], &[u8], u64)]; 6] = [
+        &[(b"a", b"m", 1), (b"m", b"z", 2), (b"a", b"m", (1 << 56) + 1)],
+        &[(b"m", b"", 2), (b"a", b"m", 1)],
+        &[(b"a", b"z", 1), (b"f", b"m", 2)],
+        &[(b"a", b"m", 1), (b"m", b"z", 2), (b"a", b"z", 3)],
+        &[(b"", b"", 1), (b"m", b"", 2), (b"", b"f", 3)],
+        &[(b"a", b"\x80", 1), (b"\x80", b"\xff", 2), (b"m", b"\xf0", 3)],
+    ];
+    let case = |story: &[(&[u8], &[u8], u64)]| {
+        let mut positions = Positions::default();
+        let reach = |(start, end, place): &(&[u8], &[u8], u64)| {
+            let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end)).unwrap();
+            positions.reach(&range, Timestamp(*place));
+            json!({"start": hex(start), "end": hex(end), "place": place.to_string()})
+        };
+        let reached: Vec<Value> = story.iter().map(reach).collect();
+        json!({"reached": reached, "stored": hex(&pb::WatchStarted { positions: positions.to_pb() }.encode_to_vec())})
+    };
+    keep("positions", stories.map(case));
+}
