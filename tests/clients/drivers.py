@@ -1,0 +1,196 @@
+"""The clients of all languages behind their drivers (kv-client/spec), and a cluster for them.
+
+`scripts/test clients` runs these tests for all. For some, which were built by scripts/clients:
+
+    KV_CLIENTS=rust,go KV_BINARIES=FOLDER PYTHONPATH=tests/deploy python -B -m unittest discover tests/clients
+"""
+
+import atexit
+import itertools
+import json
+import os
+import subprocess
+import threading
+import unittest
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar
+
+from containers import BINARIES, WITHIN_SECONDS, Node, cluster_of, kvctl, plain, run
+
+Json = dict[str, Any]
+Case = TypeVar("Case", bound=unittest.TestCase)
+
+BUILT = Path(os.environ.get("CARGO_TARGET_DIR", BINARIES.parent)) / "clients"
+PROGRAMS: dict[str, list[str | Path]] = {
+    "rust": [BINARIES / "kv-spec", "drive"],
+    "python": [BUILT / "python/driver"],
+    "python-blocking": [BUILT / "python/driver-blocking"],
+    "typescript": [BUILT / "typescript/driver"],
+    "go": [BUILT / "go/driver"],
+    "java": [BUILT / "java/driver"],
+}
+CHOSEN = os.environ.get("KV_CLIENTS", ",".join(PROGRAMS)).split(",")
+# A keyspace in the order of its keys, cut at "m", that keeps old versions.
+ORDERED = "ordered"
+# A busy machine is no reason for a request to fail.
+PATIENT_MS = 50_000
+
+ending = ExitStack()
+atexit.register(ending.close)
+numbers = itertools.count(1)
+
+
+class FailedError(Exception):
+    """An error of a client."""
+
+    def __init__(self, told: Json) -> None:
+        """Of what the driver said."""
+        super().__init__(f"{told['reason']} ({told['outcome']}): {told['message']}")
+        self.reason, self.outcome, self.message = str(told["reason"]), str(told["outcome"]), str(told["message"])
+
+
+class Driver:
+    """One process."""
+
+    def __init__(self, language: str) -> None:
+        """Starts it."""
+        self.process = subprocess.Popen(PROGRAMS[language], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.waiting: dict[int, Future[Json]] = {}
+        self.writing = threading.Lock()
+        ending.enter_context(self.process)
+        ending.callback(self.process.kill)
+        threading.Thread(target=self.read, daemon=True).start()
+
+    def read(self) -> None:
+        assert self.process.stdout
+        for line in self.process.stdout:
+            answer = json.loads(line)
+            waiting = self.waiting.pop(answer["id"])
+            if "error" in answer:
+                waiting.set_exception(FailedError(answer["error"]))
+            else:
+                waiting.set_result(answer["ok"])
+        for waiting in list(self.waiting.values()):
+            waiting.set_exception(ChildProcessError("the driver has ended"))
+
+    def send(self, request: Json) -> Future[Json]:
+        assert self.process.stdin
+        number, waiting = next(numbers), Future[Json]()
+        self.waiting[number] = waiting
+        with self.writing:
+            self.process.stdin.write(json.dumps(request | {"id": number}).encode() + b"\n")
+            self.process.stdin.flush()
+        return waiting
+
+
+@dataclass(frozen=True)
+class Handle:
+    """Something that a driver has made: a client, a transaction, a watch, a lease or a lock."""
+
+    language: str
+    # What names it in requests.
+    fields: Json = field(default_factory=dict)
+    # What the driver said when it made it.
+    made: Json = field(default_factory=dict)
+
+    def send(self, op: str, **fields: object) -> Future[Json]:
+        return driver(self.language).send(self.fields | fields | {"op": op})
+
+    def ask(self, op: str, **fields: object) -> Json:
+        return self.send(op, **fields).result(WITHIN_SECONDS)
+
+    def refusal(self, op: str, **fields: object) -> FailedError:
+        try:
+            answer = self.ask(op, **fields)
+        except FailedError as error:
+            return error
+        raise AssertionError(f"{op} was answered {answer}")
+
+    def make(self, op: str, **fields: object) -> "Handle":
+        named = {{"connect": "client", "begin": "txn"}.get(op, op): fresh(op)}
+        return Handle(self.language, dict(named), self.ask(op, **named, **fields))
+
+    def within(self, keyspace: str) -> "Handle":
+        return replace(self, fields=self.fields | {"keyspace": keyspace})
+
+    def put(self, key: str, value: str) -> str:
+        return str(self.ask("put", key=key, value=value)["version"])
+
+    def value(self, key: str, **fields: object) -> str | None:
+        entry = self.ask("get", key=key, **fields)["entry"]
+        return None if entry is None else str(entry["value"])
+
+    def keys(self, **fields: object) -> list[str]:
+        return [entry["key"] for entry in self.ask("scan", **fields)["entries"]]
+
+    def put_all(self, values: dict[str, str]) -> None:
+        assert self.ask("batch", conditions=[], operations=puts(values))["applied"]
+
+
+def puts(values: dict[str, str]) -> list[Json]:
+    return [{"key": key, "value": value} for key, value in values.items()]
+
+
+def fresh(begin: str = "") -> str:
+    """A name, or the beginning of keys, that nobody has used."""
+    return f"{begin}{next(numbers):06}/"
+
+
+@cache
+def driver(language: str) -> Driver:
+    return Driver(language)
+
+
+@contextmanager
+def cluster(*, closed: bool = False) -> Iterator[list[Node]]:
+    """Three nodes, at loopback addresses that no other run has."""
+
+    def make(folder: Path) -> list[Node]:
+        net = f"127.{72 + os.getpid() // 250 % 100}.{os.getpid() % 250}"
+        hosts = [f"{net}.{2 if closed else 1}{number}" for number in range(3)]
+        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
+        common = ["--bootstrap", "--join=" + ",".join(f"{host}:7001" for host in hosts), "--default-shards=3"]
+        return [plain(host, folder, common, env) for host in hosts]
+
+    with cluster_of(make) as made:
+        yield made
+
+
+@cache
+def nodes() -> list[Node]:
+    """The open cluster that tests share."""
+    made = ending.enter_context(cluster())
+    kvctl(made, "--timeout=60s", "keyspace", "create", ORDERED, "--range", "--split=m", "--retention=1h")
+    return made
+
+
+def endpoints(of: list[Node]) -> list[str]:
+    return [f"{node.host}:7001" for node in of]
+
+
+def connect(language: str, to: list[Node], **fields: object) -> Handle:
+    return Handle(language).make("connect", endpoints=endpoints(to), timeout_ms=PATIENT_MS, **fields)
+
+
+@cache
+def clients() -> list[Handle]:
+    """One of each language."""
+    return [connect(language, nodes()) for language in CHOSEN]
+
+
+def each(test: Callable[[Case, Handle], None]) -> Callable[[Case], None]:
+    """Runs a test for the client of each language, all at once."""
+
+    def for_all(case: Case) -> None:
+        with ThreadPoolExecutor(len(CHOSEN)) as pool:
+            for client, ran in [(client, pool.submit(test, case, client)) for client in clients()]:
+                with case.subTest(client.language):
+                    ran.result()
+
+    return for_all

@@ -1,0 +1,66 @@
+"""Each client at a closed cluster: TLS, keys and passwords."""
+
+import unittest
+
+from containers import BINARIES, Node, kvctl, run
+from drivers import FailedError, Handle, cluster, connect, each, endpoints, fresh
+
+PASSWORD = "a pässword of a test"
+nodes: list[Node] = []
+given: dict[str, str] = {}
+
+
+def control(*arguments: str) -> str:
+    return kvctl(nodes, "--timeout=60s", *arguments)
+
+
+def authority(secret: str) -> str:
+    return run(BINARIES / "kvctl", "cluster-secret", "--show", nodes[0].folder / secret, "--certificate")
+
+
+def setUpModule() -> None:
+    nodes[:] = unittest.enterModuleContext(cluster(closed=True))
+    file = nodes[0].folder / "password"
+    file.write_text(PASSWORD)
+    control("role", "create", "writer")
+    control("role", "grant", "writer", "read,write:default:app/")
+    arguments = [f"--endpoints={endpoints(nodes)[0]}", "--timeout=60s", "user", "create", "ann", "--role=writer"]
+    run(BINARIES / "kvctl", *arguments, env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
+    run(BINARIES / "kvctl", "cluster-secret", "--out", nodes[0].folder / "other")
+    # The key as its file holds it, with the end of its line.
+    given.update(key=control("key", "create", "ann"), ca=authority("secret"), other=authority("other"))
+
+
+class Closed(unittest.TestCase):
+    """Callers say who they are."""
+
+    @each
+    def test_a_key_or_a_password_allows_what_its_user_may(self, kv: Handle) -> None:
+        for proof in ({"bearer": given["key"]}, {"user": "ann", "password": PASSWORD}):
+            ann, begin = connect(kv.language, nodes, ca=given["ca"], **proof), fresh("app/")
+            watch = ann.make("watch", key=begin + "0")
+            for number in range(6):
+                ann.put(f"{begin}{number}", "v")
+            self.assertEqual(len(ann.keys(prefix=begin)), 6)
+            self.assertEqual(watch.ask("next")["events"][0]["value"], "v")
+            for error in (ann.refusal("put", key="other", value="v"), ann.refusal("watch", watch=fresh(), key="other")):
+                self.assertEqual((error.reason, error.outcome), ("PERMISSION_DENIED", "NOT_APPLIED"))
+            watch.ask("stop")
+            ann.ask("close")
+
+    @each
+    def test_whoever_cannot_prove_it_is_refused_and_its_secret_is_not_repeated(self, kv: Handle) -> None:
+        for proof in ({}, {"bearer": "mistaken"}, {"user": "ann", "password": "mistaken"}):
+            try:
+                error = connect(kv.language, nodes, ca=given["ca"], **proof).refusal("put", key="app/", value="v")
+            except FailedError as at_once:
+                error = at_once
+            self.assertEqual((error.reason, error.outcome), ("UNAUTHENTICATED", "NOT_APPLIED"))
+            self.assertNotIn("mistaken", error.message)
+
+    @each
+    def test_nodes_of_another_authority_are_not_trusted(self, kv: Handle) -> None:
+        fields = {"client": fresh(), "endpoints": endpoints(nodes), "ca": given["other"], "bearer": given["key"]}
+        error = Handle(kv.language).refusal("connect", **fields)
+        self.assertEqual(error.reason, "UNREACHABLE")
+        self.assertRegex(error.message, "(?i)certif|trust|TLS")

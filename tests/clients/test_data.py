@@ -1,0 +1,180 @@
+"""Reads and writes of each client, against real nodes."""
+
+import json
+import socket
+import unittest
+
+from containers import WITHIN_SECONDS, kvctl, until
+from drivers import ORDERED, Handle, clients, connect, each, endpoints, fresh, nodes, puts
+
+ALL_BYTES = "".join(map(chr, range(256)))
+MIB = 1 << 20
+
+
+class Keys(unittest.TestCase):
+    """One at a time."""
+
+    @each
+    def test_what_is_written_is_read_with_its_version_until_it_is_deleted(self, kv: Handle) -> None:
+        key = fresh() + ALL_BYTES
+        self.assertIsNone(kv.value(key))
+        for value in (ALL_BYTES, ""):
+            version = kv.put(key, value)
+            for read in ({"mode": "linearizable"}, {"mode": "lease"}):
+                found = kv.ask("get", key=key, read=read)["entry"]
+                self.assertEqual(found, {"key": key, "value": value, "version": version})
+        until(lambda: self.assertEqual(kv.value(key, read={"mode": "stale", "max_ms": 100}), ""))
+        self.assertEqual([kv.ask("delete", key=key)["deleted"] for _ in range(2)], [True, False])
+        self.assertIsNone(kv.value(key))
+
+    def test_all_clients_see_the_same_entry(self) -> None:
+        for writer in clients():
+            key = fresh("\xe9\xff")
+            written = {"key": key, "value": writer.language, "version": writer.put(key, writer.language)}
+            self.assertEqual([kv.ask("get", key=key)["entry"] for kv in clients()], [written] * len(clients()))
+
+    @each
+    def test_compare_and_set_says_what_is_there_if_it_is_refused(self, kv: Handle) -> None:
+        key = fresh()
+
+        def swap(value: str | None, **expected: object) -> tuple[bool, str | None]:
+            answer = kv.ask("compare_and_set", condition={"key": key, **expected}, value=value)
+            return answer["applied"], (answer.get("current") or {}).get("value")
+
+        self.assertEqual([swap("a", exists=True), swap("", exists=False)], [(False, None), (True, None)])
+        self.assertEqual(swap("b", exists=False), (False, ""))
+        self.assertTrue(kv.ask("compare_and_set", condition={"key": key, "value": ""}, value="b")["applied"])
+        version = kv.ask("get", key=key)["entry"]["version"]
+        self.assertEqual(swap("c", version=str(int(version) + 1)), (False, "b"))
+        self.assertEqual([swap(None, version=version), kv.value(key)], [(True, None), None])
+
+    @each
+    def test_a_key_expires_unless_it_is_told_otherwise(self, kv: Handle) -> None:
+        key = fresh()
+        self.assertEqual(kv.ask("time_to_live", key=key), {"exists": False, "ttl_ms": None})
+        self.assertEqual(kv.ask("expire", key=key, ttl_ms=1000), {"exists": False})
+        kv.ask("put", key=key, value="v", ttl_ms=3_600_000)
+        self.assertTrue(3_000_000 < kv.ask("time_to_live", key=key)["ttl_ms"] <= 3_600_000)
+        self.assertEqual(kv.ask("expire", key=key, ttl_ms=None), {"exists": True})
+        self.assertEqual(kv.ask("time_to_live", key=key), {"exists": True, "ttl_ms": None})
+        kv.ask("expire", key=key, ttl_ms=50)
+        kv.ask("compare_and_set", condition={"key": key + "swapped", "exists": False}, value="v", ttl_ms=50)
+        kv.ask("batch", conditions=[], operations=[{"key": key + "batched", "value": "v", "ttl_ms": 50}])
+        until(lambda: self.assertEqual(kv.keys(prefix=key), []))
+
+    @each
+    def test_many_writes_at_once_are_each_applied_once(self, kv: Handle) -> None:
+        begin = fresh()
+        claims = [{"key": f"{begin}{number}", "exists": False} for number in range(300)]
+        sent = [kv.send("compare_and_set", condition=claim, value="v") for claim in claims]
+        self.assertTrue(all(one.result(WITHIN_SECONDS)["applied"] for one in sent))
+        self.assertEqual(len(kv.keys(prefix=begin)), len(claims))
+
+
+class Several(unittest.TestCase):
+    """Of any shards."""
+
+    @each
+    def test_a_batch_is_applied_whole_or_names_the_condition_that_did_not_hold(self, kv: Handle) -> None:
+        begin = fresh()
+        values = {f"{begin}{number}": str(number) for number in range(20)}
+        version = kv.put(begin, "v")
+        holding = [{"key": begin, "version": version}, {"key": f"{begin}0", "exists": False}]
+        refused = kv.ask("batch", conditions=[*holding, {"key": begin, "value": "w"}], operations=puts(values))
+        self.assertEqual((refused["applied"], refused["failed_condition"]), (False, 2))
+        self.assertEqual((refused["current"]["value"], kv.keys(prefix=begin)), ("v", [begin]))
+        applied = kv.ask("batch", conditions=holding, operations=[*puts(values), {"key": begin, "value": None}])
+        asked = [*reversed(values), begin, f"{begin}3"]
+        expected = [{"key": key, "value": values.get(key), "version": applied["version"]} for key in asked]
+        self.assertEqual(kv.ask("get_many", keys=asked)["entries"], [*expected[:-2], None, expected[-1]])
+        self.assertEqual(kv.ask("get_many", keys=[])["entries"], [])
+
+    @each
+    def test_more_is_read_than_one_answer_holds(self, kv: Handle) -> None:
+        begin = fresh("{large}")
+        keys = [f"{begin}{number}" for number in range(5)]
+        for sent in [kv.send("put", key=key, value="v" * MIB) for key in keys]:
+            sent.result(WITHIN_SECONDS)
+        for found in (kv.ask("get_many", keys=keys), kv.ask("scan", prefix=begin)):
+            self.assertEqual(
+                [(one["key"], len(one["value"])) for one in found["entries"]], [(key, MIB) for key in keys]
+            )
+
+    @each
+    def test_a_scan_goes_in_order_over_shards_and_pages(self, kv: Handle) -> None:
+        kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
+        keys = [begin + end for begin in (low, high) for end in ("1", "2", "3", "\xff", "\xff\xff")]
+        kv.put_all(dict.fromkeys(keys, "v"))
+        self.assertEqual([key for key in kv.keys(start=low, end=high + "3", page_size=7) if key in keys], keys[:7])
+        self.assertEqual(kv.keys(prefix=high, page_size=2), keys[5:])
+        self.assertEqual(kv.keys(prefix=low + "\xff"), keys[3:5])
+        self.assertEqual(kv.keys(start=low + "2", limit=3, page_size=2), keys[1:4])
+        self.assertEqual({one["value"] for one in kv.ask("scan", prefix=low, keys_only=True)["entries"]}, {""})
+
+    @each
+    def test_a_snapshot_shows_what_was_there(self, kv: Handle) -> None:
+        begin = fresh()
+        keys = [f"{begin}{number}" for number in range(10)]
+        kv.put_all(dict.fromkeys(keys, "then"))
+        read = {"mode": "snapshot", "at": kv.ask("snapshot", keep_ms=120_000)["at"]}
+        kv.put_all(dict.fromkeys([*keys, begin], "now"))
+        self.assertEqual([kv.value(keys[0], read=read), kv.value(begin, read=read)], ["then", None])
+        for found in (kv.ask("get_many", keys=keys, read=read), kv.ask("scan", prefix=begin, read=read)):
+            self.assertEqual([one["value"] for one in found["entries"]], ["then"] * len(keys))
+
+    def test_routes_that_a_split_has_outdated_lose_no_key(self) -> None:
+        kvctl(nodes(), "--timeout=60s", "keyspace", "create", "cut", "--range")
+        keys = [f"k{number:02}" for number in range(30)]
+        clients()[0].within("cut").put_all(dict.fromkeys(keys, "v"))
+        readers = [[connect(kv.language, nodes()).within("cut") for _ in range(2)] for kv in clients()]
+        self.assertEqual({kv.value("k00") for pair in readers for kv in pair}, {"v"})
+        (shard,) = json.loads(kvctl(nodes(), "-o", "json", "shard", "list", "cut"))["shards"]
+        for at in ("k20", "k10"):
+            kvctl(nodes(), "--timeout=60s", "shard", "split", str(shard["shard"]), f"--at={at}")
+        for scans, gets in readers:
+            with self.subTest(scans.language):
+                self.assertEqual(scans.keys(page_size=7), keys)
+                self.assertEqual([one["key"] for one in gets.ask("get_many", keys=keys)["entries"]], keys)
+            scans.ask("close")
+            gets.ask("close")
+
+
+class BadInput(unittest.TestCase):
+    """Is refused by its cause, and changes nothing."""
+
+    @each
+    def test_what_is_over_a_limit_is_named_and_the_client_goes_on(self, kv: Handle) -> None:
+        key = fresh()
+        faults = [("key", "", "v"), ("key", "k" * 4097, "v"), ("value", key, "v" * (MIB + 1))]
+        for named, bad_key, value in faults:
+            error = kv.refusal("put", key=bad_key, value=value)
+            self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
+            self.assertIn(named, error.message)
+        error = kv.refusal("batch", conditions=[], operations=puts({f"{key}{n}": "v" * MIB for n in range(9)}))
+        self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
+        self.assertEqual(kv.keys(prefix=key), [])
+
+    @each
+    def test_a_keyspace_that_does_not_exist_is_named(self, kv: Handle) -> None:
+        error = kv.within("nowhere").refusal("put", key="a", value="v")
+        self.assertEqual((error.reason, error.outcome), ("KEYSPACE_NOT_FOUND", "NOT_APPLIED"))
+        self.assertIn("nowhere", error.message)
+
+    @each
+    def test_one_endpoint_that_answers_is_enough_and_none_is_said(self, kv: Handle) -> None:
+        with socket.socket() as deaf:
+            deaf.bind(("127.0.0.1", 0))
+            dead, driver = f"127.0.0.1:{deaf.getsockname()[1]}", Handle(kv.language)
+            error = driver.refusal("connect", client=fresh(), endpoints=[dead])
+            self.assertEqual((error.reason, error.outcome), ("UNREACHABLE", "NOT_APPLIED"))
+            self.assertIn(dead, error.message)
+            client = driver.make("connect", endpoints=[dead, endpoints(nodes())[0]], timeout_ms=50_000)
+            self.assertEqual(client.made, kv.made)
+            client.ask("close")
+        error = client.refusal("put", key=fresh(), value="v")
+        self.assertEqual((error.reason, error.outcome), ("CLOSED", "NOT_APPLIED"))
+
+    @each
+    def test_another_cluster_than_was_meant_is_refused(self, kv: Handle) -> None:
+        error = Handle(kv.language).refusal("connect", client=fresh(), endpoints=endpoints(nodes()), cluster_id="mine")
+        self.assertEqual(error.reason, "CLUSTER_MISMATCH")

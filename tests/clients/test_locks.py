@@ -1,0 +1,81 @@
+"""Leases and locks of each client, and of all together."""
+
+import unittest
+from concurrent.futures import wait
+
+from containers import WITHIN_SECONDS, until
+from drivers import Handle, clients, each, fresh, puts
+
+
+def claims(kv: Handle, name: str) -> list[tuple[str, str, bool]]:
+    return [(one["owner"], one["mode"], one["holds"]) for one in kv.ask("claims", name=name)["claims"]]
+
+
+def guarded(kv: Handle, lock: Handle, key: str) -> bool:
+    return bool(kv.ask("batch", guard=lock.fields["lock"], conditions=[], operations=puts({key: "v"}))["applied"])
+
+
+class Leases(unittest.TestCase):
+    """Keys that live as long as whoever wrote them."""
+
+    @each
+    def test_it_is_renewed_beyond_its_time_until_it_is_revoked(self, kv: Handle) -> None:
+        key, timer, lease = fresh(), fresh(), kv.make("lease", ttl_ms=4000)
+        kv.ask("put", key=key, value="here", **lease.fields)
+        # One that was not renewed would have ended by then, and its keys a second later.
+        kv.ask("put", key=timer, value="", ttl_ms=7000)
+        until(lambda: self.assertIsNone(kv.value(timer)))
+        self.assertEqual(kv.value(key), "here")
+        lease.ask("revoke")
+        until(lambda: self.assertIsNone(kv.value(key)))
+
+    @each
+    def test_its_owner_is_told_when_it_is_lost(self, kv: Handle) -> None:
+        lease = kv.make("lease", ttl_ms=3000)
+        lost = lease.send("lost")
+        self.assertTrue(kv.ask("delete", key=f"lease:{lease.made['lease_id']}")["deleted"])
+        lost.result(WITHIN_SECONDS)
+
+
+class Locks(unittest.TestCase):
+    """In the order in which they were claimed."""
+
+    def test_all_languages_take_turns_with_one_lock(self) -> None:
+        name, first = fresh(), clients()[0]
+        held, waiting = first.make("lock", name=name, owner="first one", ttl_ms=60_000), []
+        expected = [("first one", "exclusive", True)]
+        for kv in clients():
+            lock = Handle(kv.language, {"lock": fresh()})
+            waiting.append((lock, kv.send("lock", name=name, owner=kv.language, ttl_ms=60_000, **lock.fields)))
+            expected.append((kv.language, "exclusive", False))
+            until(lambda: self.assertEqual(claims(first, name), expected))
+        self.assertEqual([claims(kv, name) for kv in clients()], [expected] * len(clients()))
+        token = int(held.made["token"])
+        for place, (lock, turn) in enumerate(waiting):
+            self.assertFalse(wait([later for _, later in waiting[place:]], timeout=0.1).done)
+            held.ask("release")
+            held, before, token = lock, token, int(turn.result(WITHIN_SECONDS)["token"])
+            self.assertGreater(token, before)
+        held.ask("release")
+        self.assertEqual(claims(first, name), [])
+
+    @each
+    def test_whoever_gives_up_waiting_leaves_no_claim(self, kv: Handle) -> None:
+        for mode, holders in (("exclusive", 1), ("shared", 3), ("among:2", 2)):
+            name = fresh()
+            held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=60_000) for _ in range(holders)]
+            late = kv.make("lock", name=name, mode=mode.replace("shared", "exclusive"), wait_ms=200)
+            self.assertEqual((late.made["token"], claims(kv, name)), (None, [("o", mode, True)] * holders))
+            for lock in held:
+                lock.ask("release")
+
+    @each
+    def test_a_holder_that_has_lost_it_is_told_and_writes_nothing(self, kv: Handle) -> None:
+        name, key = fresh(), fresh()
+        lock = kv.make("lock", name=name, ttl_ms=6000)
+        self.assertTrue(guarded(kv, lock, key + "held"))
+        (claim,) = kv.keys(prefix=f"lock:{{{name}}}:")
+        kv.ask("delete", key=claim)
+        self.assertFalse(guarded(kv, lock, key + "lost"))
+        lock.ask("lost")
+        self.assertEqual(kv.keys(prefix=key), [key + "held"])

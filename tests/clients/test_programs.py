@@ -1,0 +1,38 @@
+"""The programs of the cookbook print what it shows, and those of each client's README work for a new user."""
+
+import os
+import re
+import unittest
+
+from containers import BINARIES, ROOT, run
+from drivers import BUILT, CHOSEN, clients, endpoints, nodes
+
+LANGUAGES = [language for language in CHOSEN if language != "python-blocking"]
+
+
+def variables() -> dict[str, str]:
+    return os.environ | {"KV_ENDPOINTS": ",".join(endpoints(nodes()))}
+
+
+class Programs(unittest.TestCase):
+    """One after the other, since all languages use the same keys."""
+
+    def test_each_recipe_prints_what_the_cookbook_shows_and_leaves_nothing_for_the_next(self) -> None:
+        text = (ROOT / "docs/cookbook.md").read_text()
+        recipes = re.findall(r"^## (\w+)$.*?^```text\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+        self.assertEqual(len(recipes), 6)
+        for language in LANGUAGES:
+            program = BINARIES / "examples/cookbook" if language == "rust" else BUILT / language / "cookbook"
+            for name, shown in recipes:
+                with self.subTest(language, recipe=name):
+                    self.assertEqual(run(program, name, env=variables()), shown)
+
+    def test_each_readme_leads_from_nothing_to_a_transaction(self) -> None:
+        for language in LANGUAGES:
+            for key in ("ann", "bob"):
+                clients()[0].ask("delete", key=key)
+            with self.subTest(language):
+                if language == "rust":
+                    self.assertEqual(run(BINARIES / "examples/transfer", env=variables()), "ann has 90\n")
+                else:
+                    run(ROOT / "scripts/clients" / language, "readme", env=variables())

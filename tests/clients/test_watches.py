@@ -1,0 +1,78 @@
+"""Watches of each client."""
+
+import unittest
+
+from containers import WITHIN_SECONDS, kvctl, until
+from drivers import ORDERED, Handle, clients, each, fresh, nodes
+
+
+def told(watch: Handle) -> dict[str, str | None]:
+    return {event["key"]: event["value"] for event in watch.ask("next")["events"]}
+
+
+class Watches(unittest.TestCase):
+    """Each change once, and in order."""
+
+    @each
+    def test_what_one_request_changed_comes_whole_and_nothing_else_does(self, kv: Handle) -> None:
+        kv, begin = kv.within(ORDERED), fresh("a")
+        a, b, c = (begin + end for end in "abc")
+        kv.put(a, "before")
+        of_prefix, of_key = kv.make("watch", prefix=begin, previous=True), kv.make("watch", key=b, keys_only=True)
+        of_range = kv.make("watch", start=b, end=c)
+        kv.put(fresh("a"), "of another")
+        kv.put_all({a: "1", b: "", c: "3"})
+        deleted = kv.ask("delete", key=b)["version"]
+        events = {event["key"]: event for event in of_prefix.ask("next")["events"]}
+        self.assertEqual({key: event["value"] for key, event in events.items()}, {a: "1", b: "", c: "3"})
+        self.assertEqual([events[a]["previous"]["value"], events[c]["previous"]], ["before", None])
+        (event,) = of_prefix.ask("next")["events"]
+        self.assertEqual((event["key"], event["value"], event["version"]), (b, None, deleted))
+        for watch in (of_key, of_range):
+            self.assertEqual([told(watch), told(watch)], [{b: ""}, {b: None}])
+        for watch in (of_prefix, of_key, of_range):
+            waiting = watch.send("next")
+            watch.ask("stop")
+            self.assertIsNone(waiting.result(WITHIN_SECONDS)["events"])
+
+    @each
+    def test_a_commit_of_several_messages_is_told_as_one(self, kv: Handle) -> None:
+        begin = fresh("{large}")
+        watch = kv.make("watch", prefix=begin)
+        values = {f"{begin}{number}": "v" * 1_000_000 for number in range(4)}
+        kv.put_all(values)
+        self.assertTrue(told(watch) == values)
+        watch.ask("stop")
+
+    def test_each_client_goes_on_from_the_position_of_another(self) -> None:
+        begin, all_kv = fresh("z"), [kv.within(ORDERED) for kv in clients()]
+        first = all_kv[-1].make("watch", prefix=begin)
+        first.ask("stop")
+        position, count = first.made["position"], 2 * len(all_kv)
+        for number in range(count):
+            all_kv[0].put(begin, str(number))
+        # Each is sent all that follows, and its position is that of what it has told.
+        for number, kv in enumerate(all_kv * 2):
+            watch = kv.make("watch", prefix=begin, after=position)
+            answer = watch.ask("next")
+            self.assertEqual([event["value"] for event in answer["events"]], [str(number)], kv.language)
+            position = answer["position"]
+            watch.ask("stop")
+
+    def test_it_goes_on_by_itself_whichever_node_dies(self) -> None:
+        begin, writer = fresh("z"), clients()[0].within(ORDERED)
+        watches = [kv.within(ORDERED).make("watch", prefix=begin) for kv in clients()]
+        for node in nodes():
+            node.kill()
+            try:
+                for value in ("first", "second"):
+                    writer.put(begin + node.host, value)
+                for watch in watches:
+                    expected = [{begin + node.host: "first"}, {begin + node.host: "second"}]
+                    self.assertEqual([told(watch), told(watch)], expected, watch.language)
+            finally:
+                node.start()
+                node.await_probes()
+        for watch in watches:
+            watch.ask("stop")
+        until(lambda: kvctl(nodes(), "doctor"))
