@@ -1,0 +1,142 @@
+// Writes that are applied together, if conditions hold.
+
+package kv
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+
+	"example.com/kv/internal/execute"
+	"example.com/kv/internal/pb"
+)
+
+// Result is what a write did. A condition that does not hold is a result, not an error.
+type Result struct {
+	// Applied tells whether all conditions held. Otherwise nothing has changed.
+	Applied bool
+	// Version is that of every key that was written.
+	Version Version
+	// Deleted is how many deletes found a key, of Delete and Batch.
+	Deleted int
+	// FailedCondition is the position, among the conditions, of the first that did not hold.
+	FailedCondition int
+	// Current is the key of that condition as it is; nil if it does not exist.
+	Current *Entry
+}
+
+// Step is a part of a batch: a [Condition] or an [Operation].
+type Step interface {
+	addTo(*batch) error
+}
+
+type batch struct {
+	conditions []*pb.Condition
+	operations []*pb.WriteOperation
+	// keys are those of conditions, and written those of operations.
+	keys, written []string
+}
+
+// Condition is what a key must be for a write to be applied.
+type Condition struct {
+	message *pb.Condition
+}
+
+// IfAbsent holds if the key does not exist.
+func IfAbsent(key string) Condition {
+	return Condition{&pb.Condition{Key: []byte(key), Expected: &pb.Condition_Exists{Exists: false}}}
+}
+
+// IfExists holds if the key exists.
+func IfExists(key string) Condition {
+	return Condition{&pb.Condition{Key: []byte(key), Expected: &pb.Condition_Exists{Exists: true}}}
+}
+
+// IfValue holds if the key has exactly this value.
+func IfValue(key string, value []byte) Condition {
+	return Condition{&pb.Condition{Key: []byte(key), Expected: &pb.Condition_Value{Value: bytes.Clone(value)}}}
+}
+
+// IfVersion holds if the key was last written at this version.
+func IfVersion(key string, version Version) Condition {
+	return Condition{&pb.Condition{Key: []byte(key), Expected: &pb.Condition_CommitTimestamp{CommitTimestamp: uint64(version)}}}
+}
+
+func errNoCondition() error {
+	return invalid("condition", "is empty: make one with IfAbsent, IfExists, IfValue or IfVersion")
+}
+
+func (c Condition) addTo(b *batch) error {
+	if c.message == nil {
+		return errNoCondition()
+	}
+	b.conditions, b.keys = append(b.conditions, c.message), append(b.keys, string(c.message.GetKey()))
+	if within, ok := c.message.GetExpected().(*pb.Condition_NoOthersBefore); ok {
+		// About the last key of the range: it tells whether other shards are concerned.
+		b.keys = append(b.keys, cmp.Or(string(within.NoOthersBefore), "\xff"))
+	}
+	return nil
+}
+
+// Operation is one write of a batch.
+type Operation struct {
+	key     string
+	message *pb.WriteOperation
+	err     error
+}
+
+// Put writes a key in a batch.
+func Put(key string, value []byte, expiry ...Expiry) Operation {
+	until := lastExpiry(expiry)
+	put := &pb.PutOperation{Key: []byte(key), Value: bytes.Clone(value), Expiry: until.message}
+	return Operation{key, &pb.WriteOperation{Operation: &pb.WriteOperation_Put{Put: put}}, until.err}
+}
+
+// Delete deletes a key in a batch.
+func Delete(key string) Operation {
+	remove := &pb.DeleteOperation{Key: []byte(key)}
+	return Operation{key, &pb.WriteOperation{Operation: &pb.WriteOperation_Delete{Delete: remove}}, nil}
+}
+
+func (o Operation) addTo(b *batch) error {
+	if o.message == nil {
+		return invalid("operations", "one is empty: make it with Put or Delete")
+	}
+	b.operations, b.written = append(b.operations, o.message), append(b.written, o.key)
+	return o.err
+}
+
+// Batch applies all operations at one moment if all conditions hold, and none otherwise. It takes 4,096 of each, with
+// 4 MiB of keys and values in 64 shards. Within one shard it costs least: keys with the same {tag} share one.
+func (c *Client) Batch(ctx context.Context, steps ...Step) (Result, error) {
+	return c.batch(ctx, 0, steps)
+}
+
+func (c *Client) batch(ctx context.Context, reserve uint64, steps []Step) (Result, error) {
+	var b batch
+	for i, step := range steps {
+		if step == nil {
+			return Result{}, invalid("steps", "number %d is nil", i)
+		}
+		if err := step.addTo(&b); err != nil {
+			return Result{}, err
+		}
+	}
+	keys := append(b.keys, b.written...)
+	if len(keys) == 0 {
+		return Result{}, invalid("operations", "a batch holds at least one operation")
+	}
+	target := execute.Target{Key: keys[0], Others: keys[1:]}
+	response, err := ask(ctx, c, execute.Write, target, (*pb.PipelineReply).GetBatchWrite, func(header *pb.RequestHeader) *pb.PipelineCall {
+		header.Reserve = reserve
+		request := &pb.BatchWriteRequest{Header: header, Conditions: b.conditions, Operations: b.operations}
+		return &pb.PipelineCall{Request: &pb.PipelineCall_BatchWrite{BatchWrite: request}}
+	})
+	return Result{
+		Applied:         response.GetSucceeded(),
+		Version:         Version(response.GetCommitTimestamp()),
+		Deleted:         int(response.GetDeleted()),
+		FailedCondition: int(response.GetFailedCondition()),
+		Current:         entryOf(response.GetCurrent()),
+	}, err
+}

@@ -1,0 +1,54 @@
+// Noticing a node that has fallen silent. gRPC for Go pings every ten seconds at most, which outlasts a request, so the
+// link asks for the node's health instead. Any byte counts as an answer, also that of a refusal.
+
+package connection
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/types/known/emptypb"
+)
+
+const methodHealth = "/grpc.health.v1.Health/Check"
+
+// socket counts how often something came.
+type socket struct {
+	net.Conn
+	reads atomic.Uint64
+}
+
+func (s *socket) Read(into []byte) (int, error) {
+	n, err := s.Conn.Read(into)
+	if n > 0 {
+		s.reads.Add(1)
+	}
+	return n, err
+}
+
+// keepAlive ends the link if its node stays silent while somebody waits for it. It returns when the link has ended.
+func (l *Link) keepAlive() {
+	ticks := time.NewTicker(l.options.PingAfter)
+	defer ticks.Stop()
+	for {
+		reads := l.socket.reads.Load()
+		select {
+		case <-ticks.C:
+		case <-l.ctx.Done():
+			return
+		}
+		if l.socket.reads.Load() != reads || !l.suspect.Swap(false) && l.Pending() == 0 && l.others.Load() == 0 {
+			continue
+		}
+		ctx, cancel := context.WithTimeout(l.ctx, l.options.PingTimeout)
+		_ = l.conn.Invoke(ctx, methodHealth, new(emptypb.Empty), new(emptypb.Empty))
+		late := ctx.Err() != nil
+		cancel()
+		if late && l.socket.reads.Load() == reads {
+			l.end(true, fmt.Sprintf("no sign of life within %v", l.options.PingTimeout))
+		}
+	}
+}

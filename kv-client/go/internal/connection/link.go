@@ -1,0 +1,252 @@
+// One connection to one node, from its opening to its end, and the calls on it that are not pipelined.
+//
+// gRPC is not left to connect again by itself: when to do so is the circuit's to say, and a link that was found to lead
+// into the right cluster must go on leading there.
+
+package connection
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+const (
+	// messageBytesMax is the largest message that nodes take or send.
+	messageBytesMax = 8 << 20
+	// windowBytes is how much a node may send ahead on a stream, and so what a watch that nobody reads holds at most.
+	windowBytes = 4 << 20
+	// Who was not let in tries again after deniedFor.
+	deniedFor = time.Second
+)
+
+var bothWays = &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
+
+// Link is an open connection with its pipeline.
+type Link struct {
+	address string
+	options *Options
+	socket  *socket
+	conn    *grpc.ClientConn
+	// ctx ends with the link.
+	ctx    context.Context
+	cancel context.CancelFunc
+	ended  atomic.Pointer[ending]
+	// opened is when the client said who it is, and denied why it was not let in.
+	opened time.Time
+	denied *fault.Fault
+	// others counts the calls and watches beside the pipeline.
+	others atomic.Int64
+
+	pipeline
+}
+
+type ending struct {
+	// failed tells whether the node is to blame.
+	failed bool
+	why    string
+	at     time.Time
+}
+
+// open connects; the node has answered once it returns.
+func open(ctx context.Context, address string, options *Options) (*Link, error) {
+	if options.Exposes(address) {
+		return nil, errors.New("whoever is between could read the password or key: connect over TLS")
+	}
+	l := &Link{address: address, options: options}
+	l.waiting, l.wake = map[uint64]*call{}, make(chan struct{}, 1)
+	l.ctx, l.cancel = context.WithCancel(ctx)
+	late := time.AfterFunc(options.ConnectTimeout, l.cancel)
+	err := l.dial()
+	if err == nil {
+		err = l.begin()
+	}
+	if !late.Stop() {
+		err = fmt.Errorf("no answer within %v", options.ConnectTimeout)
+	}
+	if err != nil {
+		l.release()
+		return nil, l.explain(err)
+	}
+	return l, nil
+}
+
+func (l *Link) dial() error {
+	plain, err := new(net.Dialer).DialContext(l.ctx, "tcp", l.address)
+	if failed, ok := errors.AsType[*net.OpError](err); ok {
+		return failed.Err
+	} else if err != nil {
+		return err
+	}
+	l.socket = &socket{Conn: plain}
+	var taken atomic.Bool
+	once := func(context.Context, string) (net.Conn, error) {
+		if taken.Swap(true) {
+			return nil, errors.New("the node has closed the connection")
+		}
+		return l.socket, nil
+	}
+	security := insecure.NewCredentials()
+	if l.options.TLS != nil {
+		security = credentials.NewTLS(l.options.TLS)
+	}
+	l.conn, err = grpc.NewClient("passthrough:///"+l.address,
+		grpc.WithContextDialer(once),
+		grpc.WithTransportCredentials(security),
+		grpc.WithUserAgent("kv-client-go"),
+		grpc.WithDisableRetry(),
+		grpc.WithStaticStreamWindowSize(windowBytes),
+		grpc.WithStaticConnWindowSize(windowBytes),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytesMax), grpc.MaxCallSendMsgSize(messageBytesMax)),
+	)
+	return err
+}
+
+// begin opens the pipeline, and waits for the node's half of it.
+func (l *Link) begin() error {
+	token, f := l.options.Credentials.authorize(l.ctx, l)
+	l.opened = time.Now()
+	if f != nil {
+		return l.deny(f)
+	}
+	stream, err := l.conn.NewStream(withToken(l.ctx, token), bothWays, pb.MethodPipeline)
+	if err != nil {
+		return err
+	}
+	if header, _ := stream.Header(); header == nil {
+		return l.deny(fault.FromStatus(l.address, stream.RecvMsg(new(pb.PipelineResponse))))
+	}
+	l.stream = stream
+	return nil
+}
+
+// deny keeps a refusal that is no fault of the node, for each call to say it. Others it gives back.
+func (l *Link) deny(f *fault.Fault) error {
+	if f.Reason == "" || f.Retry != fault.Never {
+		return f
+	}
+	l.denied = f
+	return nil
+}
+
+// explain adds the likely mistake to what the transport says.
+func (l *Link) explain(err error) error {
+	why := status.Convert(err).Message()
+	switch {
+	case strings.Contains(why, "HTTP/1.1"):
+		why += " (a node's HTTP port is not the one for clients)"
+	case strings.Contains(why, "server preface") && l.options.TLS == nil:
+		why += " (is it a node's port for clients, and does it want TLS?)"
+	}
+	return errors.New(why)
+}
+
+// serve returns once the link has ended and nothing of it is left.
+func (l *Link) serve() {
+	var tasks sync.WaitGroup
+	if l.denied == nil {
+		tasks.Go(l.send)
+		tasks.Go(l.receive)
+		l.keepAlive()
+	} else {
+		select {
+		case <-time.After(deniedFor):
+		case <-l.ctx.Done():
+		}
+	}
+	l.end(false, "the connection was closed")
+	l.release()
+	tasks.Wait()
+}
+
+func (l *Link) release() {
+	l.cancel()
+	// The socket first: gRPC would wait for seconds to say goodbye to a node that takes nothing. There is nobody to
+	// tell that closing failed.
+	if l.socket != nil {
+		_ = l.socket.Close()
+	}
+	if l.conn != nil {
+		_ = l.conn.Close()
+	}
+}
+
+// refusal takes in what a node answered. If another login may help, the link ends for it, and the request is to be sent
+// again.
+func (l *Link) refusal(f *fault.Fault) *fault.Fault {
+	if f.Reason != fault.Unauthenticated || !l.options.Credentials.renew(l.opened) {
+		return f
+	}
+	const why = "the client logs in again"
+	l.end(false, why)
+	return fault.Broken(l.address, why, false)
+}
+
+func (l *Link) authorize(ctx context.Context) (context.Context, *fault.Fault) {
+	if l.denied != nil {
+		return nil, l.denied
+	}
+	token, f := l.options.Credentials.authorize(ctx, l)
+	return withToken(ctx, token), f
+}
+
+// Invoke makes a unary call.
+func (l *Link) Invoke(ctx context.Context, method string, request, response proto.Message) *fault.Fault {
+	l.others.Add(1)
+	defer l.others.Add(-1)
+	ctx, f := l.authorize(ctx)
+	if f != nil {
+		return f
+	}
+	if err := l.conn.Invoke(ctx, method, request, response); err != nil {
+		return l.refusal(fault.FromStatus(l.address, err))
+	}
+	return nil
+}
+
+// Watch starts one on a stream of its own, and hands on what the node tells until the context or the stream ends. It
+// returns why.
+func (l *Link) Watch(ctx context.Context, start *pb.StartWatch, told chan<- *pb.WatchResponse) *fault.Fault {
+	l.others.Add(1)
+	defer l.others.Add(-1)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(l.ctx, cancel)()
+	ctx, f := l.authorize(ctx)
+	if f != nil {
+		return f
+	}
+	stream, err := l.conn.NewStream(ctx, bothWays, pb.MethodWatch)
+	if err != nil {
+		return fault.FromStatus(l.address, err)
+	}
+	// If this fails, receiving says why.
+	_ = stream.SendMsg(&pb.WatchRequest{WatchId: 1, Request: &pb.WatchRequest_Start{Start: start}})
+	for {
+		response := new(pb.WatchResponse)
+		if err := stream.RecvMsg(response); err != nil {
+			return l.refusal(fault.FromStatus(l.address, err))
+		}
+		if ended := response.GetEnded(); ended != nil {
+			return l.refusal(fault.FromFailure(ended))
+		}
+		select {
+		case told <- response:
+		case <-ctx.Done():
+			return fault.Broken(l.address, "the watch was given up", false)
+		}
+	}
+}

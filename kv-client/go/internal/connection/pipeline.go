@@ -1,0 +1,222 @@
+// The Pipeline stream of a link: many callers, and one message for all that wait at the same moment.
+//
+// A call is in waiting from before it is queued until it is answered, failed or given up. One that is given up while it
+// is queued is never sent. Once the link has ended, every call has been failed and no other enters.
+
+package connection
+
+import (
+	"container/list"
+	"context"
+	"errors"
+	"io"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+const (
+	// callsMax is the most calls that nodes take in a message.
+	callsMax = 4096
+	// A message of several calls stays below gatheredBytesMax: more only delays the first of them.
+	gatheredBytesMax = 1 << 20
+	// wayBack is the most time that is kept for an answer on its way.
+	wayBack = 50 * time.Millisecond
+)
+
+type pipeline struct {
+	stream grpc.ClientStream
+	lastID atomic.Uint64
+	// confirmed is set once the node has served a call that named the cluster.
+	confirmed atomic.Bool
+	// suspect is set when a call was given up without an answer.
+	suspect atomic.Bool
+	// wake tells the sender that the queue holds something.
+	wake chan struct{}
+
+	mu      sync.Mutex
+	waiting map[uint64]*call
+	// queue has the calls that were not sent yet. Each has a caller that waits, which is what bounds it.
+	queue list.List
+}
+
+type call struct {
+	// encoded is a PipelineRequest of this call alone. Several of them in a row are one of all.
+	encoded []byte
+	// queued is nil once it is sent.
+	queued *list.Element
+	// answer gets one reply; nil if the link has ended.
+	answer chan *pb.PipelineReply
+}
+
+// TimeoutMs is what a node is told of a deadline: a little less, so that it says what it waited for before the client
+// gives up.
+func TimeoutMs(deadline time.Time) uint32 {
+	left := time.Until(deadline)
+	return uint32(min(max((left-min(left/10, wayBack)).Milliseconds(), 1), 60_000))
+}
+
+// Call sends a request, whose header this is, and waits for its reply. Nothing refers to the request once it returns.
+func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.RequestHeader, deadline time.Time) (*pb.PipelineReply, *fault.Fault) {
+	if l.denied != nil {
+		return nil, l.denied
+	}
+	if l.confirmed.Load() {
+		header.ClusterId = ""
+	}
+	request.Id, header.TimeoutMs = l.lastID.Add(1), TimeoutMs(deadline)
+	encoded, err := proto.Marshal(&pb.PipelineRequest{Calls: []*pb.PipelineCall{request}})
+	if err != nil {
+		return nil, fault.Invalid("request", "%v", err)
+	}
+	if len(encoded) > messageBytesMax {
+		// The transport would end the stream, and with it everyone's calls.
+		return nil, fault.Invalid("request", "has %d bytes, and may have %d at most; a value may have 1 MiB", len(encoded), messageBytesMax)
+	}
+	reply, f := l.await(ctx, request.GetId(), encoded, deadline)
+	switch {
+	case f != nil:
+		return nil, f
+	case reply.GetFailure() != nil:
+		return nil, l.refusal(fault.FromFailure(reply.GetFailure()))
+	case header.GetClusterId() != "":
+		l.confirmed.Store(true)
+	}
+	return reply, nil
+}
+
+func (l *Link) await(ctx context.Context, id uint64, encoded []byte, deadline time.Time) (*pb.PipelineReply, *fault.Fault) {
+	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1)}
+	if !l.enter(id, c) {
+		return nil, fault.Broken(l.address, l.ended.Load().why, false)
+	}
+	late := time.NewTimer(time.Until(deadline))
+	defer late.Stop()
+	select {
+	case reply := <-c.answer:
+		if reply == nil {
+			return nil, fault.Broken(l.address, l.ended.Load().why, l.leave(id, c))
+		}
+		return reply, nil
+	case <-ctx.Done():
+	case <-late.C:
+	}
+	l.suspect.Store(true)
+	return nil, fault.Late(l.address, l.leave(id, c))
+}
+
+func (l *Link) enter(id uint64, c *call) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.ended.Load() != nil {
+		return false
+	}
+	l.waiting[id], c.queued = c, l.queue.PushBack(c)
+	if l.queue.Len() == 1 {
+		select {
+		case l.wake <- struct{}{}:
+		default:
+		}
+	}
+	return true
+}
+
+// leave takes a call out, and tells whether it was sent.
+func (l *Link) leave(id uint64, c *call) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.waiting, id)
+	if c.queued != nil {
+		l.queue.Remove(c.queued)
+	}
+	return c.queued == nil
+}
+
+// Pending counts the calls without an answer.
+func (l *Link) Pending() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.waiting)
+}
+
+func (l *Link) send() {
+	for {
+		select {
+		case <-l.wake:
+		case <-l.ctx.Done():
+			return
+		}
+		// Callers that one message has just answered are about to come again. Alone, a call loses nothing by this.
+		runtime.Gosched()
+		for gathered := l.gather(); gathered != nil; gathered = l.gather() {
+			// Fields that a message does not know are written as they are.
+			message := new(pb.PipelineRequest)
+			message.ProtoReflect().SetUnknown(gathered)
+			if l.stream.SendMsg(message) != nil {
+				// The receiver is told why.
+				return
+			}
+		}
+	}
+}
+
+// gather takes what fits into a message out of the queue. From then on it may have been applied.
+func (l *Link) gather() (gathered []byte) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for n := 0; n < callsMax && l.queue.Len() > 0 && l.ended.Load() == nil; n++ {
+		c := l.queue.Front().Value.(*call)
+		if n == 0 {
+			gathered = c.encoded
+		} else if len(gathered)+len(c.encoded) <= gatheredBytesMax {
+			gathered = append(gathered, c.encoded...)
+		} else {
+			break
+		}
+		l.queue.Remove(c.queued)
+		c.queued, c.encoded = nil, nil
+	}
+	return gathered
+}
+
+func (l *Link) receive() {
+	for {
+		var response pb.PipelineResponse
+		if err := l.stream.RecvMsg(&response); errors.Is(err, io.EOF) {
+			l.end(false, "the node ended the stream")
+			return
+		} else if err != nil {
+			l.end(true, status.Convert(err).Message())
+			return
+		}
+		l.mu.Lock()
+		for _, reply := range response.GetReplies() {
+			if c := l.waiting[reply.GetId()]; c != nil {
+				delete(l.waiting, reply.GetId())
+				c.answer <- reply
+			}
+		}
+		l.mu.Unlock()
+	}
+}
+
+// end fails all calls. The first word of why counts.
+func (l *Link) end(failed bool, why string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.ended.CompareAndSwap(nil, &ending{failed, why, time.Now()}) {
+		return
+	}
+	for _, c := range l.waiting {
+		c.answer <- nil
+	}
+	clear(l.waiting)
+	l.cancel()
+}

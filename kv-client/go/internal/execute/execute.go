@@ -1,0 +1,296 @@
+// Package execute takes one request from its first attempt to its result: it finds the shard, chooses a node, sends,
+// and does what retry decides.
+//
+// All attempts of a write carry the same client and sequence, unless a node says that it yielded. The outcome that is
+// told is unknown once that of any attempt was. A request ends by its deadline.
+package execute
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"example.com/kv/internal/connection"
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
+	"example.com/kv/internal/retry"
+	"example.com/kv/internal/routes"
+	"example.com/kv/internal/session"
+)
+
+// Kind is what a request does at its shard.
+type Kind int
+
+// It changes something, reads what only the leader knows, or reads from any replica.
+const (
+	Write Kind = iota
+	Read
+	ReadAnywhere
+)
+
+// Target is what a request is about. It goes to the shard of Key.
+type Target struct {
+	Key string
+	// Encoded tells that Key is no user's key.
+	Encoded bool
+	// Others are further keys. Those of a read must lie in the same shard.
+	Others []string
+}
+
+// Message makes a request around a header, which each attempt fills in.
+type Message func(*pb.RequestHeader) *pb.PipelineCall
+
+// request is what is remembered between attempts.
+type request struct {
+	*Scope
+	course
+	kind   Kind
+	target Target
+	call   *pb.PipelineCall
+	header *pb.RequestHeader
+	write  *session.Write
+	// avoid did not serve the last attempt.
+	avoid string
+	// turn is where the turn through the replicas begins; random, so that clients spread.
+	turn int
+}
+
+// Execute gives the reply, and the route by which it came.
+func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message Message) (*pb.PipelineReply, *routes.Route, *Failure) {
+	header := &pb.RequestHeader{Keyspace: s.wireName()}
+	r := request{Scope: s, course: s.newCourse(ctx), kind: kind, target: target, call: message(header), header: header}
+	r.turn = rand.IntN(1 << 16)
+	defer r.finishWrite()
+	for {
+		if failure := r.over(ctx, s.Core); failure != nil {
+			return nil, nil, failure
+		}
+		r.attempts++
+		deadline := within(r.deadline, s.options.AttemptTimeout)
+		route, asked, f := r.aim(ctx, deadline)
+		if f == nil {
+			var reply *pb.PipelineReply
+			if reply, f = r.send(ctx, route, asked, deadline); f == nil {
+				s.budget.Earn()
+				return reply, route, nil
+			}
+		}
+		if failure := r.recover(ctx, f, asked); failure != nil {
+			return nil, nil, failure
+		}
+	}
+}
+
+// aim finds the shard and the node. It fetches routes if there are none, or a hole where the target should be.
+func (r *request) aim(ctx context.Context, deadline time.Time) (*routes.Route, choice, *fault.Fault) {
+	known, f := r.known(ctx, deadline)
+	if f != nil {
+		return nil, choice{}, f
+	}
+	route, f := r.locate(known)
+	if route == nil && f == nil {
+		if known, f = r.refresh(ctx, deadline); f == nil {
+			route, f = r.locate(known)
+		}
+	}
+	if f != nil {
+		return nil, choice{}, f
+	}
+	if route == nil {
+		return nil, choice{}, fault.NotYet(fmt.Sprintf("keyspace %q has no shard for the key yet", r.Name))
+	}
+	asked := r.choose(route)
+	if asked.node == nil {
+		return nil, choice{}, fault.NotYet(fmt.Sprintf("no replica of shard %d is known yet", route.Shard))
+	}
+	return route, asked, nil
+}
+
+// locate gives the shard that holds the target; nil in a hole.
+func (r *request) locate(known *routes.Routes) (*routes.Route, *fault.Fault) {
+	if r.target.Encoded {
+		return known.At(r.target.Key), nil
+	}
+	route := known.Of(r.target.Key)
+	if route == nil || r.kind == Write {
+		return route, nil
+	}
+	for _, key := range r.target.Others {
+		if other := known.Of(key); other == nil {
+			return nil, nil
+		} else if other != route {
+			message := fmt.Sprintf("the keys lie in shards %d and %d", route.Shard, other.Shard)
+			return nil, &fault.Fault{Reason: fault.CrossShard, Message: message}
+		}
+	}
+	return route, nil
+}
+
+func (r *request) send(ctx context.Context, route *routes.Route, asked choice, deadline time.Time) (*pb.PipelineReply, *fault.Fault) {
+	if r.kind == Write && r.write == nil {
+		r.write = r.laneOf(route).Begin()
+	}
+	connected := deadline
+	if asked.hasOther {
+		connected = within(deadline, connection.Patience)
+	}
+	link, f := asked.node.Link(ctx, connected)
+	if f != nil {
+		return nil, f
+	}
+	header := r.header
+	header.ClusterId, header.ShardId, header.Epoch = r.Cluster(), route.Shard, route.Epoch
+	header.WrongNode = pb.WrongNode_WRONG_NODE_REDIRECT
+	if asked.replica == 0 {
+		header.WrongNode = pb.WrongNode_WRONG_NODE_FORWARD
+	}
+	if r.kind == Write {
+		header.Session, header.SeenTimestamp = r.write.Session(), r.seen.Load()
+	}
+	reply, f := link.Call(ctx, r.call, header, deadline)
+	if f != nil {
+		return nil, asked.node.WithoutStrangers(f)
+	}
+	told := headerOf(reply)
+	r.NoteSeen(told.GetTimestamp())
+	if asked.replica == 0 && r.kind != ReadAnywhere && told.GetNodeId() != 0 {
+		route.Leader.Store(told.GetNodeId())
+	}
+	return reply, nil
+}
+
+func (r *request) laneOf(route *routes.Route) *session.Lane {
+	known := r.routes.Load()
+	if slices.ContainsFunc(r.target.Others, func(key string) bool {
+		other := known.Of(key)
+		return other == nil || other.Shard != route.Shard
+	}) {
+		return &r.lane
+	}
+	return route.Lane
+}
+
+func (r *request) finishWrite() {
+	if r.write != nil {
+		r.write.Finish()
+		r.write = nil
+	}
+}
+
+// recover prepares the next attempt, or tells why there is none.
+func (r *request) recover(ctx context.Context, f *fault.Fault, asked choice) *Failure {
+	var address string
+	// If nobody was asked it failed while it was routed, and nothing of the write was sent.
+	if asked.node != nil {
+		address = asked.node.Address
+		r.mayBeApplied = r.mayBeApplied || r.kind == Write && f.MayBeApplied
+	}
+	r.troubles.note(address, f)
+	if f.Retry == fault.Anew {
+		// Nothing that was sent under its number will ever be applied: it begins again under another one.
+		r.finishWrite()
+		r.mayBeApplied, r.header.Began = false, f.Began
+	}
+	if failure := r.over(ctx, r.Core); failure != nil {
+		return failure
+	}
+	budget := r.attempts == 1 || r.budget.Spend()
+	decision := retry.Decide(f, retry.Attempt{Number: r.attempts, Remaining: time.Until(r.deadline), Budget: budget})
+	r.avoid = ""
+	switch decision.Step {
+	case retry.Fail:
+		return r.failed(f)
+	case retry.TooLate:
+		return r.late()
+	case retry.Elsewhere, retry.Refresh:
+		r.avoid = address
+	}
+	r.learn(f, asked)
+	r.turn++
+	r.Pool.Sleep(ctx, min(decision.Pause(), time.Until(r.deadline)))
+	if decision.Step == retry.Refresh {
+		// Old routes do until better ones can be had.
+		_, _ = r.refresh(ctx, within(r.deadline, r.options.AttemptTimeout))
+	}
+	return nil
+}
+
+// learn corrects the routes by what the failure says.
+func (r *request) learn(f *fault.Fault, asked choice) {
+	if f.Hint != nil {
+		r.merge(f.Hint)
+	}
+	// A leader that was never reached may lead all the same.
+	if f.Silence == fault.Answered || asked.replica == 0 || asked.node.Standing() == connection.Beyond {
+		return
+	}
+	if route, _ := r.locate(r.routes.Load()); route != nil {
+		// Somebody else may have learned of another one meanwhile, which is better.
+		route.Leader.CompareAndSwap(asked.replica, 0)
+	}
+}
+
+// Routes gives them as far as they are known, to plan a request over many shards. It waits until there are some.
+func (s *Scope) Routes(ctx context.Context) (*routes.Routes, *Failure) {
+	c := s.newCourse(ctx)
+	for {
+		if failure := c.over(ctx, s.Core); failure != nil {
+			return nil, failure
+		}
+		c.attempts++
+		known, f := s.known(ctx, within(c.deadline, s.options.AttemptTimeout))
+		if f == nil {
+			return known, nil
+		}
+		c.troubles.note("", f)
+		decision := retry.Decide(f, retry.Attempt{Number: c.attempts, Remaining: time.Until(c.deadline), Budget: true})
+		switch decision.Step {
+		case retry.Fail:
+			return nil, c.failed(f)
+		case retry.TooLate:
+			return nil, c.late()
+		}
+		s.Pool.Sleep(ctx, min(decision.Pause(), time.Until(c.deadline)))
+	}
+}
+
+// Reach waits for the first word of the cluster. Any will do: one that is still starting has no keyspace yet.
+func (s *Scope) Reach(ctx context.Context) *Failure {
+	c := s.newCourse(ctx)
+	_, f := s.refresh(ctx, c.deadline)
+	if f == nil || f.Silence == fault.Answered && f.Reason != fault.ClusterMismatch && f.Reason != fault.InvalidRequest {
+		return nil
+	}
+	c.attempts = 1
+	if failure := s.Over(ctx); failure != nil && failure.Reason != fault.DeadlineExceeded {
+		return failure
+	}
+	return c.failed(f)
+}
+
+func headerOf(reply *pb.PipelineReply) *pb.ResponseHeader {
+	switch response := reply.GetResponse().(type) {
+	case *pb.PipelineReply_Get:
+		return response.Get.GetHeader()
+	case *pb.PipelineReply_Put:
+		return response.Put.GetHeader()
+	case *pb.PipelineReply_Delete:
+		return response.Delete.GetHeader()
+	case *pb.PipelineReply_CompareAndSet:
+		return response.CompareAndSet.GetHeader()
+	case *pb.PipelineReply_BatchGet:
+		return response.BatchGet.GetHeader()
+	case *pb.PipelineReply_BatchWrite:
+		return response.BatchWrite.GetHeader()
+	case *pb.PipelineReply_Scan:
+		return response.Scan.GetHeader()
+	case *pb.PipelineReply_TakeSnapshot:
+		return response.TakeSnapshot.GetHeader()
+	case *pb.PipelineReply_TakeTurn:
+		return response.TakeTurn.GetHeader()
+	default:
+		return nil
+	}
+}

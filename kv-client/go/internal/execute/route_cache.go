@@ -1,0 +1,194 @@
+// The routes of one keyspace, fetched when they are needed and corrected by hints. There is one fetch at a time, and all
+// who need routes meanwhile wait for it.
+
+package execute
+
+import (
+	"context"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	"example.com/kv/internal/connection"
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
+	"example.com/kv/internal/routes"
+)
+
+const (
+	// nodeTimeout is what one node gets to list routes before the next is asked.
+	nodeTimeout = time.Second
+	// fetchTimeout is for all nodes together, beside the time to connect. Callers with a later deadline begin another.
+	fetchTimeout = 2 * time.Second
+	// Once one endpoint has answered, the others get grace to say that they are of the same cluster.
+	grace = 200 * time.Millisecond
+)
+
+type fetch struct {
+	done  chan struct{}
+	fault *fault.Fault
+}
+
+// known gives the routes, and fetches them if there are none.
+func (s *Scope) known(ctx context.Context, deadline time.Time) (*routes.Routes, *fault.Fault) {
+	if known := s.routes.Load(); known != nil {
+		return known, nil
+	}
+	return s.refresh(ctx, deadline)
+}
+
+// refresh fetches them anew, or joins a fetch that is under way.
+func (s *Scope) refresh(ctx context.Context, deadline time.Time) (*routes.Routes, *fault.Fault) {
+	current := s.join()
+	if current == nil {
+		return nil, fault.ErrClosed
+	}
+	select {
+	case <-current.done:
+		return s.routes.Load(), current.fault
+	case <-ctx.Done():
+	case <-time.After(time.Until(deadline)):
+	}
+	var silent troubles
+	for _, address := range s.options.Endpoints {
+		silent.note(address, s.Pool.Get(address).Silence())
+	}
+	return nil, silent.tell()
+}
+
+// join gives nil if the client is closed. The fetch has no caller's context, since the first may leave before the others.
+func (s *Scope) join() *fetch {
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	if s.fetching != nil {
+		return s.fetching
+	}
+	begun := &fetch{done: make(chan struct{})}
+	if s.Pool.Go(func(ctx context.Context) {
+		ctx, cancel := context.WithTimeout(ctx, s.options.ConnectTimeout+fetchTimeout)
+		defer cancel()
+		answer, f := s.fetch(ctx)
+		s.changing.Lock()
+		defer s.changing.Unlock()
+		if f == nil {
+			var fetched *routes.Routes
+			if fetched, f = routes.New(answer, s.routes.Load()); f == nil {
+				s.routes.Store(fetched)
+			}
+		}
+		begun.fault, s.fetching = f, nil
+		close(begun.done)
+	}) {
+		s.fetching = begun
+	}
+	return s.fetching
+}
+
+// merge takes over what a node said.
+func (s *Scope) merge(hint *pb.RouteHint) {
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	if known := s.routes.Load(); known != nil {
+		s.routes.Store(known.Merge(hint))
+	}
+}
+
+// checkName spares the transport a name that it cannot encode, which would look like a broken connection.
+func (s *Scope) checkName() *fault.Fault {
+	if !utf8.ValidString(s.Name) {
+		return fault.Invalid("keyspace", "%q is no UTF-8", s.Name)
+	}
+	return nil
+}
+
+// fetch asks one node after the other.
+func (s *Scope) fetch(ctx context.Context) (*pb.ListRoutesResponse, *fault.Fault) {
+	if f := s.checkName(); f != nil {
+		return nil, f
+	}
+	if s.Cluster() == "" {
+		return s.meet(ctx)
+	}
+	var failed troubles
+	nodes, strangers := s.nodes(), 0
+	for i, node := range nodes {
+		deadline, _ := ctx.Deadline()
+		if i+1 < len(nodes) {
+			deadline = within(deadline, nodeTimeout)
+		}
+		answer, f := s.listRoutes(ctx, node, deadline)
+		if f == nil {
+			f = s.checkCluster(answer.GetClusterId())
+		}
+		if f == nil {
+			s.noteAnswered(node)
+			return answer, nil
+		}
+		if f.Reason == fault.ClusterMismatch {
+			if strangers++; strangers == len(nodes) {
+				// This client was told the wrong cluster.
+				return nil, f
+			}
+		}
+		failed.note(node.Address, node.WithoutStrangers(f))
+		if ctx.Err() != nil {
+			break
+		}
+	}
+	return nil, failed.tell()
+}
+
+// meet asks all endpoints at once, and learns the cluster from them. Those of two clusters are refused: the first answer
+// would decide where writes go.
+func (s *Scope) meet(ctx context.Context) (*pb.ListRoutesResponse, *fault.Fault) {
+	deadline, _ := ctx.Deadline()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	enough := time.AfterFunc(time.Until(deadline), cancel)
+	defer enough.Stop()
+	endpoints := s.options.Endpoints
+	answers, faults := make([]*pb.ListRoutesResponse, len(endpoints)), make([]*fault.Fault, len(endpoints))
+	var asking sync.WaitGroup
+	var first sync.Once
+	for i, address := range endpoints {
+		asking.Go(func() {
+			if answers[i], faults[i] = s.listRoutes(ctx, s.Pool.Get(address), deadline); faults[i] == nil {
+				first.Do(func() { enough.Reset(grace) })
+			}
+		})
+	}
+	asking.Wait()
+	var failed troubles
+	found := -1
+	for i, answer := range answers {
+		switch {
+		case answer == nil:
+			failed.note(endpoints[i], faults[i])
+		case found < 0:
+			found = i
+		case answer.GetClusterId() != answers[found].GetClusterId():
+			const why = "%s is of cluster %s and %s of cluster %s: leave one of them out, or say which cluster is meant"
+			return nil, fault.Invalid("endpoints", why, endpoints[found], answers[found].GetClusterId(), endpoints[i], answer.GetClusterId())
+		}
+	}
+	if found < 0 {
+		return nil, failed.tell()
+	}
+	s.answered.Store(int64(found))
+	return answers[found], s.checkCluster(answers[found].GetClusterId())
+}
+
+func (s *Scope) listRoutes(ctx context.Context, node *connection.Node, deadline time.Time) (*pb.ListRoutesResponse, *fault.Fault) {
+	link, f := node.Link(ctx, deadline)
+	if f != nil {
+		return nil, f
+	}
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	header := &pb.RequestHeader{ClusterId: s.Cluster(), Keyspace: s.Name, TimeoutMs: connection.TimeoutMs(deadline)}
+	answer := new(pb.ListRoutesResponse)
+	if f := link.Invoke(ctx, pb.MethodListRoutes, &pb.ListRoutesRequest{Header: header}, answer); f != nil {
+		return nil, f
+	}
+	return answer, nil
+}

@@ -1,0 +1,134 @@
+// Finding a node that serves a watch. What is made of its messages is in the package kv.
+
+package execute
+
+import (
+	"context"
+	"time"
+
+	"example.com/kv/internal/connection"
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
+	"google.golang.org/grpc/codes"
+)
+
+// Between two rounds through the nodes.
+const (
+	watchPauseMin = 20 * time.Millisecond
+	watchPauseMax = time.Second
+)
+
+// Stream is a watch at one node.
+type Stream struct {
+	// Started are the positions at which it began.
+	Started []*pb.WatchPosition
+	// Told is closed at its end.
+	Told <-chan *pb.WatchResponse
+	// Stop ends it.
+	Stop context.CancelFunc
+	// ended is set before Told is closed.
+	ended *fault.Fault
+}
+
+// Failure tells, once Told is closed, why no node would go on with the watch; nil if one may.
+func (s *Stream) Failure() *Failure {
+	// If what proved who this client is has expired, it is proved anew.
+	if isFinal(s.ended) && s.ended.Reason != fault.Unauthenticated {
+		return new(course).failed(s.ended)
+	}
+	return nil
+}
+
+// isBehind tells whether other nodes may know better: while nodes are upgraded some know no watches yet, and one that has
+// just started may not know the keyspace.
+func isBehind(f *fault.Fault) bool {
+	return f.Code == codes.Unimplemented || f.Reason == fault.KeyspaceNotFound
+}
+
+func isFinal(f *fault.Fault) bool {
+	return f.Silence == fault.Answered && f.Retry == fault.Never && !isBehind(f)
+}
+
+// StartWatch gets the time of a request.
+func (s *Scope) StartWatch(ctx context.Context, start *pb.StartWatch) (*Stream, *Failure) {
+	c := s.newCourse(ctx)
+	// By the routes the client learns of its cluster, and of the nodes at which it can go on.
+	if _, failure := s.Routes(ctx); failure != nil {
+		return nil, failure
+	}
+	return s.findWatch(ctx, start, c)
+}
+
+// ResumeWatch tries for as long as the context lasts.
+func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch) (*Stream, *Failure) {
+	// A node that ends each watch as soon as it has started must not keep the client spinning.
+	s.Pool.Sleep(ctx, watchPauseMin)
+	deadline, _ := ctx.Deadline()
+	return s.findWatch(ctx, start, course{began: time.Now(), deadline: deadline})
+}
+
+func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (*Stream, *Failure) {
+	start.Header = &pb.RequestHeader{ClusterId: s.Cluster(), Keyspace: s.wireName()}
+	for pause := watchPauseMin; ; pause = min(2*pause, watchPauseMax) {
+		nodes, behind := s.nodes(), 0
+		for _, node := range nodes {
+			if failure := c.over(ctx, s.Core); failure != nil {
+				return nil, failure
+			}
+			c.attempts++
+			deadline := time.Now().Add(s.options.AttemptTimeout)
+			if !c.deadline.IsZero() {
+				deadline = within(c.deadline, s.options.AttemptTimeout)
+			}
+			stream, f := s.watchAt(ctx, node, start, deadline)
+			if f == nil {
+				s.noteAnswered(node)
+				return stream, nil
+			}
+			f = node.WithoutStrangers(f)
+			if isBehind(f) {
+				behind++
+			}
+			if isFinal(f) || behind == len(nodes) {
+				return nil, c.failed(f)
+			}
+			c.troubles.note(node.Address, f)
+		}
+		if !c.deadline.IsZero() {
+			pause = min(pause, time.Until(c.deadline))
+		}
+		s.Pool.Sleep(ctx, pause)
+	}
+}
+
+func (s *Scope) watchAt(ctx context.Context, node *connection.Node, start *pb.StartWatch, deadline time.Time) (*Stream, *fault.Fault) {
+	link, f := node.Link(ctx, deadline)
+	if f != nil {
+		return nil, f
+	}
+	told := make(chan *pb.WatchResponse)
+	life, stop := context.WithCancel(s.Pool.Context())
+	stream := &Stream{Told: told, Stop: stop}
+	if !s.Pool.Go(func(context.Context) {
+		defer close(told)
+		defer stop()
+		stream.ended = link.Watch(life, start, told)
+	}) {
+		stop()
+		return nil, fault.ErrClosed
+	}
+	select {
+	case first, open := <-told:
+		if !open {
+			return nil, stream.ended
+		}
+		if first.GetStarted() != nil {
+			stream.Started = first.GetStarted().GetPositions()
+			return stream, nil
+		}
+	case <-ctx.Done():
+	case <-time.After(time.Until(deadline)):
+	}
+	stop()
+	return nil, fault.Late(node.Address, false)
+}

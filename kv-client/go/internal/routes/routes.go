@@ -1,0 +1,136 @@
+// Package routes is what a client knows of a keyspace's shards: ranges, epochs, leaders and addresses.
+//
+// Routes are in the order of their ranges and do not overlap, and none is replaced by one of a lower epoch. They are
+// never changed but for their leaders. How they are fetched is in execute.
+package routes
+
+import (
+	"fmt"
+	"slices"
+	"sort"
+	"strings"
+	"sync/atomic"
+
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/keys"
+	"example.com/kv/internal/pb"
+	"example.com/kv/internal/session"
+	"google.golang.org/grpc/codes"
+)
+
+// Route is where one shard is served.
+type Route struct {
+	Shard, Epoch uint64
+	Range        keys.Range
+	Replicas     []*pb.RouteReplica
+	Lane         *session.Lane
+	// Leader is a node's id, or 0 if it is not known.
+	Leader atomic.Uint64
+}
+
+// Routes are those of one keyspace at one moment.
+type Routes struct {
+	Layout keys.Layout
+	Shards []*Route
+}
+
+// New reads a node's answer. The lanes of previous, which may be nil, go on, and so do its routes where that node is
+// behind.
+func New(answer *pb.ListRoutesResponse, previous *Routes) (*Routes, *fault.Fault) {
+	known := map[uint64]*Route{}
+	if previous != nil {
+		for _, route := range previous.Shards {
+			known[route.Shard] = route
+		}
+	}
+	var told, newer []*Route
+	for _, shard := range answer.GetShards() {
+		before := known[shard.GetShardId()]
+		told = append(told, newRoute(shard, before))
+		if before != nil && before.Epoch > shard.GetEpoch() {
+			newer = append(newer, before)
+		}
+	}
+	inOrder(told)
+	for i, route := range told {
+		if route.Range.IsEmpty() || i > 0 && told[i-1].Range.Overlaps(route.Range) {
+			message := fmt.Sprintf("the routes of keyspace %q are damaged at shard %d", answer.GetKeyspace(), route.Shard)
+			return nil, &fault.Fault{Code: codes.DataLoss, Message: message}
+		}
+	}
+	if len(newer) > 0 {
+		// Where the newer ones leave holes in what was told, what was known there stays.
+		for _, route := range slices.Concat(told, previous.Shards) {
+			if !slices.ContainsFunc(newer, route.collides) {
+				newer = append(newer, route)
+			}
+		}
+		told = inOrder(newer)
+	}
+	return &Routes{keys.Layout{Keyspace: answer.GetKeyspaceId(), Hashed: answer.GetHashed()}, told}, nil
+}
+
+func newRoute(told *pb.ShardRoute, before *Route) *Route {
+	route := &Route{Shard: told.GetShardId(), Epoch: told.GetEpoch(), Replicas: told.GetReplicas(), Lane: new(session.Lane)}
+	route.Range = keys.Range{Start: string(told.GetStart()), End: string(told.GetEnd())}
+	route.Leader.Store(told.GetLeaderNodeId())
+	if before != nil {
+		route.Lane = before.Lane
+	}
+	return route
+}
+
+func (r *Route) collides(other *Route) bool {
+	return r.Shard == other.Shard || r.Range.Overlaps(other.Range)
+}
+
+func inOrder(shards []*Route) []*Route {
+	slices.SortFunc(shards, func(a, b *Route) int { return strings.Compare(a.Range.Start, b.Range.Start) })
+	return shards
+}
+
+// Of finds the shard of a user's key; nil in a hole.
+func (r *Routes) Of(key string) *Route {
+	return r.At(r.Layout.Encode(key))
+}
+
+// At finds the shard of an encoded key; nil in a hole.
+func (r *Routes) At(encoded string) *Route {
+	after := sort.Search(len(r.Shards), func(i int) bool { return r.Shards[i].Range.Start > encoded })
+	if after == 0 || !r.Shards[after-1].Range.Contains(encoded) {
+		return nil
+	}
+	return r.Shards[after-1]
+}
+
+// Merge gives the routes after what a node said. Those that overlap a newer one go, and a hole that this leaves has the
+// next request there fetch all routes.
+func (r *Routes) Merge(hint *pb.RouteHint) *Routes {
+	r = r.mergeOne(hint.GetShard())
+	for _, told := range hint.GetCurrent() {
+		r = r.mergeOne(told)
+	}
+	return r
+}
+
+func (r *Routes) mergeOne(told *pb.ShardRoute) *Routes {
+	if told == nil || told.GetKeyspaceId() != r.Layout.Keyspace {
+		return r
+	}
+	var known *Route
+	if i := slices.IndexFunc(r.Shards, func(route *Route) bool { return route.Shard == told.GetShardId() }); i >= 0 {
+		known = r.Shards[i]
+	}
+	if known != nil && known.Epoch >= told.GetEpoch() {
+		if known.Epoch == told.GetEpoch() {
+			known.Leader.Store(told.GetLeaderNodeId())
+		}
+		return r
+	}
+	route := newRoute(told, known)
+	if route.Range.IsEmpty() {
+		return r
+	}
+	others := slices.DeleteFunc(slices.Clone(r.Shards), route.collides)
+	return &Routes{r.Layout, inOrder(append(others, route))}
+}

@@ -1,0 +1,163 @@
+// How a client connects.
+
+package kv
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"example.com/kv/internal/connection"
+	"example.com/kv/internal/execute"
+)
+
+// Option is for [Connect] and [New].
+type Option func(*settings) error
+
+type settings struct {
+	execute.Options
+	// These go into the configuration of TLS at the end, so that the order of options does not matter.
+	authorities  *x509.CertPool
+	certificates []tls.Certificate
+}
+
+func configure(endpoints []string, options []Option) (*settings, error) {
+	s := new(settings)
+	s.Timeout, s.AttemptTimeout, s.ConnectTimeout = 5*time.Second, 2*time.Second, time.Second
+	s.PingAfter, s.PingTimeout = 500*time.Millisecond, time.Second
+	for _, option := range options {
+		if err := option(s); err != nil {
+			return nil, err
+		}
+	}
+	if s.TLS == nil && (s.authorities != nil || s.certificates != nil) {
+		s.TLS = new(tls.Config)
+	}
+	if s.authorities != nil {
+		s.TLS.RootCAs = s.authorities
+	}
+	if s.certificates != nil {
+		s.TLS.Certificates = s.certificates
+	}
+	checked, f := connection.Endpoints(endpoints)
+	if f != nil {
+		return nil, refused(f)
+	}
+	s.Endpoints = checked
+	for _, address := range checked {
+		if s.Exposes(address) {
+			return nil, invalid("credentials", "others could read them on their way to %s: add WithCA or WithTLS", address)
+		}
+	}
+	return s, nil
+}
+
+func positive(field string, duration time.Duration) error {
+	if duration <= 0 {
+		return invalid(field, "must be more than zero, is %v", duration)
+	}
+	return nil
+}
+
+// WithTimeout is the time of a request whose context has no deadline, with all its attempts. It is 5 s unless set; more
+// than a minute counts as one.
+func WithTimeout(timeout time.Duration) Option {
+	return func(s *settings) error {
+		s.Timeout = timeout
+		return positive("timeout", timeout)
+	}
+}
+
+// WithAttemptTimeout is the time of one attempt, after which another node is asked. It is 2 s unless set.
+func WithAttemptTimeout(timeout time.Duration) Option {
+	return func(s *settings) error {
+		s.AttemptTimeout = timeout
+		return positive("attempt timeout", timeout)
+	}
+}
+
+// WithConnectTimeout is the time that a node has to accept a connection. It is 1 s unless set.
+func WithConnectTimeout(timeout time.Duration) Option {
+	return func(s *settings) error {
+		s.ConnectTimeout = timeout
+		return positive("connect timeout", timeout)
+	}
+}
+
+// WithKeepalive is after how much silence a node that is waited for is asked for a sign of life, and how long that may
+// take. They are 500 ms and 1 s unless set.
+func WithKeepalive(silence, timeout time.Duration) Option {
+	return func(s *settings) error {
+		s.PingAfter, s.PingTimeout = silence, timeout
+		return positive("keepalive", min(silence, timeout))
+	}
+}
+
+// WithClusterID refuses any other cluster. Without it the first answer tells which one is meant.
+func WithClusterID(id string) Option {
+	return func(s *settings) error {
+		s.Cluster = id
+		if !utf8.ValidString(id) {
+			return invalid("cluster id", "is no UTF-8")
+		}
+		return nil
+	}
+}
+
+// WithTLS connects over TLS. With nil it trusts the authorities of the system.
+func WithTLS(config *tls.Config) Option {
+	return func(s *settings) error {
+		if s.TLS = config.Clone(); s.TLS == nil {
+			s.TLS = new(tls.Config)
+		}
+		return nil
+	}
+}
+
+// WithCA connects over TLS, and trusts these authorities alone.
+func WithCA(pem []byte) Option {
+	return func(s *settings) error {
+		s.authorities = x509.NewCertPool()
+		if !s.authorities.AppendCertsFromPEM(pem) {
+			return invalid("ca", "holds no certificate as PEM: give what the file holds, not its name")
+		}
+		return nil
+	}
+}
+
+// WithClientCertificate connects over TLS, and shows this certificate.
+func WithClientCertificate(certificatePEM, keyPEM []byte) Option {
+	return func(s *settings) error {
+		certificate, err := tls.X509KeyPair(certificatePEM, keyPEM)
+		if err != nil {
+			return invalid("client certificate", "%v", err)
+		}
+		s.certificates = []tls.Certificate{certificate}
+		return nil
+	}
+}
+
+// WithBearer says who the client is by a key that `kvctl key create` made, or by a token of a login.
+func WithBearer(keyOrToken string) Option {
+	return func(s *settings) error {
+		text := strings.TrimSpace(keyOrToken)
+		if text == "" || strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' }) {
+			return invalid("bearer", "a key or token is one word of printable ASCII")
+		}
+		s.Credentials = connection.Bearer(text)
+		return nil
+	}
+}
+
+// WithPassword logs in when the client first connects, and again when its token ends.
+func WithPassword(user, password string) Option {
+	return func(s *settings) error {
+		if user == "" || !utf8.ValidString(user) || !utf8.ValidString(password) {
+			return invalid("user", "is empty, or it or the password is no UTF-8")
+		}
+		s.Credentials = connection.Password(user, password)
+		return nil
+	}
+}

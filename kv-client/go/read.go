@@ -1,0 +1,229 @@
+// Reading keys that are named, and what a read promises.
+
+package kv
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"example.com/kv/internal/execute"
+	"example.com/kv/internal/pb"
+	"example.com/kv/internal/routes"
+	"golang.org/x/sync/errgroup"
+)
+
+const (
+	// groupKeysMax is the most keys of one request.
+	groupKeysMax = 4096
+	// groupBytesMax is the room of a batch for keys.
+	groupBytesMax = 4 << 20
+	// fanOutMax is how many shards one call reads at a time.
+	fanOutMax = 16
+)
+
+// ReadMode is what a read promises. Without one it is [Linearizable]; of several the last counts.
+type ReadMode struct {
+	consistency pb.Consistency
+	staleness   time.Duration
+	at          Version
+}
+
+// Linearizable sees every write that was acknowledged before the read began. It trusts no clock.
+func Linearizable() ReadMode {
+	return ReadMode{}
+}
+
+// LeaderLease promises the same as [Linearizable] while clocks drift less than the cluster's bound, and saves the round
+// to a quorum.
+func LeaderLease() ReadMode {
+	return ReadMode{consistency: pb.Consistency_CONSISTENCY_LEASE}
+}
+
+// Stale reads from any replica, and sees every write that was acknowledged so long before. Zero is however old.
+func Stale(atMost time.Duration) ReadMode {
+	return ReadMode{consistency: pb.Consistency_CONSISTENCY_STALE, staleness: atMost}
+}
+
+// At reads the keyspace as it was at a moment that [Client.Snapshot] gave, or at any version within its retention.
+func At(moment Version) ReadMode {
+	return ReadMode{consistency: pb.Consistency_CONSISTENCY_SNAPSHOT, at: moment}
+}
+
+func lastMode(modes []ReadMode) ReadMode {
+	if len(modes) == 0 {
+		return Linearizable()
+	}
+	return modes[len(modes)-1]
+}
+
+func (m ReadMode) check() error {
+	if m.staleness < 0 {
+		return invalid("staleness", "must not be negative, is %v", m.staleness)
+	}
+	return nil
+}
+
+func (m ReadMode) kind() execute.Kind {
+	if m.consistency == pb.Consistency_CONSISTENCY_STALE || m.consistency == pb.Consistency_CONSISTENCY_SNAPSHOT {
+		return execute.ReadAnywhere
+	}
+	return execute.Read
+}
+
+func (m ReadMode) message() *pb.ReadOptions {
+	if m == Linearizable() {
+		return nil
+	}
+	return &pb.ReadOptions{Consistency: m.consistency, MaxStalenessMs: millis(m.staleness), SnapshotTimestamp: uint64(m.at)}
+}
+
+// Get reads a key. The entry is nil if the key does not exist.
+func (c *Client) Get(ctx context.Context, key string, mode ...ReadMode) (*Entry, error) {
+	found, err := c.get(ctx, key, lastMode(mode), 0)
+	return entryOf(found), err
+}
+
+// get holds the key for a transaction, unless reserve is 0.
+func (c *Client) get(ctx context.Context, key string, mode ReadMode, reserve uint64) (*pb.KeyValue, error) {
+	if err := mode.check(); err != nil {
+		return nil, err
+	}
+	response, err := ask(ctx, c, mode.kind(), execute.Target{Key: key}, (*pb.PipelineReply).GetGet, func(header *pb.RequestHeader) *pb.PipelineCall {
+		header.Reserve = reserve
+		return &pb.PipelineCall{Request: &pb.PipelineCall_Get{Get: &pb.GetRequest{Header: header, Key: []byte(key), Read: mode.message()}}}
+	})
+	return response.GetEntry(), err
+}
+
+// Forever is the time to live of a key that exists until it is deleted.
+const Forever time.Duration = math.MaxInt64
+
+// TimeToLive tells whether a key exists, and for how much longer, which may be [Forever].
+func (c *Client) TimeToLive(ctx context.Context, key string, mode ...ReadMode) (left time.Duration, exists bool, err error) {
+	found, err := c.get(ctx, key, lastMode(mode), 0)
+	switch {
+	case found == nil:
+		return 0, false, err
+	case found.TtlMs == nil:
+		return Forever, true, nil
+	default:
+		// A key may be told to expire later than a Duration reaches.
+		return time.Duration(min(found.GetTtlMs(), uint64(Forever/time.Millisecond))) * time.Millisecond, true, nil
+	}
+}
+
+// GetMany reads keys of any shards, and gives an entry or nil for each, in the order asked. Keys of one shard are read at
+// one moment as far as one answer holds them (4,096 keys, 3.3 MiB); all are with [At].
+func (c *Client) GetMany(ctx context.Context, keys []string, mode ...ReadMode) ([]*Entry, error) {
+	if err := lastMode(mode).check(); err != nil {
+		return nil, err
+	}
+	ctx, cancel := c.request(ctx)
+	defer cancel()
+	var mu sync.Mutex
+	found := map[string]*pb.KeyValue{}
+	for missing := slices.Compact(slices.Sorted(slices.Values(keys))); len(missing) > 0; {
+		known, failure := c.scope.Routes(ctx)
+		if failure != nil {
+			return nil, failed(failure)
+		}
+		groups := byShard(known, missing)
+		missing = nil
+		reads, ctx := errgroup.WithContext(ctx)
+		reads.SetLimit(fanOutMax)
+		for _, group := range groups {
+			reads.Go(func() error {
+				entries, err := c.getInHalves(ctx, group, lastMode(mode))
+				mu.Lock()
+				defer mu.Unlock()
+				if errors.Is(err, errCrossShard) {
+					missing = append(missing, group...)
+					return nil
+				}
+				for _, entry := range entries {
+					found[string(entry.GetKey())] = entry
+				}
+				return err
+			})
+		}
+		if err := reads.Wait(); err != nil {
+			return nil, err
+		}
+	}
+	entries := make([]*Entry, len(keys))
+	for i, key := range keys {
+		entries[i] = entryOf(found[key])
+	}
+	return entries, nil
+}
+
+// byShard cuts keys into requests. Those of no known shard stay together, and their request finds out more.
+func byShard(known *routes.Routes, keys []string) (groups [][]string) {
+	open, bytes := map[*routes.Route][]string{}, map[*routes.Route]int{}
+	for _, key := range keys {
+		route := known.Of(key)
+		if len(open[route]) == groupKeysMax || len(open[route]) > 0 && bytes[route]+len(key) > groupBytesMax {
+			groups = append(groups, open[route])
+			open[route], bytes[route] = nil, 0
+		}
+		open[route], bytes[route] = append(open[route], key), bytes[route]+len(key)
+	}
+	return slices.AppendSeq(groups, maps.Values(open))
+}
+
+// getInHalves asks for fewer keys if one answer does not hold their values.
+func (c *Client) getInHalves(ctx context.Context, keys []string, mode ReadMode) ([]*pb.KeyValue, error) {
+	entries, err := c.getTogether(ctx, keys, mode)
+	if len(keys) == 1 || !isTooMuch(err) {
+		return entries, err
+	}
+	first, err := c.getInHalves(ctx, keys[:len(keys)/2], mode)
+	if err != nil {
+		return nil, err
+	}
+	second, err := c.getInHalves(ctx, keys[len(keys)/2:], mode)
+	return append(first, second...), err
+}
+
+// isTooMuch is what a node says of the keys together, not of one of them.
+func isTooMuch(err error) bool {
+	refusal, ok := errors.AsType[*Error](err)
+	return ok && slices.Equal(refusal.Fields, []string{"keys"})
+}
+
+// getTogether reads keys of one shard at one moment.
+func (c *Client) getTogether(ctx context.Context, keys []string, mode ReadMode) ([]*pb.KeyValue, error) {
+	target := execute.Target{Key: keys[0], Others: keys[1:]}
+	response, err := ask(ctx, c, mode.kind(), target, (*pb.PipelineReply).GetBatchGet, func(header *pb.RequestHeader) *pb.PipelineCall {
+		request := &pb.BatchGetRequest{Header: header, Keys: asBytes(keys), Read: mode.message()}
+		return &pb.PipelineCall{Request: &pb.PipelineCall_BatchGet{BatchGet: request}}
+	})
+	return response.GetEntries(), err
+}
+
+func asBytes(keys []string) [][]byte {
+	all := make([][]byte, len(keys))
+	for i, key := range keys {
+		all[i] = []byte(key)
+	}
+	return all
+}
+
+// Snapshot gives a moment at which all shards of the keyspace can be read with [At], for so long and an hour at most.
+// It needs no retention. Writes wait for it for about two commits.
+func (c *Client) Snapshot(ctx context.Context, keep time.Duration) (Version, error) {
+	if err := positive("keep", keep); err != nil {
+		return 0, err
+	}
+	// Any node can lead it.
+	response, err := ask(ctx, c, execute.Write, execute.Target{}, (*pb.PipelineReply).GetTakeSnapshot, func(header *pb.RequestHeader) *pb.PipelineCall {
+		request := &pb.TakeSnapshotRequest{Header: header, KeepMs: millis(min(keep, time.Hour))}
+		return &pb.PipelineCall{Request: &pb.PipelineCall_TakeSnapshot{TakeSnapshot: request}}
+	})
+	return Version(response.GetSnapshotTimestamp()), harmless(err)
+}

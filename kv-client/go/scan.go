@@ -1,0 +1,153 @@
+// Reading ranges of keys, shard after shard. A key that exists during the whole scan comes exactly once, also if shards
+// are split or merged meanwhile.
+
+package kv
+
+import (
+	"context"
+	"iter"
+	"math"
+
+	"example.com/kv/internal/execute"
+	"example.com/kv/internal/keys"
+	"example.com/kv/internal/pb"
+)
+
+const (
+	// defaultPageSize is small enough to be answered soon, and large enough to hide the round trip.
+	defaultPageSize = 1000
+	pageSizeMax     = 10_000
+)
+
+// ScanOption is for [Client.Scan]: a [ReadMode], [Limit], [PageSize] or [KeysOnly].
+type ScanOption interface {
+	applyToScan(*scan)
+}
+
+// Limit is the most entries of a scan.
+type Limit int
+
+// PageSize is the most entries that a scan asks for at once, from 1 to 10,000. It is 1,000 unless set.
+type PageSize int
+
+// ScanOrWatchOption is of use to both.
+type ScanOrWatchOption interface {
+	ScanOption
+	WatchOption
+}
+
+type keysOnly struct{}
+
+// KeysOnly leaves the values out.
+func KeysOnly() ScanOrWatchOption {
+	return keysOnly{}
+}
+
+func (m ReadMode) applyToScan(s *scan) { s.mode = m }
+func (n Limit) applyToScan(s *scan)    { s.limit = int(n) }
+func (n PageSize) applyToScan(s *scan) { s.pageSize = int(n) }
+func (keysOnly) applyToScan(s *scan)   { s.keysOnly = true }
+
+type scan struct {
+	client          *Client
+	of              Keys
+	mode            ReadMode
+	limit, pageSize int
+	keysOnly        bool
+	// reserve holds the keys for a transaction.
+	reserve uint64
+
+	layout keys.Layout
+	// left are the encoded keys whose shards were not read to their end, and cursor is the last that a node gave. A node
+	// begins at the later of both, so they stay right when shards split in between.
+	left   keys.Range
+	cursor []byte
+	done   bool
+}
+
+// Scan reads keys page by page, as the loop takes them; an error is the last thing that it gives. Each page is a request
+// of its own, so they are of one moment only with [At].
+//
+// A range keyspace gives keys in order. A hash keyspace, as the default one is, gives those with the same {tag} in
+// order, and others by their slots.
+func (c *Client) Scan(ctx context.Context, of Keys, options ...ScanOption) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		s := scan{client: c, of: of, limit: math.MaxInt, pageSize: defaultPageSize}
+		for _, option := range options {
+			option.applyToScan(&s)
+		}
+		err := s.begin(ctx)
+		for given := 0; err == nil && !s.done; {
+			var page []*pb.KeyValue
+			page, err = s.page(ctx)
+			for _, found := range page {
+				if given++; !yield(*entryOf(found), nil) || given == s.limit {
+					return
+				}
+			}
+		}
+		if err != nil {
+			yield(Entry{}, err)
+		}
+	}
+}
+
+func (s *scan) begin(ctx context.Context) error {
+	if s.pageSize < 1 || s.pageSize > pageSizeMax {
+		return invalid("page_size", "must be between 1 and %d, is %d", pageSizeMax, s.pageSize)
+	}
+	if s.limit < 0 {
+		return invalid("limit", "must not be negative, is %d", s.limit)
+	}
+	if err := s.mode.check(); err != nil {
+		return err
+	}
+	known, failure := s.client.scope.Routes(ctx)
+	if failure != nil {
+		return failed(failure)
+	}
+	var together bool
+	s.layout, s.done = known.Layout, s.limit == 0 || s.of.bounds().IsEmpty()
+	if s.left, together = s.layout.EncodeRange(s.of.bounds()); !together {
+		s.left = s.layout.Whole()
+	}
+	return nil
+}
+
+// page reads the next one, which may be empty before the end.
+func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
+	target := execute.Target{Key: s.left.Start, Encoded: true}
+	reply, route, failure := s.client.scope.Execute(ctx, s.mode.kind(), target, s.message)
+	if failure != nil {
+		return nil, failed(failure)
+	}
+	if reply.GetScan() == nil {
+		return nil, unexpected(execute.Read)
+	}
+	entries := reply.GetScan().GetEntries()
+	// A shard that was merged meanwhile with one that was read before answers for that one too.
+	for len(entries) > 0 && s.layout.Encode(string(entries[0].GetKey())) < s.left.Start {
+		entries = entries[1:]
+	}
+	switch end := route.Range.End; {
+	case len(reply.GetScan().GetCursor()) > 0:
+		s.cursor = reply.GetScan().GetCursor()
+	case end != "" && s.left.Contains(end):
+		s.left.Start = end
+	default:
+		s.done = true
+	}
+	return entries, nil
+}
+
+func (s *scan) message(header *pb.RequestHeader) *pb.PipelineCall {
+	header.Reserve = s.reserve
+	request := &pb.ScanRequest{Header: header, Cursor: s.cursor, KeysOnly: s.keysOnly, Read: s.mode.message()}
+	request.PageSize = int32(min(s.pageSize, s.limit))
+	if s.of.form == formPrefix {
+		request.Prefix = []byte(s.of.first)
+	} else {
+		request.Start, request.End = []byte(s.of.first), []byte(s.of.end)
+	}
+	return &pb.PipelineCall{Request: &pb.PipelineCall_Scan{Scan: request}}
+}

@@ -1,0 +1,273 @@
+// Being told of changes as they are committed. Each change of a key comes once and in order, whatever node or connection
+// breaks meanwhile, or the watch ends with an error. What one request changed in a shard comes together.
+
+package kv
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"sync"
+
+	"example.com/kv/internal/execute"
+	"example.com/kv/internal/keys"
+	"example.com/kv/internal/pb"
+)
+
+// Commit is what one request changed, as far as the watch is of it and one shard holds it.
+type Commit struct {
+	// Events have each key once.
+	Events []Event
+}
+
+// Event is what became of a key.
+type Event struct {
+	// Entry is the key as it is now. If it is gone it has no value, and the version at which it went.
+	Entry
+	// Deleted tells that it was deleted or has expired.
+	Deleted bool
+	// Previous is what it held before, if the watch asked for that; nil if it did not exist.
+	Previous *Entry
+}
+
+// Position is where a watch has come to. It may be stored, and the clients of all languages can go on from it.
+type Position []byte
+
+// WatchOption is for [Client.Watch]: [After], [Previous] or [KeysOnly].
+type WatchOption interface {
+	applyToWatch(*Watcher) error
+}
+
+type watchOption func(*Watcher) error
+
+func (o watchOption) applyToWatch(w *Watcher) error {
+	return o(w)
+}
+
+func (keysOnly) applyToWatch(w *Watcher) error {
+	w.keysOnly = true
+	return nil
+}
+
+// Previous tells what keys held before as well. It needs a keyspace with retention.
+func Previous() WatchOption {
+	return watchOption(func(w *Watcher) error {
+		w.previous = true
+		return nil
+	})
+}
+
+// After goes on where an earlier watch of the same keys had come to.
+func After(position Position) WatchOption {
+	return watchOption(func(w *Watcher) error {
+		var ok bool
+		if w.positions, ok = keys.ParsePositions(position); !ok {
+			return invalid("after", "is no position of a watch")
+		}
+		return nil
+	})
+}
+
+// Watcher gives the changes of some keys, commit after commit. When its node is lost it goes on at another, for as long
+// as that takes. It fails with [ErrPositionCollected] if what changed meanwhile is not known any more: start a new one,
+// then read the keys.
+//
+// It is safe for concurrent use; each commit goes to one caller.
+type Watcher struct {
+	client             *Client
+	of                 Keys
+	keysOnly, previous bool
+	// life ends with Close, or with the client.
+	life context.Context
+	stop context.CancelFunc
+
+	// reading is a lock that a context can give up waiting for. It guards what follows.
+	reading chan struct{}
+	// stream is nil while no node tells.
+	stream *execute.Stream
+	// ready came and was not taken yet; begun is of a commit whose rest is still to come.
+	ready []progress
+	begun []*pb.KeyChange
+	err   error
+
+	mu sync.Mutex
+	// positions are as far as the caller has it.
+	positions keys.Positions
+}
+
+// progress is a commit, which may be empty, and where the watch is after it.
+type progress struct {
+	Commit
+	part  *pb.WatchPosition
+	place uint64
+}
+
+// Watch starts a watch: whatever is written after it has returned will be told. The context is for starting alone; the
+// watcher lasts until it is closed.
+func (c *Client) Watch(ctx context.Context, of Keys, options ...WatchOption) (*Watcher, error) {
+	w := &Watcher{client: c, of: of, reading: make(chan struct{}, 1)}
+	for _, option := range options {
+		if err := option.applyToWatch(w); err != nil {
+			return nil, err
+		}
+	}
+	stream, failure := c.scope.StartWatch(ctx, w.message())
+	if failure != nil {
+		return nil, failed(failure)
+	}
+	w.life, w.stop = context.WithCancel(c.scope.Pool.Context())
+	w.started(stream)
+	return w, nil
+}
+
+func (w *Watcher) message() *pb.StartWatch {
+	start := &pb.StartWatch{After: w.positions.Messages(), KeysOnly: w.keysOnly, Previous: w.previous}
+	switch {
+	case w.of.form == formKey:
+		start.Keys = &pb.StartWatch_Key{Key: []byte(w.of.first)}
+	case w.of.form == formRange:
+		start.Keys = &pb.StartWatch_Range{Range: &pb.UserRange{Start: []byte(w.of.first), End: []byte(w.of.end)}}
+	case w.of.first != "":
+		start.Keys = &pb.StartWatch_Prefix{Prefix: []byte(w.of.first)}
+	}
+	return start
+}
+
+func (w *Watcher) started(stream *execute.Stream) {
+	w.stream = stream
+	if positions, ok := keys.PositionsOf(stream.Started); ok {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.positions = positions
+	}
+}
+
+// Position is where the watch has come to with the commits that it gave. See [After].
+func (w *Watcher) Position() Position {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.positions.Bytes()
+}
+
+// Close ends the watch. Whoever waits in Next gets [ErrClosed], and loops over Commits end.
+func (w *Watcher) Close() {
+	w.stop()
+	w.reading <- struct{}{}
+	defer func() { <-w.reading }()
+	if w.stream != nil {
+		w.stream.Stop()
+	}
+	w.ready, w.begun = nil, nil
+}
+
+// Commits gives what [Watcher.Next] does, until the watcher is closed or an error was given.
+func (w *Watcher) Commits(ctx context.Context) iter.Seq2[Commit, error] {
+	return func(yield func(Commit, error) bool) {
+		for {
+			commit, err := w.Next(ctx)
+			if errors.Is(err, ErrClosed) && w.client.scope.Pool.Context().Err() == nil {
+				return
+			}
+			if !yield(commit, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// Next waits for the next commit, for as long as the context lasts. If that ends first nothing is lost, and Next may be
+// called again.
+func (w *Watcher) Next(ctx context.Context) (Commit, error) {
+	select {
+	case w.reading <- struct{}{}:
+		defer func() { <-w.reading }()
+	case <-ctx.Done():
+		return Commit{}, w.client.over(ctx)
+	}
+	for {
+		if err := w.over(ctx); err != nil {
+			return Commit{}, err
+		}
+		switch {
+		case len(w.ready) > 0:
+			if commit := w.take(); len(commit.Events) > 0 {
+				return commit, nil
+			}
+		case w.stream == nil:
+			if err := w.resume(ctx); err != nil && w.life.Err() == nil {
+				return Commit{}, err
+			}
+		default:
+			w.receive(ctx)
+		}
+	}
+}
+
+func (w *Watcher) over(ctx context.Context) error {
+	if err := w.client.over(ctx); err != nil {
+		return err
+	}
+	if w.life.Err() != nil {
+		return foreseen(ErrClosed, "the watcher is closed")
+	}
+	return w.err
+}
+
+func (w *Watcher) take() Commit {
+	next := w.ready[0]
+	w.ready[0], w.ready = progress{}, w.ready[1:]
+	if part := keys.RangeOf(next.part); next.part != nil && !part.IsEmpty() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.positions.Reach(part, next.place)
+	}
+	return next.Commit
+}
+
+// resume finds a node that goes on where the caller is.
+func (w *Watcher) resume(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(w.life, cancel)()
+	stream, failure := w.client.scope.ResumeWatch(ctx, w.message())
+	if failure != nil {
+		return failed(failure)
+	}
+	w.started(stream)
+	return nil
+}
+
+func (w *Watcher) receive(ctx context.Context) {
+	select {
+	case response, open := <-w.stream.Told:
+		if open {
+			w.takeIn(response.GetChanges())
+			return
+		}
+		if failure := w.stream.Failure(); failure != nil {
+			w.err = failed(failure)
+		}
+		// Another node tells the commit again from its beginning.
+		w.stream, w.begun = nil, nil
+	case <-ctx.Done():
+	case <-w.life.Done():
+	}
+}
+
+func (w *Watcher) takeIn(told *pb.WatchChanges) {
+	w.client.scope.NoteSeen(told.GetTimestamp())
+	w.begun = append(w.begun, told.GetChanges()...)
+	if told == nil || told.GetGoesOn() {
+		return
+	}
+	for i, change := range w.begun {
+		if i == 0 || change.GetPlace() != w.begun[i-1].GetPlace() {
+			w.ready = append(w.ready, progress{part: told.GetPosition(), place: change.GetPlace()})
+		}
+		if entry := entryOf(change.GetEntry()); entry != nil {
+			last := &w.ready[len(w.ready)-1]
+			last.Events = append(last.Events, Event{*entry, change.GetDeleted(), entryOf(change.GetPrevious())})
+		}
+	}
+	w.ready, w.begun = append(w.ready, progress{part: told.GetPosition(), place: told.GetPosition().GetPlace()}), nil
+}
