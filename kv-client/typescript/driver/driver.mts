@@ -1,0 +1,187 @@
+// The driver of kv-client/spec: does what each line of its input says, through the client's public interface.
+
+import { createInterface } from "node:readline";
+import { type Client, connect, type Entry, type Keyspace, KvError, type Lease, type Lock, type Watch } from "kv-client";
+import { Steered } from "./steered.mjs";
+import { bounds, bytes, condition, entry, type Message, mode, modeName, operation, read, text } from "./words.mjs";
+
+/** What the caller has made, by the names that it gave. */
+class Named<T> extends Map<string, T> {
+    of(name: string): T {
+        const found = this.get(name);
+        if (found === undefined) {
+            throw new Error(`nothing is named ${name}`);
+        }
+        return found;
+    }
+}
+
+const clients = new Named<Client>();
+const transactions = new Named<Steered>();
+const watches = new Named<Watch>();
+const leases = new Named<Lease>();
+const locks = new Named<Lock>();
+
+function keys({ client, keyspace }: Message): Keyspace {
+    return keyspace === undefined ? clients.of(client) : clients.of(client).keyspace(keyspace);
+}
+
+function options(m: Message) {
+    const lease = m.lease === undefined ? undefined : leases.get(m.lease);
+    return { timeoutMs: m.timeout_ms, read: m.read && read(m.read), ttlMs: m.ttl_ms ?? undefined, lease };
+}
+
+function entries(found: (Entry | undefined)[]): object {
+    return { entries: found.map(entry) };
+}
+
+const own: Record<string, (steered: Steered, m: Message) => Promise<object | undefined> | undefined> = {
+    get: async ({ transaction }, m) => ({ entry: entry(await transaction.get(bytes(m.key))) }),
+    scan: async ({ transaction }, m) => entries(await transaction.scan({ ...bounds(m), limit: m.limit })),
+    put: ({ transaction }, m) => void transaction.put(bytes(m.key), bytes(m.value), options(m)),
+    delete: ({ transaction }, m) => void transaction.delete(bytes(m.key)),
+    end: async (steered, m) => {
+        const state = await steered.end(m.fail === true);
+        if (state.state !== "running") {
+            transactions.delete(m.txn ?? "");
+        }
+        return state;
+    },
+};
+
+const ops: Record<string, (m: Message) => Promise<unknown>> = {
+    async connect(m) {
+        const client = await connect(m.endpoints, {
+            timeoutMs: m.timeout_ms,
+            connectTimeoutMs: m.connect_timeout_ms,
+            clusterId: m.cluster_id,
+            tls: m.ca === undefined ? undefined : { ca: m.ca },
+            bearer: m.bearer,
+            user: m.user,
+            password: m.password,
+        });
+        clients.set(m.client, client);
+        return { cluster_id: client.clusterId ?? null };
+    },
+    close: (m) => clients.of(m.client).close(),
+    get: async (m) => ({ entry: entry(await keys(m).get(bytes(m.key), options(m))) }),
+    get_many: async (m) => entries(await keys(m).getMany(m.keys.map(bytes), options(m))),
+    async scan(m) {
+        const found: Entry[] = [];
+        const wanted = { ...bounds(m), limit: m.limit, pageSize: m.page_size, keysOnly: m.keys_only };
+        for await (const one of keys(m).scan({ ...wanted, ...options(m) })) {
+            found.push(one);
+        }
+        return entries(found);
+    },
+    put: async (m) => ({ version: await keys(m).put(bytes(m.key), bytes(m.value), options(m)) }),
+    delete: (m) => keys(m).delete(bytes(m.key), options(m)),
+    async compare_and_set(m) {
+        const value = m.value === undefined ? null : bytes(m.value);
+        const result = await keys(m).compareAndSet(condition(m.condition), value, options(m));
+        return result.applied ? result : { applied: false, current: entry(result.current) };
+    },
+    async batch(m) {
+        const conditions = [
+            ...m.conditions.map(condition),
+            ...(m.guard === undefined ? [] : [locks.of(m.guard).guard]),
+        ];
+        const result = await keys(m).batch({ conditions, operations: m.operations.map(operation) }, options(m));
+        return result.applied
+            ? { applied: true, version: result.version }
+            : { applied: false, failed_condition: result.failedCondition, current: entry(result.current) };
+    },
+    expire: async (m) => ({
+        exists: await keys(m).expire(bytes(m.key), m.ttl_ms ?? Number.POSITIVE_INFINITY, options(m)),
+    }),
+    async time_to_live(m) {
+        const ttlMs = await keys(m).timeToLive(bytes(m.key), options(m));
+        return { exists: ttlMs !== undefined, ttl_ms: Number.isFinite(ttlMs) ? ttlMs : null };
+    },
+    snapshot: async (m) => ({ at: (await keys(m).snapshot({ ...options(m), keepMs: m.keep_ms })).at }),
+    begin(m) {
+        const steered = new Steered();
+        transactions.set(m.txn ?? "", steered);
+        return steered.begin(keys(m), options(m));
+    },
+    async watch(m) {
+        const key = m.key === undefined ? undefined : bytes(m.key);
+        const after = m.after === undefined ? undefined : Buffer.from(m.after, "hex");
+        const watch = await keys(m).watch({
+            ...bounds(m),
+            ...options(m),
+            key,
+            after,
+            keysOnly: m.keys_only,
+            previous: m.previous,
+        });
+        watches.set(m.watch, watch);
+        return { position: watch.position.toString("hex") };
+    },
+    async next(m) {
+        const watch = watches.of(m.watch);
+        const events = (await watch.next()).value?.events.map(({ key, value, version, previous }) => ({
+            key: text(key),
+            value: value ? text(value) : null,
+            version,
+            previous: entry(previous),
+        }));
+        return { events: events ?? null, position: watch.position.toString("hex") };
+    },
+    stop: (m) => watches.of(m.watch).close(),
+    async lease(m) {
+        const lease = await keys(m).lease(m.ttl_ms ?? 0, options(m));
+        leases.set(m.lease ?? "", lease);
+        return { lease_id: lease.id.toString(16).padStart(16, "0") };
+    },
+    revoke: (m) => leases.of(m.lease ?? "").revoke(),
+    async lock(m) {
+        const wanted = { ...options(m), mode: mode(m.mode), owner: m.owner, waitMs: m.wait_ms };
+        const lock = await (m.wait_ms === undefined ? keys(m).lock(m.name, wanted) : keys(m).tryLock(m.name, wanted));
+        if (lock) {
+            locks.set(m.lock, lock);
+        }
+        return { token: lock?.token ?? null };
+    },
+    release: (m) => locks.of(m.lock).release(),
+    async claims(m) {
+        const claims = await keys(m).claims(m.name, options(m));
+        return { claims: claims.map((claim) => ({ ...claim, mode: modeName(claim.mode) })) };
+    },
+    lost: (m) => (m.lease === undefined ? locks.of(m.lock) : leases.of(m.lease)).lost(),
+};
+
+async function perform(m: Message): Promise<unknown> {
+    const { op, txn } = m;
+    const ofTransaction = own[op];
+    if (txn !== undefined && ofTransaction) {
+        return await ofTransaction(transactions.of(txn), m);
+    }
+    const ofClient = ops[op];
+    if (!ofClient) {
+        throw new Error(`there is no op ${op}`);
+    }
+    return await ofClient(m);
+}
+
+async function answer(m: Message): Promise<void> {
+    let said: object;
+    try {
+        said = { ok: (await perform(m)) ?? {} };
+    } catch (error) {
+        const { reason, outcome } = error instanceof KvError ? error : { reason: "DRIVER", outcome: "UNKNOWN" };
+        said = { error: { reason, outcome, message: error instanceof Error ? error.message : String(error) } };
+    }
+    console.log(
+        JSON.stringify({ id: m.id, ...said }, (_, value) => (typeof value === "bigint" ? String(value) : value)),
+    );
+}
+
+const input = createInterface({ input: process.stdin });
+for await (const line of input) {
+    // A field that is null counts as one that is missing.
+    void answer(JSON.parse(line, (_, value) => value ?? undefined));
+}
+await Promise.all([...clients.values()].map((client) => client.close()));
+// A connect may still be under way, whose client nobody would close.
+process.stdout.write("", () => process.exit());

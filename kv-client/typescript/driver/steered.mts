@@ -1,0 +1,50 @@
+// A transaction whose function does nothing by itself, but waits until the driver is told to end it.
+
+import type { CallOptions, Keyspace, Transaction } from "kv-client";
+
+export type State = { state: "running" } | { state: "failed" } | { state: "committed"; version: bigint };
+
+class CallersError extends Error {}
+
+export class Steered {
+    #run: { transaction: Transaction; end: (fails: boolean) => void } | undefined;
+    #onRun: (() => void) | undefined;
+    #ended: Promise<State> | undefined;
+
+    get transaction(): Transaction {
+        if (!this.#run) {
+            throw new Error("the transaction has not begun");
+        }
+        return this.#run.transaction;
+    }
+
+    begin(keyspace: Keyspace, options: CallOptions): Promise<State> {
+        const running = this.#nextRun();
+        const work = async (transaction: Transaction): Promise<void> => {
+            const fails = await new Promise<boolean>((end) => {
+                this.#run = { transaction, end };
+                this.#onRun?.();
+            });
+            if (fails) {
+                throw new CallersError();
+            }
+        };
+        this.#ended = keyspace.transactionWithVersion(work, options).then(
+            ({ version }) => ({ state: "committed", version }),
+            (error) => (error instanceof CallersError ? { state: "failed" } : Promise.reject(error)),
+        );
+        return Promise.race([this.#ended, running]);
+    }
+
+    end(fails: boolean): Promise<State> {
+        const running = this.#nextRun();
+        this.#run?.end(fails);
+        return Promise.race([this.#ended ?? running, running]);
+    }
+
+    #nextRun(): Promise<State> {
+        return new Promise((resolve) => {
+            this.#onRun = () => resolve({ state: "running" });
+        });
+    }
+}

@@ -1,0 +1,96 @@
+// What the driver is told, and how its words become those of the client and back.
+
+import type { Bounds, Condition, Entry, LockMode, Operation, Read } from "kv-client";
+
+interface ConditionWords {
+    key: string;
+    value?: string;
+    version?: string;
+    exists?: boolean;
+}
+
+/** The fields of all ops: each has those that the spec names for it. */
+export interface Message {
+    id: number;
+    op: string;
+    client: string;
+    keyspace?: string;
+    timeout_ms?: number;
+    endpoints: string[];
+    connect_timeout_ms?: number;
+    cluster_id?: string;
+    ca?: string;
+    bearer?: string;
+    user?: string;
+    password?: string;
+    key?: string;
+    keys: string[];
+    value?: string;
+    read?: { mode: Read["mode"]; max_ms?: number; at: string };
+    prefix?: string;
+    start?: string;
+    end?: string;
+    limit?: number;
+    page_size?: number;
+    keys_only?: boolean;
+    ttl_ms?: number;
+    keep_ms?: number;
+    condition: ConditionWords;
+    conditions: ConditionWords[];
+    operations: { key: string; value?: string; ttl_ms?: number }[];
+    guard?: string;
+    txn?: string;
+    fail?: boolean;
+    watch: string;
+    previous?: boolean;
+    after?: string;
+    lease?: string;
+    lock: string;
+    name: string;
+    mode?: string;
+    owner?: string;
+    wait_ms?: number;
+}
+
+export function bytes(characters: string | undefined): Buffer {
+    return Buffer.from(characters ?? "", "latin1");
+}
+
+export function text(data: Buffer): string {
+    return data.toString("latin1");
+}
+
+export function entry(found: Entry | undefined): object | null {
+    return found ? { key: text(found.key), value: text(found.value), version: found.version } : null;
+}
+
+export function bounds({ prefix, start, end }: Message): Bounds {
+    return { prefix: bytes(prefix), start: bytes(start), end: bytes(end) };
+}
+
+export function read(words: NonNullable<Message["read"]>): Read {
+    return words.mode === "snapshot"
+        ? { mode: "snapshot", at: BigInt(words.at) }
+        : { mode: words.mode, maxMs: words.max_ms };
+}
+
+export function condition({ key, value, version, exists }: ConditionWords): Condition {
+    if (value !== undefined) {
+        return { key: bytes(key), value: bytes(value) };
+    }
+    return version === undefined
+        ? { key: bytes(key), exists: exists === true }
+        : { key: bytes(key), version: BigInt(version) };
+}
+
+export function operation({ key, value, ttl_ms }: Message["operations"][number]): Operation {
+    return value === undefined ? { delete: bytes(key) } : { put: bytes(key), value: bytes(value), ttlMs: ttl_ms };
+}
+
+export function mode(name = "exclusive"): LockMode {
+    return name === "exclusive" || name === "shared" ? name : { among: Number(name.replace("among:", "")) };
+}
+
+export function modeName(given: LockMode): string {
+    return typeof given === "string" ? given : `among:${given.among}`;
+}

@@ -1,0 +1,215 @@
+// Checks what callers give, and makes messages of it. Callers may be JavaScript, so no type is taken on trust.
+//
+// Invariants: whatever passes here can be encoded, so one call never breaks the stream of others; bytes are copied, so
+// all attempts send the same whatever the caller does with its own meanwhile.
+
+import { isUint8Array } from "node:util/types";
+import type { Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
+import { invalid } from "./errors.js";
+import * as pb from "./generated/kv/v1/kv.js";
+import { type KeyRange, prefixEnd, toBinary } from "./keys.js";
+import { KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX } from "./limits.js";
+
+export const NO_BYTES: Buffer = Buffer.alloc(0);
+
+export const LINEARIZABLE: pb.ReadOptions = {
+    consistency: pb.Consistency.CONSISTENCY_LINEARIZABLE,
+    maxStalenessMs: 0n,
+    snapshotTimestamp: 0n,
+};
+
+/** Never the value itself, which may be private. */
+function kindOf(given: unknown): string {
+    return given === null || given === undefined ? String(given) : `of type ${typeof given}`;
+}
+
+export function toBytes(field: string, data: Data, most: number): Buffer {
+    if (typeof data !== "string" && !isUint8Array(data)) {
+        throw invalid(field, `must be a string or a Uint8Array, is ${kindOf(data)}`);
+    }
+    const bytes = Buffer.from(data);
+    if (bytes.length > most) {
+        throw invalid(field, `holds ${bytes.length} bytes, at most ${most} are allowed`);
+    }
+    return bytes;
+}
+
+export function toKey(key: Data, field = "key"): Buffer {
+    const bytes = toBytes(field, key, KEY_BYTES_MAX);
+    if (bytes.length === 0) {
+        throw invalid(field, "is empty");
+    }
+    return bytes;
+}
+
+export function toValue(value: Data, field = "value"): Buffer {
+    return toBytes(field, value, VALUE_BYTES_MAX);
+}
+
+export function checkText(field: string, text: string): string {
+    if (typeof text !== "string" || text === "") {
+        throw invalid(field, `must be a string that is not empty, is ${text === "" ? "empty" : kindOf(text)}`);
+    }
+    return text;
+}
+
+export function checkList<T>(field: string, list: readonly T[]): readonly T[] {
+    if (!Array.isArray(list)) {
+        throw invalid(field, `must be an array, is ${kindOf(list)}`);
+    }
+    return list;
+}
+
+export function checkObject<T extends object>(field: string, object: T): T {
+    if (typeof object !== "object" || object === null) {
+        throw invalid(field, `must be an object, is ${kindOf(object)}`);
+    }
+    return object;
+}
+
+export function checkCount(
+    field: string,
+    count: number,
+    least: number,
+    most: number = Number.MAX_SAFE_INTEGER,
+): number {
+    if (!(Number.isInteger(count) && count >= least && count <= most)) {
+        const allowed = most === Number.MAX_SAFE_INTEGER ? `of at least ${least}` : `from ${least} to ${most}`;
+        throw invalid(
+            field,
+            `must be a whole number ${allowed}, is ${typeof count === "number" ? count : kindOf(count)}`,
+        );
+    }
+    return count;
+}
+
+/** Rounds up: less than a millisecond must not become 0, which means something else. */
+export function checkMs(field: string, ms: number, least = 1, most?: number): number {
+    return checkCount(field, typeof ms === "number" && ms > 0 ? Math.ceil(ms) : ms, least, most);
+}
+
+export function checkTimeout(field: string, ms: number): number {
+    return checkMs(field, ms, 1, TIMEOUT_MS_MAX);
+}
+
+export function checkSignal(signal: AbortSignal | undefined): AbortSignal | undefined {
+    if (signal !== undefined && typeof signal?.addEventListener !== "function") {
+        throw invalid("signal", `must be an AbortSignal, is ${kindOf(signal)}`);
+    }
+    return signal;
+}
+
+function checkUint64(field: string, number: bigint): bigint {
+    if (typeof number !== "bigint" || BigInt.asUintN(64, number) !== number) {
+        throw invalid(
+            field,
+            `must be a bigint from 0 to 2^64 - 1, is ${typeof number === "bigint" ? number : kindOf(number)}`,
+        );
+    }
+    return number;
+}
+
+export function toRead(read: Read | undefined): pb.ReadOptions {
+    if (read === undefined) {
+        return LINEARIZABLE;
+    }
+    const { CONSISTENCY_LEASE, CONSISTENCY_STALE, CONSISTENCY_SNAPSHOT } = pb.Consistency;
+    switch (read?.mode) {
+        case "linearizable":
+            return LINEARIZABLE;
+        case "lease":
+            return { ...LINEARIZABLE, consistency: CONSISTENCY_LEASE };
+        case "stale":
+            return {
+                ...LINEARIZABLE,
+                consistency: CONSISTENCY_STALE,
+                maxStalenessMs: BigInt(checkMs("read.maxMs", read.maxMs ?? 0, 0)),
+            };
+        case "snapshot":
+            return {
+                ...LINEARIZABLE,
+                consistency: CONSISTENCY_SNAPSHOT,
+                snapshotTimestamp: checkUint64("read.at", read.at),
+            };
+        default:
+            throw invalid("read.mode", 'must be "linearizable", "lease", "stale" or "snapshot"');
+    }
+}
+
+export function toExpiry({ ttlMs, lease }: Lifetime = {}): pb.Expiry | undefined {
+    if (lease === undefined) {
+        return ttlMs === undefined ? undefined : { when: { $case: "afterMs", value: BigInt(checkMs("ttlMs", ttlMs)) } };
+    }
+    if (ttlMs !== undefined) {
+        throw invalid("ttlMs", "not together with a lease");
+    }
+    return { when: { $case: "leaseId", value: checkUint64("lease", typeof lease === "object" ? lease?.id : lease) } };
+}
+
+export function toCondition(condition: Condition, field: string): pb.Condition {
+    const { key, value, version, exists }: { key: Data; value?: Data; version?: bigint; exists?: boolean } =
+        checkObject(field, condition);
+    const bytes = toKey(key, `${field}.key`);
+    if ([value, version, exists].filter((expected) => expected !== undefined).length !== 1) {
+        throw invalid(field, "needs exactly one of value, version and exists");
+    }
+    if (value !== undefined) {
+        return { key: bytes, expected: { $case: "value", value: toValue(value, `${field}.value`) } };
+    }
+    if (version !== undefined) {
+        return { key: bytes, expected: { $case: "commitTimestamp", value: checkUint64(`${field}.version`, version) } };
+    }
+    if (typeof exists !== "boolean") {
+        throw invalid(`${field}.exists`, `must be true or false, is ${kindOf(exists)}`);
+    }
+    return { key: bytes, expected: { $case: "exists", value: exists } };
+}
+
+export function toOperation(operation: Operation, field: string): pb.WriteOperation {
+    if ("put" in checkObject(field, operation) === "delete" in operation) {
+        throw invalid(field, "needs either put and value, or delete");
+    }
+    if ("delete" in operation) {
+        return deleting(toKey(operation.delete, `${field}.delete`));
+    }
+    return putting(
+        toKey(operation.put, `${field}.put`),
+        toValue(operation.value, `${field}.value`),
+        toExpiry(operation),
+    );
+}
+
+export function putting(key: Buffer, value: Buffer, expiry: pb.Expiry | undefined): pb.WriteOperation {
+    return { operation: { $case: "put", value: { key, value, expiry } } };
+}
+
+export function deleting(key: Buffer): pb.WriteOperation {
+    return { operation: { $case: "delete", value: { key } } };
+}
+
+/** Bounds as messages have them, where empty is none, and the users' keys that they allow. */
+export interface CheckedBounds {
+    readonly prefix: Buffer;
+    readonly start: Buffer;
+    readonly end: Buffer;
+    readonly keys: KeyRange;
+}
+
+export function toBounds(bounds: Bounds): CheckedBounds {
+    const bound = (field: keyof Bounds): Buffer => {
+        const given = checkObject("options", bounds)[field];
+        return given === undefined ? NO_BYTES : toBytes(field, given, KEY_BYTES_MAX);
+    };
+    const [prefix, start, end] = [bound("prefix"), bound("start"), bound("end")];
+    if (prefix.length === 0) {
+        return { prefix, start, end, keys: { start: toBinary(start), end: toBinary(end) } };
+    }
+    if (start.length > 0 || end.length > 0) {
+        throw invalid("prefix", "not together with start or end");
+    }
+    return { prefix, start, end, keys: { start: toBinary(prefix), end: prefixEnd(toBinary(prefix)) } };
+}
+
+export function toEntry({ key, value, commitTimestamp }: pb.KeyValue): Entry {
+    return { key, value, version: commitTimestamp };
+}

@@ -1,0 +1,58 @@
+// Who holds a lock and who waits, by the keys that say so. Pure.
+//
+// Each claim is a key whose value says how and by whom. Its version is its place in the queue.
+//
+// Invariants: whoever came first is served first; nobody holds a lock beside an exclusive holder.
+
+import { checkCount } from "./arguments.js";
+import type { Entry } from "./data.js";
+import { invalid } from "./errors.js";
+import { compare } from "./keys.js";
+
+const AMONG_MAX = 2 ** 32 - 1;
+
+/** Beside whom a lock is held: nobody, others that share it, or so many in all. */
+export type LockMode = "exclusive" | "shared" | { readonly among: number };
+
+export interface Claim {
+    readonly owner: string;
+    readonly mode: LockMode;
+    /** When it came: later claims have higher ones. */
+    readonly token: bigint;
+    /** Whether it holds the lock. Otherwise it waits. */
+    readonly holds: boolean;
+}
+
+/** As the value of a claim's key. */
+export function describeClaim(mode: LockMode, owner: string): string {
+    if (mode === "exclusive" || mode === "shared") {
+        return `${mode} ${owner}`;
+    }
+    if (typeof mode !== "object" || mode === null) {
+        throw invalid("mode", 'must be "exclusive", "shared" or { among: N }');
+    }
+    return `among:${checkCount("mode.among", mode.among, 1, AMONG_MAX)} ${owner}`;
+}
+
+/** The claims, the first first. */
+export function readClaims(entries: readonly Pick<Entry, "value" | "version">[]): Claim[] {
+    let isTaken = false;
+    const queue = entries.toSorted((one, other) => compare(one.version, other.version));
+    return queue.map(({ value, version }, before) => {
+        const [word = "", ...owner] = value.toString().split(" ");
+        const mode = readMode(word);
+        const holds = !isTaken && (mode === "shared" || before < (mode === "exclusive" ? 1 : mode.among));
+        // Whoever comes after one that waits for all others to end waits as well, or that one would wait for ever.
+        isTaken ||= mode === "exclusive";
+        return { owner: owner.join(" "), mode, token: version, holds };
+    });
+}
+
+/** What another build wrote and this one does not know is taken for exclusive. */
+function readMode(word: string): LockMode {
+    const among = Number(/^among:\+?(\d+)$/.exec(word)?.[1]);
+    if (among <= AMONG_MAX) {
+        return { among };
+    }
+    return word === "shared" ? word : "exclusive";
+}

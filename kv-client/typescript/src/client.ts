@@ -1,0 +1,158 @@
+// The client: connects, hands out keyspaces, closes.
+//
+// Not here: the requests (keyspace).
+
+import { X509Certificate } from "node:crypto";
+import { setImmediate } from "node:timers/promises";
+import { createSecureContext, type SecureContext } from "node:tls";
+import { readEndpoints } from "./address.js";
+import { checkObject, checkText, checkTimeout } from "./arguments.js";
+import { Credentials, type Proof } from "./connection/credentials.js";
+import { Pool } from "./connection/pool.js";
+import { Core } from "./core.js";
+import { invalid, UNSENT, UnreachableError } from "./errors.js";
+import { Silence, Told } from "./failure.js";
+import { Keyspace } from "./keyspace.js";
+import { DEFAULT_KEYSPACE, Scope } from "./scope.js";
+import { type Deadline, sleepUntil } from "./waiting.js";
+
+/** Handles that are kept by name, so that asking for a keyspace again finds its routes. */
+const KEYSPACES_KEPT_MAX = 1024;
+
+/** Before `connect` asks again whether a slow node has answered. */
+const PAUSE_MS = 50;
+
+/** Answers after which no call could succeed, so that `connect` tells them. */
+const HOPELESS = ["CLUSTER_MISMATCH", "INVALID_REQUEST", "UNAUTHENTICATED"];
+
+/** All are PEM: the contents of files, not their names. */
+export interface TlsOptions {
+    /** The authority to trust; without it those that Node.js trusts. */
+    readonly ca?: string | Buffer | undefined;
+    /** The client's own certificate, with `key`. */
+    readonly cert?: string | Buffer | undefined;
+    readonly key?: string | Buffer | undefined;
+}
+
+export interface ConnectOptions extends Proof {
+    /** The time that a call gets, retries included, unless it sets its own. Default 5 s: several elections fit. */
+    readonly timeoutMs?: number | undefined;
+    /** The time that one attempt gets before another node is asked. Default 2 s. */
+    readonly attemptTimeoutMs?: number | undefined;
+    /** The time that a node gets to accept a connection. Default 1 s. */
+    readonly connectTimeoutMs?: number | undefined;
+    /** Refuse any other cluster. Without it the first answer tells which cluster the client is of. */
+    readonly clusterId?: string | undefined;
+    /** Of the requests that begin at the client itself; `default` unless set. */
+    readonly keyspace?: string | undefined;
+    /** Secures the connections; `true` is with the authorities that Node.js trusts. */
+    readonly tls?: boolean | TlsOptions | undefined;
+    /** Ends the wait for the first answer, and means nothing afterwards. */
+    readonly signal?: AbortSignal | undefined;
+}
+
+/** Connections to a cluster, for any number of calls at once. Its own requests are those of one keyspace. */
+export class Client extends Keyspace implements AsyncDisposable {
+    readonly #core: Core;
+    readonly #keyspaces = new Map<string, Keyspace>();
+
+    /** @internal */
+    constructor(scope: Scope) {
+        super(scope);
+        this.#core = scope.core;
+        this.#keyspaces.set(scope.name, new Keyspace(scope));
+    }
+
+    /** Undefined until a node has told it. */
+    get clusterId(): string | undefined {
+        return this.#core.clusterId || undefined;
+    }
+
+    /** A keyspace by name. It need not exist yet; requests on it fail until it does. */
+    keyspace(name: string): Keyspace {
+        const keyspace = this.#keyspaces.get(name) ?? new Keyspace(new Scope(this.#core, checkText("keyspace", name)));
+        if (this.#keyspaces.size < KEYSPACES_KEPT_MAX) {
+            this.#keyspaces.set(name, keyspace);
+        }
+        return keyspace;
+    }
+
+    /** Fails what is under way and closes all connections. Leases and locks are renewed no more, and expire. */
+    async close(): Promise<void> {
+        this.#core.pool.close();
+        // Sockets and calls end in the next turn of the event loop.
+        await setImmediate();
+    }
+
+    [Symbol.asyncDispose](): Promise<void> {
+        return this.close();
+    }
+}
+
+/**
+ * Connects to a cluster. Endpoints are `host:port` of nodes, as a list or with commas: any one that answers is enough, and
+ * the others are learned from it.
+ */
+export async function connect(endpoints: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
+    const { timeoutMs = 5000, attemptTimeoutMs = 2000, connectTimeoutMs = 1000 } = checkObject("options", options);
+    const { clusterId, keyspace = DEFAULT_KEYSPACE, tls, signal } = options;
+    const pool = new Pool({
+        connectTimeoutMs: checkTimeout("connectTimeoutMs", connectTimeoutMs),
+        tls: tls ? toSecureContext(tls === true ? {} : checkObject("tls", tls)) : undefined,
+        credentials: new Credentials(options),
+    });
+    const core = new Core(pool, {
+        endpoints: readEndpoints(endpoints),
+        timeoutMs: checkTimeout("timeoutMs", timeoutMs),
+        attemptTimeoutMs: checkTimeout("attemptTimeoutMs", attemptTimeoutMs),
+        clusterId: clusterId === undefined ? "" : checkText("clusterId", clusterId),
+    });
+    const scope = new Scope(core, checkText("keyspace", keyspace));
+    try {
+        await reach(scope, scope.deadline({ signal }));
+    } catch (error) {
+        pool.close();
+        throw error;
+    }
+    return new Client(scope);
+}
+
+/** Nearly any answer will do: a cluster that is still starting has no keyspace yet. */
+async function reach({ core, routes }: Scope, deadline: Deadline): Promise<void> {
+    for (;;) {
+        core.checkWanted(deadline.signal);
+        const answer = await routes.refresh(deadline.at, deadline.signal);
+        core.checkWanted(deadline.signal);
+        if (answer instanceof Told && HOPELESS.includes(answer.reason)) {
+            throw answer.toError({ ...UNSENT, attempts: 1 });
+        }
+        if (!(answer instanceof Silence)) {
+            return;
+        }
+        // Where all refuse, that is told at once. What is slow may be this process, whose event loop is busy as it starts.
+        const isSlow =
+            answer.kind === "timed_out" || core.settings.endpoints.some((address) => core.pool.get(address).isSlow);
+        if (!isSlow || deadline.remainingMs <= PAUSE_MS) {
+            throw new UnreachableError(answer.message);
+        }
+        await sleepUntil(deadline.within(PAUSE_MS), [deadline.signal]);
+    }
+}
+
+function toSecureContext({ ca, cert, key }: TlsOptions): SecureContext {
+    if ((cert === undefined) !== (key === undefined)) {
+        throw invalid("tls", "cert and key go together");
+    }
+    try {
+        // Node takes any text for an authority, and then trusts nobody.
+        void (ca === undefined || new X509Certificate(ca));
+    } catch {
+        throw invalid("tls.ca", "holds no certificate: give the contents of a PEM file, not its name");
+    }
+    try {
+        return createSecureContext({ ca, cert, key });
+    } catch {
+        // Node's own message may quote what it was given.
+        throw invalid("tls.cert", "must be a certificate in PEM, and tls.key its key");
+    }
+}

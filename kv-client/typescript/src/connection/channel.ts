@@ -1,0 +1,201 @@
+// One gRPC connection to one node, and the four methods that this client calls. All that is special to grpc-js is here.
+//
+// Invariant: once it is closed its socket is gone, however far it had come and whether or not the node answers.
+//
+// Not here: when to connect, and what to do when it breaks (pool).
+
+import { isIP } from "node:net";
+import { checkServerIdentity, type SecureContext } from "node:tls";
+import * as grpc from "@grpc/grpc-js";
+import { splitAddress } from "../address.js";
+import { type Failure, lost, Told, timedOut } from "../failure.js";
+import { LoginRequest, LoginResponse } from "../generated/kv/access/v1/access.js";
+import * as pb from "../generated/kv/v1/kv.js";
+import { MESSAGE_BYTES_MAX } from "../limits.js";
+import { ignore } from "../waiting.js";
+
+export type Stream<Request, Response> = grpc.ClientDuplexStream<Request, Response>;
+
+interface Method<Request, Response> {
+    readonly path: string;
+    readonly encode: (request: Request) => Buffer;
+    readonly decode: (bytes: Buffer) => Response;
+}
+
+function method<Request, Response>(
+    path: string,
+    request: { encode(message: Request): { finish(): Uint8Array } },
+    response: { decode(bytes: Uint8Array): Response },
+): Method<Request, Response> {
+    const encode = (message: Request): Buffer => {
+        const { buffer, byteOffset, byteLength } = request.encode(message).finish();
+        return Buffer.from(buffer, byteOffset, byteLength);
+    };
+    return { path, encode, decode: (bytes) => response.decode(bytes) };
+}
+
+export const PIPELINE = method("/kv.v1.KvService/Pipeline", pb.PipelineRequest, pb.PipelineResponse);
+export const WATCH = method("/kv.v1.KvService/Watch", pb.WatchRequest, pb.WatchResponse);
+export const LIST_ROUTES = method("/kv.v1.KvService/ListRoutes", pb.ListRoutesRequest, pb.ListRoutesResponse);
+export const LOGIN = method("/kv.access.v1.AccessService/Login", LoginRequest, LoginResponse);
+
+const OPTIONS: grpc.ChannelOptions = {
+    // A node that is silent but keeps its socket is noticed by these.
+    "grpc.keepalive_time_ms": 500,
+    "grpc.keepalive_timeout_ms": 1000,
+    "grpc.max_receive_message_length": MESSAGE_BYTES_MAX,
+    "grpc-node.flow_control_window": 4 << 20,
+    // Only this client knows what may be sent again.
+    "grpc.enable_retries": 0,
+    "grpc.use_local_subchannel_pool": 1,
+    "grpc.enable_channelz": 0,
+    "grpc.enable_http_proxy": 0,
+    "grpc.primary_user_agent": "kv-client-typescript",
+};
+
+const SCHEME = "kv-node";
+const SIGNAL_OPTION = "kv-client.signal";
+
+/**
+ * grpc-js closes a connection only by agreement: one to a node that is paused or cut off would stay, and keep the program
+ * alive. But it gives `net.connect` the address as its resolver made it, so this one adds a signal that ends the socket.
+ */
+class EndableAddress implements grpc.experimental.Resolver {
+    #tell: (() => void) | undefined;
+
+    constructor(
+        target: grpc.experimental.GrpcUri,
+        listener: grpc.experimental.ResolverListener,
+        options: grpc.ChannelOptions,
+    ) {
+        const address = { ...splitAddress(target.path), signal: options[SIGNAL_OPTION] };
+        this.#tell = () => listener(grpc.experimental.statusOrFromValue([{ addresses: [address] }]), {}, null, "");
+    }
+
+    static getDefaultAuthority(target: grpc.experimental.GrpcUri): string {
+        return target.path;
+    }
+
+    updateResolution(): void {
+        process.nextTick(() => {
+            const tell = this.#tell;
+            this.#tell = undefined;
+            tell?.();
+        });
+    }
+
+    destroy(): void {
+        this.#tell = undefined;
+    }
+}
+
+grpc.experimental.registerResolver(SCHEME, EndableAddress);
+
+export class Channel {
+    readonly address: string;
+    readonly #client: grpc.Client;
+    readonly #ending = new AbortController();
+    readonly #calls = new Set<{ cancel(): void }>();
+
+    constructor(address: string, tls: SecureContext | undefined) {
+        const { host } = splitAddress(address);
+        const options = { ...OPTIONS, "grpc.default_authority": address, [SIGNAL_OPTION]: this.#ending.signal };
+        // TLS names no server by an IP address, and Node warns of that. The certificate is checked against it all the same.
+        const name = tls && isIP(host) ? { "grpc.ssl_target_name_override": "unnamed.invalid" } : {};
+        const security = tls
+            ? grpc.credentials.createFromSecureContext(tls, {
+                  checkServerIdentity: (_, shown) => checkServerIdentity(host, shown),
+              })
+            : grpc.credentials.createInsecure();
+        this.address = address;
+        this.#client = new grpc.Client(`${SCHEME}:${address}`, security, { ...options, ...name });
+    }
+
+    get isClosed(): boolean {
+        return this.#ending.signal.aborted;
+    }
+
+    ask<Request, Response>(
+        { path, encode, decode }: Method<Request, Response>,
+        request: Request,
+        bearer: string,
+        until: number,
+    ): Promise<Response | Failure> {
+        if (this.isClosed) {
+            return Promise.resolve(lost(this.address, "it was closed", false));
+        }
+        return new Promise((resolve) => {
+            const options = { deadline: Date.now() + Math.ceil(until - performance.now()) };
+            const done = (error: grpc.ServiceError | null, response?: Response): void => {
+                this.#calls.delete(call);
+                resolve(error ? this.explain(error) : (response ?? lost(this.address, "the answer is empty", true)));
+            };
+            const call = this.#client.makeUnaryRequest(path, encode, decode, request, metadata(bearer), options, done);
+            this.#calls.add(call);
+        });
+    }
+
+    /** Of a channel that is not closed. */
+    open<Request, Response>(
+        { path, encode, decode }: Method<Request, Response>,
+        bearer: string,
+    ): Stream<Request, Response> {
+        const stream = this.#client.makeBidiStreamRequest(path, encode, decode, metadata(bearer));
+        this.#calls.add(stream);
+        // Its status says the same, and an error that nobody listens to would end the program.
+        stream.on("error", ignore);
+        stream.on("status", () => this.#calls.delete(stream));
+        return stream;
+    }
+
+    /** What a status means: the answer of a node, or what grpc-js makes of a connection that broke. */
+    explain(status: grpc.StatusObject): Failure {
+        const told = Told.read({ code: status.code, message: status.details, details: detailsOf(status) });
+        if (told.reason !== "") {
+            return told;
+        }
+        if (status.code === grpc.status.DEADLINE_EXCEEDED) {
+            return timedOut(this.address, true);
+        }
+        const { OK, UNKNOWN, UNAVAILABLE, INTERNAL, CANCELLED } = grpc.status;
+        const isBroken = [OK, UNKNOWN, UNAVAILABLE, INTERNAL, CANCELLED].includes(status.code);
+        return isBroken ? lost(this.address, describe(status), true) : told;
+    }
+
+    close(): void {
+        if (!this.isClosed) {
+            for (const call of this.#calls) {
+                call.cancel();
+            }
+            this.#client.close();
+            this.#ending.abort();
+        }
+    }
+}
+
+/** The cause, without what grpc-js says around it. */
+export function describe({ details }: grpc.StatusObject): string {
+    const cause = details.replace(/^No connection established\. Last error: (Error: )?/, "");
+    const bare = cause.replace(/( \(\d{4}-[^)]*\))?\.?( Resolution note: .*)?$/s, "").trim();
+    if (bare === "Protocol error") {
+        return "what answers there does not speak gRPC: is it a node's HTTP port, or does it want TLS?";
+    }
+    return bare || "the stream ended";
+}
+
+function metadata(bearer: string): grpc.Metadata {
+    const sent = new grpc.Metadata();
+    if (bearer !== "") {
+        sent.set("authorization", `Bearer ${bearer}`);
+    }
+    return sent;
+}
+
+function detailsOf(status: grpc.StatusObject): pb.Failure["details"] {
+    const [encoded] = status.metadata.get("grpc-status-details-bin");
+    try {
+        return encoded instanceof Buffer ? pb.Failure.decode(encoded).details : [];
+    } catch {
+        return [];
+    }
+}

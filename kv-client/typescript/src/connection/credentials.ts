@@ -1,0 +1,89 @@
+// How a client says who it is: by a key, a token, or a password for which it gets tokens.
+//
+// Invariant: what it says lies in private fields, which no message and no inspection shows.
+
+import { invalid } from "../errors.js";
+import { Failure, Told } from "../failure.js";
+import { type Channel, LOGIN } from "./channel.js";
+
+/** What is left of a token when the next one is asked for. */
+const LEFT_MS = 300_000;
+
+/** What was said more lately is not made better by another login. */
+const FRESH_MS = 1000;
+
+/** A password takes a node tens of milliseconds, and others may wait there. */
+const LOGIN_MS = 5000;
+
+/** What a header can carry. */
+const PRINTABLE = /^[!-~]+$/;
+
+export interface Proof {
+    /** A key that `kvctl key create` made, or a token that a login gave. */
+    readonly bearer?: string | undefined;
+    /** With `password`: the client logs in when it connects, and again before its token expires. */
+    readonly user?: string | undefined;
+    readonly password?: string | undefined;
+}
+
+/** What to say with a call, and since when it is said. */
+export interface Pass {
+    /** Empty for nothing. */
+    readonly bearer: string;
+    readonly since: number;
+}
+
+export class Credentials {
+    readonly #login: { user: string; password: string } | undefined;
+    #pass: Pass | undefined;
+    #expiresMs = Number.POSITIVE_INFINITY;
+
+    constructor({ bearer, user, password }: Proof) {
+        if (user === undefined && password === undefined) {
+            if (bearer !== undefined && !(typeof bearer === "string" && PRINTABLE.test(bearer.trim()))) {
+                throw invalid("bearer", "must be a key or a token: text that is not empty, without blanks");
+            }
+            this.#pass = { bearer: bearer?.trim() ?? "", since: 0 };
+        } else if (typeof user !== "string" || typeof password !== "string") {
+            throw invalid("user", "needs a password, and a password a user; both are text");
+        } else if (bearer === undefined) {
+            this.#login = { user, password };
+        } else {
+            throw invalid("bearer", "not together with user and password");
+        }
+    }
+
+    get isSet(): boolean {
+        return this.#pass?.bearer !== "";
+    }
+
+    /** Logs in over this channel if it has to. Logins are not shared: another node may answer sooner than this one. */
+    async pass(channel: Channel): Promise<Pass | Failure> {
+        const known = this.#pass;
+        // This machine's clock may be wrong: a new token is taken as it is.
+        if (known && (performance.now() - known.since < LEFT_MS || Date.now() + LEFT_MS < this.#expiresMs)) {
+            return known;
+        }
+        const given = this.#login && (await channel.ask(LOGIN, this.#login, "", performance.now() + LOGIN_MS));
+        if (given instanceof Failure) {
+            return given;
+        }
+        if (!(given && PRINTABLE.test(given.token))) {
+            return new Told("", "the login gave no usable token");
+        }
+        this.#pass = { bearer: given.token, since: performance.now() };
+        this.#expiresMs = Number(given.expiresMs);
+        return this.#pass;
+    }
+
+    /** A node refused this pass: whether a new login may help. Tokens also end with the cluster's secret. */
+    renew(refused: Pass): boolean {
+        if (!this.#login || performance.now() - refused.since < FRESH_MS) {
+            return false;
+        }
+        if (this.#pass === refused) {
+            this.#pass = undefined;
+        }
+        return true;
+    }
+}

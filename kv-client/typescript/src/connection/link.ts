@@ -1,0 +1,76 @@
+// An open connection to a node: its channel, the pipeline on it, and who the client said it is.
+//
+// Invariant: channel and pipeline end together, and with them the watches on the channel, which go on elsewhere.
+//
+// Not here: when to connect (pool).
+
+import type { StatusObject } from "@grpc/grpc-js";
+import { Failure, isTold, lost, Told } from "../failure.js";
+import { type Channel, describe, PIPELINE } from "./channel.js";
+import type { Credentials, Pass } from "./credentials.js";
+import { Pipeline } from "./pipeline.js";
+
+const LOGGING_IN = "the client logs in again";
+
+export class Link {
+    readonly channel: Channel;
+    readonly pipeline: Pipeline;
+    /** The node has served a call that named the cluster, so that others need not name it. */
+    isConfirmed = false;
+    readonly #credentials: Credentials;
+    readonly #pass: Pass;
+
+    private constructor(channel: Channel, pipeline: Pipeline, credentials: Credentials, pass: Pass) {
+        this.channel = channel;
+        this.pipeline = pipeline;
+        this.#credentials = credentials;
+        this.#pass = pass;
+    }
+
+    /** The link once the node has answered; else that it does not let this client in, or why it cannot be reached. */
+    static async open(channel: Channel, credentials: Credentials): Promise<Link | Told | string> {
+        const pass = await credentials.pass(channel);
+        if (pass instanceof Failure) {
+            const isDenied = pass instanceof Told && pass.reason === "UNAUTHENTICATED";
+            return isDenied ? pass : pass.message.replace(`lost the connection to ${channel.address}: `, "");
+        }
+        if (channel.isClosed) {
+            return "it was closed";
+        }
+        const stream = channel.open(PIPELINE, pass.bearer);
+        const pipeline = new Pipeline(channel.address, stream, () => channel.close());
+        const status = await new Promise<StatusObject | undefined>((resolve) => {
+            stream.once("metadata", () => resolve(undefined));
+            stream.once("status", resolve);
+        });
+        if (!status) {
+            return new Link(channel, pipeline, credentials, pass);
+        }
+        const told = channel.explain(status);
+        const isDenied = told instanceof Told && told.reason === "UNAUTHENTICATED" && !credentials.renew(pass);
+        return isDenied ? told : describe(status);
+    }
+
+    /** Makes a call beside the pipeline, which has to say who the client is by itself. */
+    async authorized<T>(call: (bearer: string) => Promise<T | Failure>): Promise<T | Failure> {
+        const pass = await this.#credentials.pass(this.channel);
+        if (pass instanceof Failure) {
+            return pass;
+        }
+        if (this.channel.isClosed) {
+            return lost(this.channel.address, this.pipeline.ending?.why ?? "it was closed", false);
+        }
+        const answer = await call(pass.bearer);
+        const mayPass = isTold(answer, "UNAUTHENTICATED") && this.#credentials.renew(pass);
+        return mayPass ? lost(this.channel.address, LOGGING_IN, false) : answer;
+    }
+
+    /** What a failure on the pipeline comes to. If another login may help, the stream ends for it, and the call goes on. */
+    judge(failure: Failure): Failure {
+        if (!(isTold(failure, "UNAUTHENTICATED") && this.#credentials.renew(this.#pass))) {
+            return failure;
+        }
+        this.pipeline.end(false, LOGGING_IN);
+        return lost(this.channel.address, LOGGING_IN, false);
+    }
+}

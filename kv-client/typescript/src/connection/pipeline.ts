@@ -1,0 +1,201 @@
+// One pipelined stream to one node: many callers, one message for all that wait at the same moment.
+//
+// A message is written once per turn of the event loop, and only after the one before it has left. So a call alone goes
+// at once, under load they share a message, and what a slow node has not taken can still be given up unsent.
+//
+// Invariants:
+// - a call is in `waiting` until it is answered, failed or given up, and its promise never rejects;
+// - a call that was not written is never written later, and fails as NOT_APPLIED;
+// - once the stream has ended, every call in it has been failed and no other one enters.
+//
+// Not here: when to connect (pool).
+
+import { type Failure, lost, Silence, Told, timedOut } from "../failure.js";
+import type * as pb from "../generated/kv/v1/kv.js";
+import { PIPELINE_CALLS_MAX } from "../limits.js";
+import { onAbort } from "../waiting.js";
+import { describe, type Stream } from "./channel.js";
+
+/** A message that holds several calls stays around this size: more only delays the first of them. */
+const GATHERED_BYTES_MAX = 1 << 20;
+
+/** Around the keys and values of a call, generously. */
+const CALL_OVERHEAD_BYTES = 192;
+
+export type Request = NonNullable<pb.PipelineCall["request"]>;
+export type Response = Exclude<NonNullable<pb.PipelineReply["response"]>, { $case: "failure" }>;
+
+export interface Call {
+    readonly request: Request;
+    /** About how many bytes its keys and values take. */
+    readonly bytes: number;
+    readonly until: number;
+    readonly signal: AbortSignal | undefined;
+}
+
+/** Why a stream ended. */
+export interface Ending {
+    /** Whether the node is to blame; false if either side ended it in order. */
+    readonly isFailure: boolean;
+    readonly why: string;
+    readonly at: number;
+}
+
+interface Waiting {
+    readonly id: number;
+    readonly call: Call;
+    readonly resolve: (answer: Response | Failure) => void;
+    unlisten: (() => void) | undefined;
+}
+
+export class Pipeline {
+    readonly #address: string;
+    readonly #stream: Stream<pb.PipelineRequest, pb.PipelineResponse>;
+    readonly #onEnd: () => void;
+    readonly #waiting = new Map<number, Waiting>();
+    /** In the order in which they came. */
+    readonly #unsent = new Set<Waiting>();
+    #nextId = 1;
+    #isWriting = false;
+    /** One timer for all deadlines, which is due at the first. */
+    #timer: NodeJS.Timeout | undefined;
+    #timerAt = Number.POSITIVE_INFINITY;
+    #ending: Ending | undefined;
+
+    constructor(address: string, stream: Stream<pb.PipelineRequest, pb.PipelineResponse>, onEnd: () => void) {
+        this.#address = address;
+        this.#stream = stream;
+        this.#onEnd = onEnd;
+        stream.on("data", ({ replies }: pb.PipelineResponse) => this.#complete(replies));
+        stream.on("status", (status) => {
+            // The status may overtake the last replies.
+            setImmediate(() => this.end(status.code !== 0, describe(status)));
+        });
+    }
+
+    get ending(): Ending | undefined {
+        return this.#ending;
+    }
+
+    call(call: Call): Promise<Response | Failure> {
+        if (this.#ending) {
+            return Promise.resolve(lost(this.#address, this.#ending.why, false));
+        }
+        return new Promise((resolve) => {
+            const waiting: Waiting = { id: this.#nextId++, call, resolve, unlisten: undefined };
+            this.#waiting.set(waiting.id, waiting);
+            this.#unsent.add(waiting);
+            if (call.signal) {
+                const abort = (): void => this.#settle(waiting, new Silence("aborted", "", this.#isSent(waiting)));
+                waiting.unlisten = onAbort(call.signal, abort);
+                if (call.signal.aborted) {
+                    abort();
+                }
+            }
+            this.#lookBy(call.until);
+            this.#writeSoon();
+        });
+    }
+
+    end(isFailure: boolean, why: string): void {
+        if (this.#ending) {
+            return;
+        }
+        this.#ending = { isFailure, why, at: performance.now() };
+        clearTimeout(this.#timer);
+        for (const waiting of this.#waiting.values()) {
+            this.#settle(waiting, lost(this.#address, why, this.#isSent(waiting)));
+        }
+        this.#onEnd();
+    }
+
+    #isSent(waiting: Waiting): boolean {
+        return !this.#unsent.has(waiting);
+    }
+
+    #settle(waiting: Waiting, answer: Response | Failure): void {
+        this.#waiting.delete(waiting.id);
+        this.#unsent.delete(waiting);
+        waiting.unlisten?.();
+        waiting.resolve(answer);
+    }
+
+    #writeSoon(): void {
+        if (!this.#isWriting && this.#unsent.size > 0) {
+            this.#isWriting = true;
+            setImmediate(this.#write);
+        }
+    }
+
+    readonly #write = (): void => {
+        const calls = this.#gather();
+        if (calls.length > 0) {
+            this.#stream.write({ calls }, this.#written);
+        } else {
+            this.#isWriting = false;
+        }
+    };
+
+    readonly #written = (): void => {
+        this.#isWriting = false;
+        this.#writeSoon();
+    };
+
+    #gather(): pb.PipelineCall[] {
+        const now = performance.now();
+        const calls: pb.PipelineCall[] = [];
+        let bytes = 0;
+        for (const waiting of this.#unsent) {
+            if (waiting.call.until <= now) {
+                this.#settle(waiting, timedOut(this.#address, false));
+                continue;
+            }
+            bytes += waiting.call.bytes + CALL_OVERHEAD_BYTES;
+            if (calls.length === PIPELINE_CALLS_MAX || (calls.length > 0 && bytes > GATHERED_BYTES_MAX)) {
+                break;
+            }
+            this.#unsent.delete(waiting);
+            calls.push({ id: BigInt(waiting.id), request: waiting.call.request });
+        }
+        return calls;
+    }
+
+    #complete(replies: readonly pb.PipelineReply[]): void {
+        for (const { id, response } of replies) {
+            const waiting = this.#waiting.get(Number(id));
+            if (!waiting) {
+                // Its caller gave it up.
+                continue;
+            }
+            if (response?.$case === "failure") {
+                this.#settle(waiting, Told.read(response.value));
+            } else if (response?.$case === waiting.call.request.$case) {
+                this.#settle(waiting, response);
+            } else {
+                this.#settle(waiting, new Told("", `${this.#address} answered another question than it was asked`));
+            }
+        }
+    }
+
+    #lookBy(moment: number): void {
+        if (moment < this.#timerAt) {
+            clearTimeout(this.#timer);
+            this.#timerAt = moment;
+            this.#timer = setTimeout(() => this.#expire(), Math.max(1, Math.ceil(moment - performance.now())));
+        }
+    }
+
+    #expire(): void {
+        const now = performance.now();
+        let next = Number.POSITIVE_INFINITY;
+        for (const waiting of this.#waiting.values()) {
+            if (waiting.call.until <= now) {
+                this.#settle(waiting, timedOut(this.#address, this.#isSent(waiting)));
+            } else {
+                next = Math.min(next, waiting.call.until);
+            }
+        }
+        this.#timerAt = Number.POSITIVE_INFINITY;
+        this.#lookBy(next);
+    }
+}

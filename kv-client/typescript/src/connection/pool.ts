@@ -1,0 +1,210 @@
+// The pool: one connection for each address, opened when it is first needed, behind a circuit.
+//
+// Invariants: at most one attempt to connect to a node at a time; once the pool is closed none is left or begun.
+//
+// Not here: the stream itself (pipeline), which node is asked (choice).
+
+import type { SecureContext } from "node:tls";
+import { isLoopback } from "../address.js";
+import { CLOSED, type Failure, isTold, Silence, Told, timedOut, unreachable } from "../failure.js";
+import { race } from "../waiting.js";
+import { Channel } from "./channel.js";
+import { Circuit } from "./circuit.js";
+import type { Credentials } from "./credentials.js";
+import { Link } from "./link.js";
+
+/** Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked. */
+export const PATIENCE_MS = 200;
+
+/** A shard whose leader fails has another one before that. */
+const TAKEOVER_MS = 2000;
+
+/** Who was not let in tries again after this. */
+const DENIED_MS = 1000;
+
+export interface ConnectionOptions {
+    readonly connectTimeoutMs: number;
+    readonly tls: SecureContext | undefined;
+    readonly credentials: Credentials;
+}
+
+/**
+ * How a node can be asked from here. `untried`: nobody waited long for it yet. `failed`: it answered until a moment ago,
+ * so whoever takes over can be reached as well. `beyond`: it was not reached for long; other nodes may reach it.
+ */
+export type Standing = "up" | "untried" | "failed" | "beyond";
+
+export class Pool {
+    readonly #options: ConnectionOptions;
+    readonly #nodes = new Map<string, Node>();
+    readonly #closing = new AbortController();
+
+    constructor(options: ConnectionOptions) {
+        this.#options = options;
+    }
+
+    /** Aborts when the pool is closed: every wait of the client ends by it. */
+    get closed(): AbortSignal {
+        return this.#closing.signal;
+    }
+
+    get(address: string): Node {
+        let node = this.#nodes.get(address);
+        if (!node) {
+            node = new Node(address, this.#options, this.closed);
+            this.#nodes.set(address, node);
+        }
+        return node;
+    }
+
+    close(): void {
+        this.#closing.abort();
+        for (const node of this.#nodes.values()) {
+            node.close();
+        }
+    }
+}
+
+export class Node {
+    readonly address: string;
+    /** Whether the last attempt to connect ran out of time, rather than being refused. */
+    isSlow = false;
+    readonly #options: ConnectionOptions;
+    readonly #closed: AbortSignal;
+    readonly #circuit = new Circuit();
+    #link: Link | undefined;
+    #connecting: { readonly since: number; readonly done: Promise<Link | Failure> } | undefined;
+    #denied: { readonly told: Told; readonly until: number } | undefined;
+    #reachedAt = Number.NEGATIVE_INFINITY;
+    /** Why it was not reached last. */
+    #trouble: string | undefined;
+
+    constructor(address: string, options: ConnectionOptions, closed: AbortSignal) {
+        this.address = address;
+        this.#options = options;
+        this.#closed = closed;
+    }
+
+    /** Begins a probe where one is due, so that a node that nobody calls any more is still found alive again. */
+    standing(): Standing {
+        if (this.#link) {
+            return "up";
+        }
+        const now = performance.now();
+        if (this.#circuit.isOpen) {
+            this.#admit();
+        } else if (!this.#connecting || now - this.#connecting.since < PATIENCE_MS) {
+            return "untried";
+        }
+        return now - this.#reachedAt < TAKEOVER_MS ? "failed" : "beyond";
+    }
+
+    isAvailable(): boolean {
+        this.standing();
+        return !this.#circuit.isOpen;
+    }
+
+    /** The link, if it is open now. */
+    current(): Link | undefined {
+        const ending = this.#link?.pipeline.ending;
+        if (ending) {
+            this.#link = undefined;
+            this.#reachedAt = ending.at;
+            if (ending.isFailure) {
+                this.#fail(ending.at, ending.why);
+            }
+        }
+        return this.#link;
+    }
+
+    /** The link; connects where the circuit allows. */
+    async link(until: number, signal?: AbortSignal): Promise<Link | Failure> {
+        if (this.#closed.aborted) {
+            return CLOSED;
+        }
+        const known = this.current() ?? (this.#denied && performance.now() < this.#denied.until && this.#denied.told);
+        if (known) {
+            return known;
+        }
+        this.#admit();
+        if (this.#circuit.isOpen) {
+            return new Silence("circuit_open", this.silence().message);
+        }
+        return (await race(this.#connecting?.done, until, [signal])) ?? timedOut(this.address, false);
+    }
+
+    /** What is known of a node that has said nothing. */
+    silence(): Silence {
+        return this.#trouble === undefined ? timedOut(this.address, false) : unreachable(this.address, this.#trouble);
+    }
+
+    /** A node of another cluster at this address is as good as none there. */
+    withoutStrangers(failure: Failure): Failure {
+        if (!isTold(failure, "CLUSTER_MISMATCH")) {
+            return failure;
+        }
+        const why = `a node of another cluster answers there (${failure.message})`;
+        this.#link?.pipeline.end(true, why);
+        this.current();
+        return unreachable(this.address, why);
+    }
+
+    close(): void {
+        this.#link?.pipeline.end(false, CLOSED.message);
+    }
+
+    #admit(): void {
+        const now = performance.now();
+        if (!(this.#connecting || this.#closed.aborted) && this.#circuit.admit(now) !== "refused") {
+            const done = this.#open().then((opened) => this.#report(opened));
+            this.#connecting = { since: now, done };
+        }
+    }
+
+    async #open(): Promise<Link | Told | string> {
+        const { connectTimeoutMs, tls, credentials } = this.#options;
+        if (credentials.isSet && !tls && !isLoopback(this.address)) {
+            return "whoever is between could read the password or key: set the option tls";
+        }
+        let channel: Channel | undefined;
+        let opened: Link | Told | string | undefined;
+        try {
+            channel = new Channel(this.address, tls);
+            opened = await race(Link.open(channel, credentials), performance.now() + connectTimeoutMs, [this.#closed]);
+        } catch (error) {
+            opened = String(error);
+        }
+        if (!(opened instanceof Link)) {
+            channel?.close();
+        }
+        this.isSlow = opened === undefined;
+        return opened ?? `no answer within ${connectTimeoutMs} ms`;
+    }
+
+    #report(opened: Link | Told | string): Link | Failure {
+        const now = performance.now();
+        this.#connecting = undefined;
+        if (typeof opened === "string") {
+            this.#fail(now, opened);
+            return this.#closed.aborted ? CLOSED : this.silence();
+        }
+        this.#circuit.succeeded();
+        this.#reachedAt = now;
+        this.#trouble = undefined;
+        if (opened instanceof Told) {
+            // That is no fault of the node: each call is told.
+            this.#denied = { told: opened, until: now + DENIED_MS };
+        } else {
+            this.#link = opened;
+            if (this.#closed.aborted) {
+                this.close();
+            }
+        }
+        return opened;
+    }
+
+    #fail(at: number, why: string): void {
+        this.#circuit.failed(at, Math.random());
+        this.#trouble = why;
+    }
+}

@@ -1,0 +1,283 @@
+// One request, from its first attempt to its result: find the shard, choose a node, send, and do what retry decides.
+//
+// Invariants:
+// - all attempts of a write carry the same client and sequence, which is freed however the request ends;
+// - the request ends by its deadline, by its signal, or when the client is closed;
+// - the outcome told is UNKNOWN once that of any attempt was.
+//
+// Not here: what to do about a failed attempt (retry), which keys go together (requests).
+
+import { type Choice, choose, type Kind } from "./choice.js";
+import type { Link } from "./connection/link.js";
+import type { Request, Response } from "./connection/pipeline.js";
+import { PATIENCE_MS } from "./connection/pool.js";
+import { ClosedError, DeadlineError, type KvError, type Outcome, type Progress, ServiceError } from "./errors.js";
+import { Failure, Told } from "./failure.js";
+import * as pb from "./generated/kv/v1/kv.js";
+import type { Binary } from "./keys.js";
+import { decide, pauseMs } from "./retry.js";
+import type { Route, Routes } from "./routes.js";
+import type { Scope } from "./scope.js";
+import type { Lane, Write } from "./session.js";
+import { ROUTING, Troubles } from "./trouble.js";
+import { type Deadline, sleepUntil } from "./waiting.js";
+
+/** Before another look for a shard or replica that is not known yet. */
+const NOT_READY_MS = 20;
+
+/** A user's key, or an encoded one. */
+export type Target = Buffer | Binary;
+
+export interface Operation<Case extends Request["$case"]> {
+    readonly kind: Kind;
+    /** Its shard is asked. */
+    readonly target: Target;
+    /** Further keys. Those of a read must lie in the same shard; those of a write may lie anywhere. */
+    readonly others?: readonly Buffer[];
+    /** About how many bytes its keys and values take. */
+    readonly bytes: number;
+    readonly deadline: Deadline;
+    /** Builds the message of one attempt, around a header that is its own to change. */
+    readonly message: (header: pb.RequestHeader) => Request & { $case: Case };
+}
+
+export interface Answer<Case extends Request["$case"]> {
+    readonly response: Extract<Response, { $case: Case }>["value"];
+    /** By which it came. */
+    readonly route: Route;
+}
+
+export async function execute<Case extends Request["$case"]>(
+    scope: Scope,
+    operation: Operation<Case>,
+): Promise<Answer<Case>> {
+    const course = new Course(scope, operation);
+    try {
+        for (;;) {
+            const answer = await course.attempt();
+            if (!(answer instanceof Failure)) {
+                scope.core.budget.earn();
+                // The pipeline has checked that the response is of the request's kind.
+                return answer as Answer<Case>;
+            }
+            await course.recover(answer);
+        }
+    } finally {
+        course.write?.finish();
+    }
+}
+
+/** The routes as far as they are known, to plan a request over many shards; waits until there are some. */
+export async function knownRoutes(scope: Scope, deadline: Deadline): Promise<Routes> {
+    const { core } = scope;
+    for (let number = 1; ; number++) {
+        core.checkWanted(deadline.signal);
+        const routes =
+            scope.routes.known ??
+            (await scope.routes.refresh(deadline.within(core.settings.attemptTimeoutMs), deadline.signal));
+        if (!(routes instanceof Failure)) {
+            return routes;
+        }
+        const progress: Progress = { outcome: "NOT_APPLIED", attempts: number };
+        core.checkWanted(deadline.signal, progress);
+        const decision = decide(routes, { number, remainingMs: deadline.remainingMs, hasBudget: true });
+        if (decision === "fail") {
+            throw toError(routes, progress);
+        }
+        if (decision === "too_late") {
+            throw new DeadlineError(deadline.timeoutMs, routes.message, progress);
+        }
+        await sleepUntil(deadline.within(pauseMs(decision)), [deadline.signal, core.pool.closed]);
+    }
+}
+
+/** The one silence that is not met with another attempt is that of a closed client. */
+function toError(failure: Failure, progress: Progress): KvError {
+    return failure instanceof Told ? failure.toError(progress) : new ClosedError(progress);
+}
+
+/** What is remembered between the attempts of a request. */
+class Course implements Progress {
+    attempts = 0;
+    outcome: Outcome = "NOT_APPLIED";
+    write: Write | undefined;
+    avoid: string | undefined;
+    /** Random, so that clients spread over the replicas. */
+    turn = Math.floor(Math.random() * 0x10000);
+    readonly #scope: Scope;
+    readonly #operation: Operation<Request["$case"]>;
+    /** When it was tried first, as a node said that had it begin again. */
+    #began = 0n;
+    /** Where the last attempt went; undefined if it failed while it was routed. */
+    #asked: Choice | undefined;
+    #troubles: Troubles | undefined;
+
+    constructor(scope: Scope, operation: Operation<Request["$case"]>) {
+        this.#scope = scope;
+        this.#operation = operation;
+    }
+
+    async attempt(): Promise<{ response: Response["value"]; route: Route } | Failure> {
+        const { core } = this.#scope;
+        const { kind, deadline, bytes, message } = this.#operation;
+        const { signal } = deadline;
+        core.checkWanted(signal, this);
+        this.attempts++;
+        this.#asked = undefined;
+        const until = deadline.within(core.settings.attemptTimeoutMs);
+        const route = this.#locate() ?? (await this.#fetchRoute(until));
+        if (route instanceof Failure) {
+            return route;
+        }
+        const choice = choose(this.#scope, route, kind, this);
+        if (!choice) {
+            return new Told("NOT_READY", `no replica of shard ${route.shard} is known yet`, NOT_READY_MS);
+        }
+        this.#asked = choice;
+        if (kind === "write") {
+            this.write ??= this.#lane(route).begin();
+        }
+        const { node, isOnly } = choice;
+        const link =
+            node.current() ??
+            (await node.link(isOnly ? until : Math.min(until, performance.now() + PATIENCE_MS), signal));
+        if (link instanceof Failure) {
+            return link;
+        }
+        const header = this.#header(route, choice, link, until);
+        const response = await link.pipeline.call({ request: message(header), bytes, until, signal });
+        if (response instanceof Failure) {
+            return node.withoutStrangers(link.judge(response));
+        }
+        link.isConfirmed ||= header.clusterId !== "";
+        const served = response.value.header;
+        core.noteSeen(served?.timestamp ?? 0n);
+        if (choice.nodeId === undefined && kind !== "read_anywhere" && served?.nodeId) {
+            route.leader = served.nodeId;
+        }
+        return { response: response.value, route };
+    }
+
+    /** Prepares the next attempt and waits until it is due; throws if there is none. */
+    async recover(failure: Failure): Promise<void> {
+        const { core, routes } = this.#scope;
+        const { deadline } = this.#operation;
+        this.#note(failure);
+        this.#checkTime();
+        const hasBudget = this.attempts === 1 || core.budget.spend();
+        const decision = decide(failure, { number: this.attempts, remainingMs: deadline.remainingMs, hasBudget });
+        if (decision === "fail") {
+            throw toError(failure, this);
+        }
+        if (decision === "too_late") {
+            throw this.#late();
+        }
+        this.#learn(failure);
+        this.avoid =
+            decision.step === "elsewhere" || decision.step === "refresh" ? this.#asked?.node.address : undefined;
+        this.turn++;
+        await sleepUntil(deadline.within(pauseMs(decision)), [deadline.signal, core.pool.closed]);
+        if (decision.step === "refresh") {
+            // Old routes do until better ones can be had.
+            await routes.refresh(deadline.within(core.settings.attemptTimeoutMs), deadline.signal);
+        }
+        this.#checkTime();
+    }
+
+    #header(route: Route, choice: Choice, link: Link, until: number): pb.RequestHeader {
+        const { core, wireName } = this.#scope;
+        const header = core.header(wireName, until);
+        header.shardId = route.shard;
+        header.epoch = route.epoch;
+        if (link.isConfirmed) {
+            header.clusterId = "";
+        }
+        if (choice.nodeId === undefined) {
+            header.wrongNode = pb.WrongNode.WRONG_NODE_FORWARD;
+        }
+        if (this.write) {
+            header.session = this.write.session();
+            header.began = this.#began;
+            header.seenTimestamp = core.seen;
+        }
+        return header;
+    }
+
+    #lane(route: Route): Lane {
+        const isSpread = this.#operation.others?.some((key) => this.#scope.routes.known?.of(key) !== route);
+        return isSpread ? this.#scope.core.lane : route.lane;
+    }
+
+    /** The shard that holds the target; undefined if there are no routes, or a hole where it should be. */
+    #locate(): Route | undefined {
+        const routes = this.#scope.routes.known;
+        const { kind, target, others } = this.#operation;
+        const route = typeof target === "string" ? routes?.at(target) : routes?.of(target);
+        if (!(route && others) || kind === "write") {
+            return route;
+        }
+        for (const key of others) {
+            const other = routes?.of(key);
+            if (!other) {
+                return undefined;
+            }
+            if (other !== route) {
+                throw new ServiceError("CROSS_SHARD", `the keys lie in shards ${route.shard} and ${other.shard}`, this);
+            }
+        }
+        return route;
+    }
+
+    async #fetchRoute(until: number): Promise<Route | Failure> {
+        const routes = await this.#scope.routes.refresh(until, this.#operation.deadline.signal);
+        if (routes instanceof Failure) {
+            return routes;
+        }
+        return (
+            this.#locate() ??
+            new Told("NOT_READY", `keyspace "${this.#scope.name}" has no shard for the key yet`, NOT_READY_MS)
+        );
+    }
+
+    #note(failure: Failure): void {
+        if (this.#operation.kind === "write" && this.#asked && failure.outcome === "UNKNOWN") {
+            this.outcome = "UNKNOWN";
+        }
+        this.#troubles ??= new Troubles();
+        this.#troubles.note(this.#asked?.node.address ?? ROUTING, failure);
+        if (failure instanceof Told && failure.reason === "YIELDED") {
+            // Nothing that was sent under its number will ever be applied: it begins again under another one.
+            this.write?.finish();
+            this.write = undefined;
+            this.outcome = "NOT_APPLIED";
+            this.#began = failure.began;
+        }
+    }
+
+    /** Corrects the routes by what the failure says. */
+    #learn(failure: Failure): void {
+        if (failure instanceof Told) {
+            if (failure.hint) {
+                this.#scope.routes.known?.merge(failure.hint);
+            }
+        } else if (this.#asked && this.#asked.node.standing() !== "beyond") {
+            // A leader that was never reached may lead all the same; this one was.
+            const route = this.#locate();
+            if (route && route.leader === this.#asked.nodeId) {
+                route.leader = 0n;
+            }
+        }
+    }
+
+    #checkTime(): void {
+        const { deadline } = this.#operation;
+        this.#scope.core.checkWanted(deadline.signal, this);
+        if (deadline.remainingMs === 0) {
+            throw this.#late();
+        }
+    }
+
+    #late(): DeadlineError {
+        return new DeadlineError(this.#operation.deadline.timeoutMs, this.#troubles?.describe() ?? "", this);
+    }
+}

@@ -1,0 +1,167 @@
+// Why one attempt failed: what a node told, read from its form on the wire, or why it told nothing.
+//
+// These are returned, not thrown: most are followed by another attempt, and none needs a stack.
+//
+// Not here: what to do about one (retry), what the caller sees in the end (errors).
+
+import {
+    InvalidRequestError,
+    type KvError,
+    type Outcome,
+    type Progress,
+    ServiceError,
+    type Violation,
+} from "./errors.js";
+import { BadRequest, ErrorInfo, RetryInfo } from "./generated/google/rpc/details.js";
+import * as pb from "./generated/kv/v1/kv.js";
+
+/** Where sending a request again may help; `anew` is at the same node, as another write. */
+export type Retry = "never" | "here" | "anew" | "elsewhere" | "refresh";
+
+const FINAL = [
+    "ALREADY_EXISTS",
+    "CLUSTER_MISMATCH",
+    "CONFLICT",
+    "CROSS_SHARD",
+    "CURSOR_MISMATCH",
+    "DEADLINE_MISSING",
+    "INVALID_REQUEST",
+    "KEYSPACE_CLOSED",
+    "KEYSPACE_NOT_FOUND",
+    "NOT_FOUND",
+    "PERMISSION_DENIED",
+    "POSITION_COLLECTED",
+    "REFUSED",
+    "SESSION_STALE",
+    "SNAPSHOT_UNAVAILABLE",
+    "UNAUTHENTICATED",
+];
+
+/** Every reason of the contract. */
+const RETRIES = new Map<string, Retry>([
+    ...FINAL.map((reason) => [reason, "never"] as const),
+    ["CLOCK_AHEAD", "here"],
+    ["LOCKED", "here"],
+    ["OVERLOADED", "here"],
+    ["YIELDED", "anew"],
+    ["DEADLINE_EXCEEDED", "elsewhere"],
+    ["INTERNAL", "elsewhere"],
+    ["NOT_LEADER", "elsewhere"],
+    ["NOT_READY", "elsewhere"],
+    ["NO_LEADER", "elsewhere"],
+    ["OUTCOME_UNKNOWN", "elsewhere"],
+    ["READ_ONLY", "elsewhere"],
+    ["SHARD_NOT_FOUND", "refresh"],
+    ["STALE_ROUTE", "refresh"],
+]);
+
+/** The gRPC code. */
+const UNAVAILABLE = 14;
+
+export abstract class Failure {
+    abstract readonly outcome: Outcome;
+    abstract readonly message: string;
+}
+
+/** An answer that is an error. */
+export class Told extends Failure {
+    /** Empty if it is not of our contract. */
+    readonly reason: string;
+    readonly message: string;
+    outcome: Outcome;
+    retry: Retry;
+    code = 0;
+    retryAfterMs: number | undefined;
+    hint: pb.RouteHint | undefined;
+    violations: readonly Violation[] = [];
+    /** Whether the node knew why, beyond the reason. */
+    hasCause = false;
+    /** Of YIELDED. */
+    began = 0n;
+
+    constructor(reason: string, message: string, retryAfterMs?: number) {
+        super();
+        this.reason = reason;
+        this.message = message;
+        this.outcome = reason === "" ? "UNKNOWN" : "NOT_APPLIED";
+        this.retry = RETRIES.get(reason) ?? "never";
+        this.retryAfterMs = retryAfterMs;
+    }
+
+    static read(failure: pb.Failure): Told {
+        const told = ours(failure) ?? new Told("", `${failure.message} (gRPC code ${failure.code})`);
+        told.code = failure.code;
+        if (told.reason === "" && failure.code === UNAVAILABLE) {
+            told.retry = "elsewhere";
+        }
+        return told;
+    }
+
+    toError(progress: Progress): KvError {
+        return this.violations.length > 0
+            ? new InvalidRequestError(this.violations, progress)
+            : new ServiceError(this.reason, this.message, progress);
+    }
+}
+
+export type SilenceKind = "circuit_open" | "unreachable" | "lost" | "timed_out" | "closed" | "aborted";
+
+/** No answer. */
+export class Silence extends Failure {
+    readonly kind: SilenceKind;
+    /** Names the node. */
+    readonly message: string;
+    readonly outcome: Outcome;
+
+    /** `isSent`: whether the request may have reached the node. */
+    constructor(kind: SilenceKind, message: string, isSent = false) {
+        super();
+        this.kind = kind;
+        this.message = message;
+        this.outcome = isSent ? "UNKNOWN" : "NOT_APPLIED";
+    }
+}
+
+export function unreachable(address: string, why: string): Silence {
+    return new Silence("unreachable", `nothing answers at ${address}: ${why}`);
+}
+
+export function lost(address: string, why: string, isSent: boolean): Silence {
+    return new Silence("lost", `lost the connection to ${address}: ${why}`, isSent);
+}
+
+export function timedOut(address: string, isSent: boolean): Silence {
+    return new Silence("timed_out", `${address} did not answer in time`, isSent);
+}
+
+export const CLOSED: Silence = new Silence("closed", "the client is closed");
+
+export function isTold(failure: unknown, reason: string): boolean {
+    return failure instanceof Told && failure.reason === reason;
+}
+
+function ours(failure: pb.Failure): Told | undefined {
+    const info = detail(failure, "google.rpc.ErrorInfo", ErrorInfo);
+    if (info?.domain !== "kv.v1" || !RETRIES.has(info.reason)) {
+        return undefined;
+    }
+    const delay = detail(failure, "google.rpc.RetryInfo", RetryInfo)?.retryDelay;
+    const told = new Told(info.reason, failure.message, delay && Number(delay.seconds) * 1000 + delay.nanos / 1e6);
+    const { outcome, cause, began = "" } = info.metadata;
+    told.outcome = outcome === "NOT_APPLIED" ? outcome : "UNKNOWN";
+    told.hasCause = cause !== undefined;
+    told.began = /^\d{1,20}$/.test(began) ? BigInt.asUintN(64, BigInt(began)) : 0n;
+    told.hint = detail(failure, "kv.v1.RouteHint", pb.RouteHint);
+    told.violations = detail(failure, "google.rpc.BadRequest", BadRequest)?.fieldViolations ?? [];
+    return told;
+}
+
+function detail<T>(failure: pb.Failure, name: string, type: { decode(bytes: Uint8Array): T }): T | undefined {
+    const found = failure.details.find(({ typeUrl }) => typeUrl.endsWith(`/${name}`));
+    try {
+        return found && type.decode(found.value);
+    } catch {
+        // A damaged detail says as much as none.
+        return undefined;
+    }
+}

@@ -1,0 +1,199 @@
+// Locks: a queue of claims, each a key that its owner renews, which clients of all languages share.
+//
+// A holder that was only paused does not know yet that its claim has ended. So whatever the lock protects is written on
+// its guard, which fails for such a holder.
+//
+// Invariant: a call that gives no lock leaves no claim that is renewed.
+//
+// Not here: who holds a lock (claims).
+
+import { randomBytes } from "node:crypto";
+import { checkText, NO_BYTES, putting, toExpiry, toKey, toValue } from "./arguments.js";
+import { type Claim, describeClaim, type LockMode, readClaims } from "./claims.js";
+import type { CallOptions, Condition } from "./data.js";
+import { DeadlineError, hasReason, KvError, ServiceError } from "./errors.js";
+import { leased, Renewal, toTtl } from "./renewal.js";
+import { Scan } from "./requests/scan.js";
+import { Watch } from "./requests/watch.js";
+import { batch, remove } from "./requests/write.js";
+import type { Scope } from "./scope.js";
+import { Deadline, ignore, race, sleepUntil } from "./waiting.js";
+
+const TTL_MS = 10_000;
+
+/** Before another look, if one failed. */
+const PAUSE_MS = 100;
+
+/** A call that fails spends so long on taking its claim back, which otherwise expires. */
+const WITHDRAW_MS = 1000;
+
+/** `timeoutMs` is for each request, not for the wait; `signal` ends the wait. */
+export interface LockOptions extends CallOptions {
+    /** Exclusive unless set. */
+    readonly mode?: LockMode | undefined;
+    /** Who claims it, for people who look. */
+    readonly owner?: string | undefined;
+    /** For how long the lock stays with a holder of which nothing is heard: 10 s unless set, a second at least. */
+    readonly ttlMs?: number | undefined;
+}
+
+export interface TryLockOptions extends LockOptions {
+    /** How long to wait for others; not at all unless set. */
+    readonly waitMs?: number | undefined;
+}
+
+/** Held until it is released or lost, or the client is closed. */
+export class Lock implements AsyncDisposable {
+    /** Later holders have higher ones. Systems outside of the cluster keep the highest they saw, and refuse lower ones. */
+    readonly token: bigint;
+    /** A condition that holds only while the lock is held: by the cluster's time, whatever this process thinks. */
+    readonly guard: Condition;
+    readonly #scope: Scope;
+    readonly #renewal: Renewal;
+
+    /** @internal */
+    constructor(scope: Scope, token: bigint, renewal: Renewal) {
+        this.token = token;
+        this.guard = { key: renewal.key.toString(), version: token };
+        this.#scope = scope;
+        this.#renewal = renewal;
+    }
+
+    /** Whether it is held as far as this process knows: a moment later it may not be. */
+    get isHeld(): boolean {
+        return this.#renewal.lasts;
+    }
+
+    /** Resolves once it is not held any more for whatever reason, or nobody can tell any more that it is. */
+    lost(options?: Pick<CallOptions, "signal">): Promise<void> {
+        return this.#renewal.lost(options?.signal);
+    }
+
+    /** Gives it to the next. If the cluster cannot be told, it goes there once it has expired. */
+    async release(options?: CallOptions): Promise<void> {
+        await this.#renewal.end(this.#scope.deadline(options));
+    }
+
+    /** Releases it, and never fails. */
+    [Symbol.asyncDispose](): Promise<void> {
+        return this.#renewal.dispose();
+    }
+}
+
+/** The claims of one lock. */
+export class Queue {
+    readonly #scope: Scope;
+    readonly #name: string;
+    /** The braces put all keys of a lock into one shard of a hash keyspace. */
+    readonly #common: string;
+    readonly #call: CallOptions;
+
+    constructor(scope: Scope, name: string, { timeoutMs, signal }: CallOptions) {
+        this.#scope = scope;
+        this.#name = checkText("name", name);
+        this.#common = `lock:{${name}}`;
+        this.#call = { timeoutMs, signal };
+    }
+
+    async claims(call: CallOptions = this.#call): Promise<Claim[]> {
+        return readClaims(await new Scan(this.#scope, { ...call, prefix: `${this.#common}:` }).toArray());
+    }
+
+    /** Takes a place and waits for its turn; undefined if others held the lock for all of the wait. */
+    async acquire(options: LockOptions, waitMs: number): Promise<Lock | undefined> {
+        const wait = new Deadline(waitMs);
+        const key = toKey(`${this.#common}:${randomBytes(8).toString("hex")}`, "name");
+        const ttlMs = toTtl(options.ttlMs ?? TTL_MS);
+        const sentAt = performance.now();
+        const token = await this.#claim(key, ttlMs, options);
+        const renewal = new Renewal(this.#scope, key, ttlMs, sentAt);
+        try {
+            if (await this.#awaitTurn(token, wait)) {
+                return new Lock(this.#scope, token, renewal);
+            }
+        } catch (error) {
+            await renewal.end(new Deadline(WITHDRAW_MS)).catch(ignore);
+            throw error;
+        }
+        await renewal.end(this.#scope.deadline({ timeoutMs: this.#call.timeoutMs }));
+        return undefined;
+    }
+
+    async #claim(
+        key: Buffer,
+        ttlMs: number,
+        { mode = "exclusive", owner = `process ${process.pid}` }: LockOptions,
+    ): Promise<bigint> {
+        const operations = [
+            // All write this key, so that whoever comes later has a higher version, also where claims lie in several shards.
+            putting(Buffer.from(this.#common), NO_BYTES, toExpiry({ ttlMs })),
+            putting(key, toValue(describeClaim(mode, owner), "owner"), leased(ttlMs)),
+        ];
+        try {
+            const written = await batch(this.#scope, { conditions: [], operations }, this.#scope.deadline(this.#call));
+            if (!written.applied) {
+                throw new ServiceError("INTERNAL", "a batch without conditions was refused");
+            }
+            return written.version;
+        } catch (error) {
+            if (error instanceof KvError && error.outcome === "UNKNOWN") {
+                await remove(this.#scope, key, new Deadline(WITHDRAW_MS)).catch(ignore);
+            }
+            throw error;
+        }
+    }
+
+    /** The claim keeps its place while the cluster cannot be asked. */
+    async #awaitTurn(token: bigint, wait: Deadline): Promise<boolean> {
+        const { core } = this.#scope;
+        const { signal } = this.#call;
+        for (;;) {
+            try {
+                // A lock that is free needs no watch, and is had however short the wait is.
+                return (await this.#holds(token, this.#call)) || (await this.#watchUntil(token, wait));
+            } catch (error) {
+                const passes = error instanceof DeadlineError || hasReason(error, "POSITION_COLLECTED");
+                if (!passes || (error instanceof DeadlineError && wait.remainingMs === 0)) {
+                    throw error;
+                }
+                await sleepUntil(wait.within(PAUSE_MS), [signal, core.pool.closed]);
+            }
+        }
+    }
+
+    async #watchUntil(token: bigint, wait: Deadline): Promise<boolean> {
+        if (wait.remainingMs === 0) {
+            return false;
+        }
+        const waiting = new AbortController();
+        const watching = this.#watch(token, { ...this.#call, signal: waiting.signal });
+        try {
+            const holds = await race(watching, wait.at, [this.#call.signal]);
+            this.#scope.core.checkWanted(this.#call.signal);
+            return holds ?? false;
+        } finally {
+            waiting.abort();
+        }
+    }
+
+    async #watch(token: bigint, call: CallOptions): Promise<true> {
+        // From before the look, so that nothing is missed in between.
+        const watch = await Watch.start(this.#scope, { ...call, prefix: `${this.#common}:`, keysOnly: true });
+        while (!(await this.#holds(token, call))) {
+            // Nothing but the end of others' claims brings the turn.
+            let commit = await watch.next();
+            while (commit.value?.events.every(({ value }) => value !== undefined)) {
+                commit = await watch.next();
+            }
+        }
+        return true;
+    }
+
+    async #holds(token: bigint, call: CallOptions): Promise<boolean> {
+        const own = (await this.claims(call)).find((claim) => claim.token === token);
+        if (!own) {
+            throw new ServiceError("NOT_FOUND", `the claim of lock "${this.#name}" expired while it waited`);
+        }
+        return own.holds;
+    }
+}

@@ -1,0 +1,93 @@
+// A key that is renewed until it is given up, or the cluster says that it is gone: a lease, or a claim of a lock.
+//
+// Invariant: it counts as over here once it may be over for the cluster.
+
+import { checkMs, checkSignal } from "./arguments.js";
+import { AbortError } from "./errors.js";
+import type * as pb from "./generated/kv/v1/kv.js";
+import { expire, remove } from "./requests/write.js";
+import type { Scope } from "./scope.js";
+import { Deadline, ignore, sleepUntil } from "./waiting.js";
+
+/** It is renewed so many times while it lasts. */
+const RENEWALS = 3;
+
+const TTL_MIN_MS = 1000;
+
+/** A shorter time counts as a second, as in the other clients. */
+export function toTtl(ttlMs: number): number {
+    return Math.max(checkMs("ttlMs", ttlMs), TTL_MIN_MS);
+}
+
+export function leased(ttlMs: number): pb.Expiry {
+    return { when: { $case: "leaseMs", value: BigInt(ttlMs) } };
+}
+
+export class Renewal {
+    readonly key: Buffer;
+    readonly #scope: Scope;
+    readonly #ending = new AbortController();
+    /** Until when it surely lasts. */
+    #until: number;
+    #isRemoved = false;
+
+    /** Of a key that was written as a lease by a request which was sent at that moment. */
+    constructor(scope: Scope, key: Buffer, ttlMs: number, sentAt: number) {
+        this.key = key;
+        this.#scope = scope;
+        this.#until = sentAt + ttlMs;
+        void this.#renew(ttlMs, sentAt);
+    }
+
+    get lasts(): boolean {
+        return this.#isRenewed && performance.now() < this.#until;
+    }
+
+    async lost(signal: AbortSignal | undefined): Promise<void> {
+        checkSignal(signal);
+        while (this.lasts) {
+            if (signal?.aborted) {
+                throw new AbortError(signal.reason);
+            }
+            await sleepUntil(this.#until, [signal, this.#ending.signal, this.#scope.core.pool.closed]);
+        }
+    }
+
+    /** Stops renewing and deletes the key. If that fails it may be tried again, and the key ends by itself. */
+    async end(deadline: Deadline): Promise<void> {
+        this.#ending.abort();
+        if (!this.#isRemoved) {
+            await remove(this.#scope, this.key, deadline);
+            this.#isRemoved = true;
+        }
+    }
+
+    /** The same at the end of a block, where an error would hide the block's own. */
+    async dispose(): Promise<void> {
+        await this.end(this.#scope.deadline()).catch(ignore);
+    }
+
+    get #isRenewed(): boolean {
+        return !(this.#ending.signal.aborted || this.#scope.core.pool.closed.aborted);
+    }
+
+    /** It lasts from when the last renewal was sent that succeeded. After one that failed the next may still be in time. */
+    async #renew(ttlMs: number, writtenAt: number): Promise<void> {
+        const { signal } = this.#ending;
+        const everyMs = ttlMs / RENEWALS;
+        let sentAt = writtenAt;
+        while (this.#isRenewed) {
+            await sleepUntil(sentAt + everyMs, [signal, this.#scope.core.pool.closed]);
+            sentAt = performance.now();
+            const exists = await expire(this.#scope, this.key, leased(ttlMs), new Deadline(everyMs, signal)).catch(
+                ignore,
+            );
+            if (exists) {
+                this.#until = sentAt + ttlMs;
+            } else if (exists === false) {
+                this.#isRemoved = true;
+                this.#ending.abort();
+            }
+        }
+    }
+}

@@ -1,0 +1,173 @@
+// Reading ranges of keys, page by page and as fast as they are consumed.
+//
+// Invariants: entries come in the order of their encoded keys; a key that exists during the whole scan comes exactly
+// once, also if shards are split or merged meanwhile.
+
+import { type CheckedBounds, checkCount, NO_BYTES, toBounds, toEntry, toRead } from "../arguments.js";
+import type { Entry, ScanOptions } from "../data.js";
+import { execute, knownRoutes } from "../execute.js";
+import type * as pb from "../generated/kv/v1/kv.js";
+import {
+    type Binary,
+    contains,
+    encode,
+    encodeRange,
+    isEmpty,
+    type KeyRange,
+    toBinary,
+    wholeKeyspace,
+} from "../keys.js";
+import { PAGE_ENTRIES_MAX } from "../limits.js";
+import type { Routes } from "../routes.js";
+import type { Scope } from "../scope.js";
+import { type Deadline, ignore } from "../waiting.js";
+import { kindOf } from "./read.js";
+
+/** Small enough to answer soon, large enough to hide the round trip. */
+export const PAGE_SIZE = 1000;
+
+/** Shards whose first page is read while those before are consumed; bounds memory to as many pages. */
+const SHARDS_AHEAD = 4;
+
+export interface Plan {
+    readonly bounds: CheckedBounds;
+    readonly read: pb.ReadOptions;
+    readonly limit: number;
+    readonly pageSize: number;
+    readonly keysOnly: boolean;
+    readonly reserve: bigint;
+    /** Of a page that is asked for now. */
+    readonly deadline: () => Deadline;
+}
+
+/** A node begins at the later of the two, so both stay right when shards split in between. */
+interface Place {
+    /** The encoded key at or after which the next page lies. */
+    readonly position: Binary;
+    /** The last that a node gave. */
+    readonly cursor: Buffer;
+}
+
+interface Page {
+    readonly part: KeyRange;
+    readonly entries: pb.KeyValue[];
+    readonly next: Place | undefined;
+}
+
+/** The entries of a range. Nothing is read before it is iterated, and each iteration reads anew. */
+export class Scan implements AsyncIterable<Entry> {
+    readonly #scope: Scope;
+    readonly #plan: Plan;
+
+    /** @internal */
+    constructor(scope: Scope, options: ScanOptions) {
+        const bounds = toBounds(options);
+        const { read, limit, pageSize = PAGE_SIZE, keysOnly, timeoutMs, signal } = options;
+        this.#scope = scope;
+        this.#plan = {
+            bounds,
+            read: toRead(read),
+            limit: toLimit(limit),
+            pageSize: checkCount("pageSize", pageSize, 1, PAGE_ENTRIES_MAX),
+            keysOnly: Boolean(keysOnly),
+            reserve: 0n,
+            deadline: () => scope.deadline({ timeoutMs, signal }),
+        };
+    }
+
+    async *[Symbol.asyncIterator](): AsyncGenerator<Entry, void, undefined> {
+        const { signal } = this.#plan.deadline();
+        for await (const page of pages(this.#scope, this.#plan)) {
+            for (const entry of page) {
+                this.#scope.core.checkWanted(signal);
+                yield entry;
+            }
+        }
+    }
+
+    /** All entries at once. */
+    async toArray(): Promise<Entry[]> {
+        const all: Entry[][] = [];
+        for await (const page of pages(this.#scope, this.#plan)) {
+            all.push(page);
+        }
+        return all.flat();
+    }
+}
+
+export function toLimit(limit: number = Number.POSITIVE_INFINITY): number {
+    return limit === Number.POSITIVE_INFINITY ? limit : checkCount("limit", limit, 0);
+}
+
+/** The entries of each request, which may be none. */
+export async function* pages(scope: Scope, plan: Plan): AsyncGenerator<Entry[], void, undefined> {
+    if (plan.limit === 0 || isEmpty(plan.bounds.keys)) {
+        return;
+    }
+    const routes = await knownRoutes(scope, plan.deadline());
+    const unread = parts(routes, encodeRange(routes, plan.bounds.keys) ?? wholeKeyspace(routes));
+    // A limit that one page may fill is not worth reading further shards for.
+    const ahead = plan.limit <= plan.pageSize ? 1 : SHARDS_AHEAD;
+    const begun: Promise<Page>[] = [];
+    let left = plan.limit;
+    for (;;) {
+        for (const part of unread.splice(0, ahead - begun.length)) {
+            const first = readPage(scope, plan, part, { position: part.start, cursor: NO_BYTES });
+            // It fails the scan when its turn comes, and nothing if the caller has left by then.
+            first.catch(ignore);
+            begun.push(first);
+        }
+        let page = await begun.shift();
+        if (!page) {
+            return;
+        }
+        while (page) {
+            const entries = page.entries.slice(0, left).map(toEntry);
+            left -= entries.length;
+            yield entries;
+            if (left === 0) {
+                return;
+            }
+            page = page.next && (await readPage(scope, plan, page.part, page.next));
+        }
+    }
+}
+
+/** One for each shard that is known. Together they are all of the range: over a hole the part before goes on. */
+function parts(routes: Routes, range: KeyRange): KeyRange[] {
+    const later = routes.shards
+        .map(({ start }) => start)
+        .filter((start) => start > range.start && contains(range, start));
+    return [range.start, ...later].map((start, index) => ({ start, end: later[index] ?? range.end }));
+}
+
+async function readPage(scope: Scope, plan: Plan, part: KeyRange, { position, cursor }: Place): Promise<Page> {
+    const { read, keysOnly, reserve } = plan;
+    const { prefix, start, end } = plan.bounds;
+    const deadline = plan.deadline();
+    const pageSize = Math.min(plan.pageSize, plan.limit);
+    const asked = { prefix, start, end, pageSize, cursor, keysOnly, read, pattern: NO_BYTES };
+    const { response, route } = await execute<"scan">(scope, {
+        kind: kindOf(read),
+        target: position,
+        bytes: prefix.length + start.length + end.length + cursor.length,
+        deadline,
+        message: (header) => ({ $case: "scan", value: { ...asked, header: { ...header, reserve } } }),
+    });
+    // A shard that was merged meanwhile also answers what others were or will be asked for.
+    const routes = await knownRoutes(scope, deadline);
+    const encoded = ({ key }: pb.KeyValue): Binary => encode(routes, toBinary(key));
+    const all = response.entries;
+    const first = all.findIndex((entry) => encoded(entry) >= position);
+    const within = all.findLastIndex((entry) => part.end === "" || encoded(entry) < part.end) + 1;
+    const entries = first < 0 ? [] : all.slice(first, within);
+    if (within < all.length) {
+        return { part, entries, next: undefined };
+    }
+    if (response.cursor.length > 0) {
+        return { part, entries, next: { position, cursor: response.cursor } };
+    }
+    // This shard is done; the part goes on in the next one if it was split.
+    const goesOn = route.end !== "" && contains(part, route.end);
+    return { part, entries, next: goesOn ? { position: route.end, cursor } : undefined };
+}

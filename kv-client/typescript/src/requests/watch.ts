@@ -1,0 +1,343 @@
+// Being told of changes as they are committed.
+//
+// Invariants: each change of a key comes once and in order, whatever node or connection breaks meanwhile, or the watch
+// ends with an error; what one request changed in a shard comes together; the position is that of what the caller took.
+
+import { isUint8Array } from "node:util/types";
+import { status } from "@grpc/grpc-js";
+import { toBounds, toEntry, toKey } from "../arguments.js";
+import { type Stream, WATCH } from "../connection/channel.js";
+import type { Link } from "../connection/link.js";
+import type { Bounds, CallOptions, Data, Entry } from "../data.js";
+import { DeadlineError, invalid, UNSENT } from "../errors.js";
+import { Failure, lost, Told, timedOut } from "../failure.js";
+import type * as pb from "../generated/kv/v1/kv.js";
+import { isEmpty, type KeyRange, rangeOf } from "../keys.js";
+import { Positions } from "../positions.js";
+import type { Scope } from "../scope.js";
+import { Troubles } from "../trouble.js";
+import { Deadline, ignore, onAbort, race, sleepUntil } from "../waiting.js";
+
+/** Between two tries to find a node that goes on, up to the longer. */
+const PAUSE_MIN_MS = 20;
+const PAUSE_MAX_MS = 1000;
+
+/** `timeoutMs` is for the start alone; `signal` also ends the watch later. */
+export interface WatchOptions extends Bounds, CallOptions {
+    /** One key, in place of bounds. */
+    readonly key?: Data | undefined;
+    readonly keysOnly?: boolean | undefined;
+    /** Tells what each key held before as well. Of keyspaces that keep old versions. */
+    readonly previous?: boolean | undefined;
+    /** Goes on from the `position` of an earlier watch of the same keys, of a client in any language. */
+    readonly after?: Uint8Array | undefined;
+}
+
+/** What became of a key. */
+export interface WatchEvent {
+    readonly key: Buffer;
+    /** Undefined if it was deleted, or has expired. */
+    readonly value: Buffer | undefined;
+    readonly version: bigint;
+    /** What it held before, if it existed and the watch asked for that. */
+    readonly previous: Entry | undefined;
+}
+
+/** What one request changed, as far as the watch is of it and one shard holds it. */
+export interface Commit {
+    readonly events: readonly WatchEvent[];
+}
+
+/** A commit, which may be empty, and where the watch has come to with it. */
+interface Step {
+    readonly events: WatchEvent[];
+    readonly range: KeyRange | undefined;
+    readonly place: bigint;
+}
+
+/** What one node tells. It is read only as fast as the caller takes commits. */
+interface Feed {
+    readonly stream: Stream<pb.WatchRequest, pb.WatchResponse>;
+    readonly answers: AsyncIterator<pb.WatchResponse, undefined>;
+}
+
+/**
+ * The changes of some keys, commit after commit. It goes on by itself at another node when one is lost, for as long as it
+ * takes, and fails with the reason `POSITION_COLLECTED` if what came meanwhile is not known any more. Leaving a loop over
+ * it closes it.
+ */
+export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
+    readonly #scope: Scope;
+    readonly #start: Omit<pb.StartWatch, "header" | "after">;
+    readonly #signal: AbortSignal | undefined;
+    readonly #stopping = new AbortController();
+    readonly #unlisten: (() => void) | undefined;
+    readonly #commits = this.#follow();
+    #positions: Positions;
+    #feed: Feed | undefined;
+
+    private constructor(scope: Scope, options: WatchOptions, signal: AbortSignal | undefined) {
+        const { keysOnly, previous, after } = options;
+        const wishes = {
+            keysOnly: Boolean(keysOnly),
+            previous: Boolean(previous),
+            withoutPuts: false,
+            withoutDeletes: false,
+        };
+        this.#scope = scope;
+        this.#start = { keys: toKeys(options), slots: undefined, ...wishes };
+        this.#positions = toPositions(after);
+        this.#signal = signal;
+        this.#unlisten = signal && onAbort(signal, () => this.#stop());
+    }
+
+    /** @internal */
+    static async start(scope: Scope, options: WatchOptions): Promise<Watch> {
+        const deadline = scope.deadline(options);
+        const watch = new Watch(scope, options, deadline.signal);
+        try {
+            await watch.#open(deadline);
+            return watch;
+        } catch (error) {
+            watch.#stop();
+            throw error;
+        }
+    }
+
+    /** Where it has come to with the commits that it gave: bytes to be stored, for `after`. */
+    get position(): Buffer {
+        return this.#positions.store();
+    }
+
+    next(): Promise<IteratorResult<Commit, undefined>> {
+        return this.#commits.next();
+    }
+
+    async return(): Promise<IteratorResult<Commit, undefined>> {
+        await this.close();
+        return { done: true, value: undefined };
+    }
+
+    /** Ends it, and with it a loop that waits for the next commit. */
+    async close(): Promise<void> {
+        this.#stop();
+        await this.#commits.return(undefined);
+    }
+
+    [Symbol.asyncIterator](): this {
+        return this;
+    }
+
+    [Symbol.asyncDispose](): Promise<void> {
+        return this.close();
+    }
+
+    #stop(): void {
+        this.#stopping.abort();
+        this.#unlisten?.();
+        this.#drop();
+    }
+
+    #drop(): void {
+        this.#feed?.stream.cancel();
+        this.#feed?.stream.destroy();
+        this.#feed = undefined;
+    }
+
+    /** False once it was closed; throws if it was aborted, or the client closed. */
+    #goesOn(): boolean {
+        const isClosed = this.#stopping.signal.aborted && !this.#signal?.aborted;
+        if (!isClosed) {
+            this.#scope.core.checkWanted(this.#signal);
+        }
+        return !isClosed;
+    }
+
+    async *#follow(): AsyncGenerator<Commit, undefined, undefined> {
+        try {
+            while (this.#goesOn()) {
+                for (const { events, range, place } of await this.#receive()) {
+                    if (!this.#goesOn()) {
+                        return;
+                    }
+                    if (range) {
+                        this.#positions.reach(range, place);
+                    }
+                    if (events.length > 0) {
+                        yield { events };
+                    }
+                }
+            }
+            return;
+        } finally {
+            this.#stop();
+        }
+    }
+
+    /** The next whole commits; none if the node was lost before they were whole, since the next tells them from their begin. */
+    async #receive(): Promise<Step[]> {
+        const begun: pb.KeyChange[][] = [];
+        for (;;) {
+            const told = (await this.#feed?.answers.next().catch(ignore))?.value?.response;
+            if (told?.$case === "changes") {
+                this.#scope.core.noteSeen(told.value.timestamp);
+                begun.push(told.value.changes);
+                if (!told.value.goesOn) {
+                    return toSteps(begun.flat(), told.value.position);
+                }
+            } else if (told?.$case !== "started") {
+                await this.#resume(told && Told.read(told.value));
+                return [];
+            }
+        }
+    }
+
+    async #resume(ended: Told | undefined): Promise<void> {
+        this.#drop();
+        // Where what proved who this client is has expired, it proves it anew.
+        if (ended && ended.reason !== "UNAUTHENTICATED" && isFinal(ended)) {
+            throw ended.toError(UNSENT);
+        }
+        await this.#pause(performance.now() + PAUSE_MIN_MS * Math.random());
+        await this.#open(new Deadline(Number.POSITIVE_INFINITY));
+    }
+
+    /** Finds a node that goes on where the caller is. */
+    async #open(deadline: Deadline): Promise<void> {
+        const { core, routes } = this.#scope;
+        const troubles = new Troubles();
+        let attempts = 0;
+        for (let pauseMs = PAUSE_MIN_MS; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MAX_MS)) {
+            const failures: Failure[] = [];
+            for (const address of core.addresses(routes.known)) {
+                if (!this.#goesOn()) {
+                    return;
+                }
+                if (deadline.remainingMs === 0) {
+                    throw new DeadlineError(deadline.timeoutMs, troubles.describe(), { ...UNSENT, attempts });
+                }
+                attempts++;
+                const failure = await this.#ask(address, deadline.within(core.settings.attemptTimeoutMs));
+                if (!failure) {
+                    return;
+                }
+                troubles.note(address, failure);
+                failures.push(failure);
+                if (failure instanceof Told && isFinal(failure)) {
+                    throw failure.toError({ ...UNSENT, attempts });
+                }
+            }
+            const [first] = failures;
+            if (first instanceof Told && failures.every(isBehind)) {
+                throw first.toError({ ...UNSENT, attempts });
+            }
+            await this.#pause(deadline.within(pauseMs));
+        }
+    }
+
+    async #ask(address: string, until: number): Promise<Failure | undefined> {
+        const { core } = this.#scope;
+        const node = core.pool.get(address);
+        const link = await node.link(until, this.#stopping.signal);
+        if (link instanceof Failure) {
+            return link;
+        }
+        const asking = new AbortController();
+        const started = link.authorized((bearer) => this.#startAt(link, bearer, asking.signal));
+        const positions = (await race(started, until, [this.#stopping.signal])) ?? timedOut(address, true);
+        asking.abort();
+        if (positions instanceof Failure) {
+            this.#drop();
+            return node.withoutStrangers(positions);
+        }
+        this.#positions = positions;
+        core.answered(address);
+        return undefined;
+    }
+
+    async #startAt({ channel }: Link, bearer: string, givenUp: AbortSignal): Promise<Positions | Failure> {
+        if (givenUp.aborted || this.#stopping.signal.aborted) {
+            return timedOut(channel.address, false);
+        }
+        const { core, wireName } = this.#scope;
+        const stream = channel.open(WATCH, bearer);
+        const ended = new Promise<Failure>((resolve) =>
+            stream.once("status", (told) => resolve(channel.explain(told))),
+        );
+        const feed: Feed = { stream, answers: stream[Symbol.asyncIterator]() };
+        this.#feed = feed;
+        const header = { ...core.header(wireName, 0), timeoutMs: 0, wrongNode: 0 } as const;
+        const start = { ...this.#start, header, after: this.#positions.toWire() };
+        stream.write({ watchId: 1n, request: { $case: "start", value: start } });
+        const first = (await feed.answers.next().catch(ignore))?.value;
+        if (!first) {
+            return ended;
+        }
+        if (first.response?.$case === "ended") {
+            return Told.read(first.response.value);
+        }
+        const positions =
+            first.response?.$case === "started" ? Positions.from(first.response.value.positions) : undefined;
+        return positions ?? lost(channel.address, "the watch did not say where it starts", true);
+    }
+
+    #pause(until: number): Promise<undefined> {
+        return sleepUntil(until, [this.#stopping.signal, this.#scope.core.pool.closed]);
+    }
+}
+
+function toKeys(options: WatchOptions): pb.StartWatch["keys"] {
+    const { prefix, start, end } = toBounds(options);
+    if (options.key !== undefined) {
+        if (prefix.length + start.length + end.length > 0) {
+            throw invalid("key", "not together with prefix, start or end");
+        }
+        return { $case: "key", value: toKey(options.key) };
+    }
+    if (prefix.length > 0) {
+        return { $case: "prefix", value: prefix };
+    }
+    return start.length + end.length > 0 ? { $case: "range", value: { start, end } } : undefined;
+}
+
+function toPositions(after: Uint8Array | undefined): Positions {
+    const positions = after === undefined ? new Positions() : isUint8Array(after) && Positions.load(after);
+    if (!positions) {
+        throw invalid("after", "is not the position of a watch");
+    }
+    return positions;
+}
+
+function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | undefined): Step[] {
+    const range = position && !isEmpty(rangeOf(position)) ? rangeOf(position) : undefined;
+    const steps: Step[] = [];
+    for (const { entry, deleted, place, previous } of changes) {
+        if (steps.at(-1)?.place !== place) {
+            steps.push({ events: [], range, place });
+        }
+        if (entry) {
+            const { key, value, commitTimestamp: version } = entry;
+            steps
+                .at(-1)
+                ?.events.push({
+                    key,
+                    value: deleted ? undefined : value,
+                    version,
+                    previous: previous && toEntry(previous),
+                });
+        }
+    }
+    return [...steps, { events: [], range, place: position?.place ?? 0n }];
+}
+
+/** Other nodes may know better: during an upgrade some know no watches, and one that has just started not the keyspace. */
+function isBehind(failure: Failure): boolean {
+    return (
+        failure instanceof Told && (failure.code === status.UNIMPLEMENTED || failure.reason === "KEYSPACE_NOT_FOUND")
+    );
+}
+
+/** Whether no node would go on. */
+function isFinal(told: Told): boolean {
+    return (told.retry === "never" || told.retry === "anew") && !isBehind(told);
+}

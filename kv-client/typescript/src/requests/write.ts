@@ -1,0 +1,150 @@
+// The requests that go under a session: writes of one key, batches, and taking a snapshot.
+
+import { NO_BYTES, toEntry } from "../arguments.js";
+import type { BatchResult, CompareAndSetResult, Deleted } from "../data.js";
+import { invalid } from "../errors.js";
+import { execute } from "../execute.js";
+import type * as pb from "../generated/kv/v1/kv.js";
+import { BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX } from "../limits.js";
+import type { Scope } from "../scope.js";
+import type { Deadline } from "../waiting.js";
+
+/** Tags, lengths, a version or an expiry around one condition or operation, generously. */
+const ITEM_OVERHEAD_BYTES = 32;
+
+/** Room in a message for the header of a request. */
+const HEADER_BYTES = 64 << 10;
+
+const LAST_KEY = Buffer.from([0xff]);
+
+export interface Writes {
+    readonly conditions: pb.Condition[];
+    readonly operations: pb.WriteOperation[];
+    /** The number of the transaction for which the keys were held. */
+    readonly reserve?: bigint;
+}
+
+export async function put(scope: Scope, { key, value, expiry }: pb.PutOperation, deadline: Deadline): Promise<bigint> {
+    const { response } = await execute<"put">(scope, {
+        kind: "write",
+        target: key,
+        bytes: key.length + value.length,
+        deadline,
+        message: (header) => ({ $case: "put", value: { header, key, value, expiry } }),
+    });
+    return response.commitTimestamp;
+}
+
+export async function remove(scope: Scope, key: Buffer, deadline: Deadline): Promise<Deleted> {
+    const { response } = await execute<"delete">(scope, {
+        kind: "write",
+        target: key,
+        bytes: key.length,
+        deadline,
+        message: (header) => ({ $case: "delete", value: { header, key } }),
+    });
+    return { version: response.commitTimestamp, deleted: response.deleted };
+}
+
+export async function compareAndSet(
+    scope: Scope,
+    change: { condition: pb.Condition; newValue: Buffer | undefined; expiry: pb.Expiry | undefined },
+    deadline: Deadline,
+): Promise<CompareAndSetResult> {
+    const { response } = await execute<"compareAndSet">(scope, {
+        kind: "write",
+        target: change.condition.key,
+        bytes: conditionBytes(change.condition) + (change.newValue?.length ?? 0),
+        deadline,
+        message: (header) => ({ $case: "compareAndSet", value: { header, ...change } }),
+    });
+    return response.succeeded
+        ? { applied: true, version: response.commitTimestamp }
+        : { applied: false, current: response.current && toEntry(response.current) };
+}
+
+export async function batch(scope: Scope, writes: Writes, deadline: Deadline): Promise<BatchResult> {
+    const { conditions, operations, reserve = 0n } = writes;
+    const keys = [
+        ...conditions.flatMap(keysOf),
+        ...operations.map(({ operation }) => operation?.value.key ?? NO_BYTES),
+    ];
+    const [target] = keys;
+    if (!target) {
+        throw invalid("operations", "a batch holds at least one operation");
+    }
+    const { response } = await execute<"batchWrite">(scope, {
+        kind: "write",
+        target,
+        others: keys,
+        bytes: checkSize(writes),
+        deadline,
+        message: (header) => ({
+            $case: "batchWrite",
+            value: { header: { ...header, reserve }, conditions, operations },
+        }),
+    });
+    const { succeeded, commitTimestamp, deleted, failedCondition, current } = response;
+    return succeeded
+        ? { applied: true, version: commitTimestamp, deleted }
+        : { applied: false, failedCondition, current: current && toEntry(current) };
+}
+
+/** Changes when a key ceases to exist; whether there is such a key. */
+export async function expire(
+    scope: Scope,
+    key: Buffer,
+    expiry: pb.Expiry | undefined,
+    deadline: Deadline,
+): Promise<boolean> {
+    const conditions: pb.Condition[] = [{ key, expected: { $case: "exists", value: true } }];
+    const operations: pb.WriteOperation[] = [{ operation: { $case: "expire", value: { key, expiry } } }];
+    return (await batch(scope, { conditions, operations }, deadline)).applied;
+}
+
+export async function takeSnapshot(scope: Scope, keepMs: number, deadline: Deadline): Promise<bigint> {
+    const { response } = await execute<"takeSnapshot">(scope, {
+        kind: "write",
+        // Any node can lead it.
+        target: NO_BYTES,
+        bytes: 0,
+        deadline,
+        message: (header) => ({ $case: "takeSnapshot", value: { header, keepMs: BigInt(keepMs), since: 0n } }),
+    });
+    return response.snapshotTimestamp;
+}
+
+/** Of a range also about its last key, which tells whether other shards are concerned. */
+function keysOf({ key, expected }: pb.Condition): Buffer[] {
+    if (expected?.$case !== "noOthersBefore") {
+        return [key];
+    }
+    return [key, expected.value.length > 0 ? expected.value : LAST_KEY];
+}
+
+function conditionBytes({ key, expected }: pb.Condition): number {
+    return key.length + (expected?.value instanceof Buffer ? expected.value.length : 0);
+}
+
+function operationBytes({ operation }: pb.WriteOperation): number {
+    return (operation?.value.key.length ?? 0) + (operation?.$case === "put" ? operation.value.value.length : 0);
+}
+
+/** A message over the limit would end the stream, and with it everyone's calls. */
+function checkSize({ conditions, operations }: Writes): number {
+    for (const [field, { length }] of Object.entries({ conditions, operations })) {
+        if (length > BATCH_OPERATIONS_MAX) {
+            throw invalid(field, `there are ${length}, at most ${BATCH_OPERATIONS_MAX} are allowed`);
+        }
+    }
+    const written = operations.reduce((bytes, operation) => bytes + operationBytes(operation), 0);
+    if (written > BATCH_BYTES_MAX) {
+        throw invalid("operations", `hold ${written} bytes, at most ${BATCH_BYTES_MAX} are allowed`);
+    }
+    const expected = conditions.reduce((bytes, condition) => bytes + conditionBytes(condition), 0);
+    const bytes = written + expected + (conditions.length + operations.length) * ITEM_OVERHEAD_BYTES;
+    if (bytes + HEADER_BYTES > MESSAGE_BYTES_MAX) {
+        throw invalid("conditions", `hold ${expected} bytes, and the whole request at most ${MESSAGE_BYTES_MAX}`);
+    }
+    return bytes;
+}

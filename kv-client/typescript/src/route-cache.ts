@@ -1,0 +1,144 @@
+// The routes of one keyspace, fetched when they are needed. The first answer also tells which cluster the client is of.
+//
+// Invariant: at most one fetch at a time; everyone who needs routes meanwhile waits for that one.
+//
+// Not here: what routes are (routes), when they are fetched anew (retry, execute).
+
+import { LIST_ROUTES } from "./connection/channel.js";
+import type { Core } from "./core.js";
+import { CLOSED, Failure, isTold, Told } from "./failure.js";
+import type * as pb from "./generated/kv/v1/kv.js";
+import { Routes } from "./routes.js";
+import { Troubles } from "./trouble.js";
+import { Deadline, race } from "./waiting.js";
+
+/** Most time that one node gets before the next is asked. */
+const NODE_MS = 1000;
+
+/** Most time for one fetch over all nodes; callers with a later deadline begin another. */
+const FETCH_MS = 3000;
+
+/** Once one endpoint has answered, the others get so long to say that they are of the same cluster. */
+const GRACE_MS = 200;
+
+type Listed = pb.ListRoutesResponse | Failure;
+
+export class RouteCache {
+    known: Routes | undefined;
+    readonly #core: Core;
+    readonly #keyspace: string;
+    #fetching: Promise<Routes | Failure> | undefined;
+
+    constructor(core: Core, keyspace: string) {
+        this.#core = core;
+        this.#keyspace = keyspace;
+    }
+
+    /** Fetches anew, or joins a fetch under way. */
+    async refresh(until: number, signal: AbortSignal | undefined): Promise<Routes | Failure> {
+        this.#fetching ??= this.#fetch().finally(() => {
+            this.#fetching = undefined;
+        });
+        return (await race(this.#fetching, until, [signal])) ?? this.#nobody();
+    }
+
+    async #fetch(): Promise<Routes | Failure> {
+        const core = this.#core;
+        const deadline = new Deadline(FETCH_MS);
+        const isMeeting = core.clusterId === "" && core.settings.endpoints.length > 1;
+        const listed = await (isMeeting ? this.#askAll(deadline) : this.#askInTurn(deadline));
+        if (core.pool.closed.aborted) {
+            return CLOSED;
+        }
+        if (listed instanceof Failure) {
+            return listed;
+        }
+        core.clusterId ||= listed.clusterId;
+        const routes = Routes.from(listed, this.known);
+        this.known = routes ?? this.known;
+        return routes ?? new Told("", `the routes of keyspace "${this.#keyspace}" are damaged`);
+    }
+
+    async #askInTurn(deadline: Deadline): Promise<Listed> {
+        const core = this.#core;
+        const addresses = core.addresses(this.known);
+        const troubles = new Troubles();
+        let strangers = 0;
+        for (const address of addresses) {
+            const listed = await this.#ask(address, deadline.within(NODE_MS));
+            if (!(listed instanceof Failure)) {
+                core.answered(address);
+                return listed;
+            }
+            troubles.note(address, core.pool.get(address).withoutStrangers(listed));
+            if (isTold(listed, "CLUSTER_MISMATCH") && ++strangers === addresses.length) {
+                // It is this client that was told the wrong cluster.
+                return listed;
+            }
+            if (deadline.remainingMs === 0) {
+                break;
+            }
+        }
+        return troubles.tell();
+    }
+
+    /** Endpoints of two clusters are refused: else the quicker one would decide where writes go. */
+    async #askAll(deadline: Deadline): Promise<Listed> {
+        const core = this.#core;
+        const troubles = new Troubles();
+        const found: { address: string; listed: pb.ListRoutesResponse }[] = [];
+        const anyFound = new AbortController();
+        const all = Promise.all(
+            core.settings.endpoints.map(async (address) => {
+                const listed = await this.#ask(address, deadline.at);
+                if (listed instanceof Failure) {
+                    troubles.note(address, listed);
+                } else {
+                    found.push({ address, listed });
+                    anyFound.abort();
+                }
+            }),
+        );
+        await race(all, Number.POSITIVE_INFINITY, [anyFound.signal]);
+        await race(all, deadline.within(GRACE_MS), [core.pool.closed]);
+        const [first] = found;
+        if (!first) {
+            return troubles.tell();
+        }
+        const other = found.find(({ listed }) => listed.clusterId !== first.listed.clusterId);
+        if (other) {
+            const both = [first, other].map(({ address, listed }) => `${address} is of cluster ${listed.clusterId}`);
+            const told = new Told(
+                "INVALID_REQUEST",
+                `${both.join(" and ")}: leave one out, or set the option clusterId`,
+            );
+            told.violations = [{ field: "endpoints", description: told.message }];
+            return told;
+        }
+        core.answered(first.address);
+        return first.listed;
+    }
+
+    async #ask(address: string, until: number): Promise<Listed> {
+        const core = this.#core;
+        const link = await core.pool.get(address).link(until);
+        if (link instanceof Failure) {
+            return link;
+        }
+        const header = core.header(this.#keyspace, until);
+        const listed = await link.authorized((bearer) => link.channel.ask(LIST_ROUTES, { header }, bearer, until));
+        if (listed instanceof Failure || [listed.clusterId, ""].includes(core.clusterId)) {
+            return listed;
+        }
+        return new Told("CLUSTER_MISMATCH", `this is cluster ${listed.clusterId}, the client is of ${core.clusterId}`);
+    }
+
+    /** No endpoint said anything before the time was up. */
+    #nobody(): Failure {
+        const troubles = new Troubles();
+        for (const address of this.#core.settings.endpoints) {
+            troubles.note(address, this.#core.pool.get(address).silence());
+        }
+        return troubles.tell();
+    }
+}

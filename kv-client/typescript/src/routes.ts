@@ -1,0 +1,130 @@
+// What a client knows of a keyspace's shards: ranges, epochs, leaders, addresses.
+//
+// Invariants: routes are in range order and do not overlap; none is replaced by one of a lower epoch.
+//
+// Not here: how routes are fetched (route-cache), which node of a route is asked (choice).
+
+import type * as pb from "./generated/kv/v1/kv.js";
+import {
+    type Binary,
+    byStart,
+    contains,
+    encode,
+    isEmpty,
+    type KeyRange,
+    type Layout,
+    overlap,
+    rangeOf,
+    toBinary,
+} from "./keys.js";
+import { Lane } from "./session.js";
+
+/** Where one shard is served. */
+export interface Route extends KeyRange {
+    readonly shard: bigint;
+    readonly epoch: bigint;
+    readonly replicas: readonly pb.RouteReplica[];
+    readonly lane: Lane;
+    /** 0 if it is not known. */
+    leader: bigint;
+}
+
+export class Routes implements Layout {
+    readonly keyspaceId: number;
+    readonly isHashed: boolean;
+    #shards: readonly Route[];
+
+    private constructor(answer: pb.ListRoutesResponse, shards: readonly Route[]) {
+        this.keyspaceId = answer.keyspaceId;
+        this.isHashed = answer.hashed;
+        this.#shards = shards;
+    }
+
+    /** Undefined if the answer is damaged. Lanes of known shards go on, and so do routes that are newer than the answer. */
+    static from(answer: pb.ListRoutesResponse, previous: Routes | undefined): Routes | undefined {
+        const known = new Map(previous?.shards.map((route) => [route.shard, route]));
+        const told = answer.shards.map((route) => toRoute(route, known.get(route.shardId))).sort(byStart);
+        const isDamaged = (route: Route, index: number): boolean => {
+            const next = told[index + 1];
+            return isEmpty(route) || (next !== undefined && overlap(route, next));
+        };
+        if (told.some(isDamaged)) {
+            return undefined;
+        }
+        const kept = told.flatMap(({ shard, epoch }) => {
+            const route = known.get(shard);
+            return route && route.epoch > epoch ? [route] : [];
+        });
+        if (kept.length === 0) {
+            return new Routes(answer, told);
+        }
+        // The node's catalog is the older one. Where its routes leave holes beside the newer ones, what was known stays.
+        for (const route of [...told, ...known.values()]) {
+            if (!kept.some((other) => other.shard === route.shard || overlap(other, route))) {
+                kept.push(route);
+            }
+        }
+        return new Routes(answer, kept.sort(byStart));
+    }
+
+    get shards(): readonly Route[] {
+        return this.#shards;
+    }
+
+    /** The shard of a user's key; undefined in a hole. */
+    of(key: Buffer): Route | undefined {
+        return this.at(encode(this, toBinary(key)));
+    }
+
+    at(encoded: Binary): Route | undefined {
+        let low = 0;
+        let high = this.#shards.length;
+        while (low < high) {
+            const middle = (low + high) >>> 1;
+            const route = this.#shards[middle];
+            if (!route || contains(route, encoded)) {
+                return route;
+            }
+            if (encoded < route.start) {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+        return undefined;
+    }
+
+    /** Takes over what a node said. Routes that overlap a newer one go; the next lookup in such a hole fetches all. */
+    merge(hint: pb.RouteHint): void {
+        for (const told of [hint.shard, ...hint.current]) {
+            if (told?.keyspaceId === this.keyspaceId) {
+                this.#mergeOne(told);
+            }
+        }
+    }
+
+    #mergeOne(told: pb.ShardRoute): void {
+        const known = this.#shards.find(({ shard }) => shard === told.shardId);
+        if (known && known.epoch >= told.epoch) {
+            if (known.epoch === told.epoch) {
+                known.leader = told.leaderNodeId;
+            }
+            return;
+        }
+        const route = toRoute(told, known);
+        if (!isEmpty(route)) {
+            this.#shards = [...this.#shards.filter((other) => other !== known && !overlap(other, route)), route].sort(
+                byStart,
+            );
+        }
+    }
+
+    addresses(): string[] {
+        return this.#shards.flatMap(({ replicas }) => replicas.map(({ address }) => address));
+    }
+}
+
+function toRoute(told: pb.ShardRoute, known: Route | undefined): Route {
+    const { shardId: shard, epoch, replicas, leaderNodeId: leader } = told;
+    return { ...rangeOf(told), shard, epoch, replicas, leader, lane: known?.lane ?? new Lane() };
+}

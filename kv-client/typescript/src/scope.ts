@@ -1,0 +1,29 @@
+// What all requests on one keyspace share: the client's core, the keyspace's name and its routes.
+
+import { checkSignal, checkTimeout } from "./arguments.js";
+import type { Core } from "./core.js";
+import type { CallOptions } from "./data.js";
+import { RouteCache } from "./route-cache.js";
+import { Deadline } from "./waiting.js";
+
+export const DEFAULT_KEYSPACE = "default";
+
+export class Scope {
+    readonly core: Core;
+    readonly name: string;
+    /** The default keyspace needs no name, which keeps the common requests short. */
+    readonly wireName: string;
+    readonly routes: RouteCache;
+
+    constructor(core: Core, name: string) {
+        this.core = core;
+        this.name = name;
+        this.wireName = name === DEFAULT_KEYSPACE ? "" : name;
+        this.routes = new RouteCache(core, name);
+    }
+
+    /** Of a call that begins now. */
+    deadline({ timeoutMs, signal }: CallOptions = {}): Deadline {
+        return new Deadline(checkTimeout("timeoutMs", timeoutMs ?? this.core.settings.timeoutMs), checkSignal(signal));
+    }
+}
