@@ -40,7 +40,7 @@ func (l *Link) keepAlive() {
 		case <-l.ctx.Done():
 			return
 		}
-		if l.socket.reads.Load() != reads || !l.suspect.Swap(false) && l.Pending() == 0 && l.others.Load() == 0 {
+		if l.socket.reads.Load() != reads || !l.suspect.Swap(false) && l.pending() == 0 && l.others.Load() == 0 {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(l.ctx, l.options.PingTimeout)

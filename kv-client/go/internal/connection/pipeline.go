@@ -139,8 +139,8 @@ func (l *Link) leave(id uint64, c *call) bool {
 	return c.queued == nil
 }
 
-// Pending counts the calls without an answer.
-func (l *Link) Pending() int {
+// pending counts the calls without an answer.
+func (l *Link) pending() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return len(l.waiting)

@@ -1,0 +1,73 @@
+// What is sent of the calls that wait, with the test in the sender's place.
+
+package connection
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"example.com/kv/internal/fault"
+	"example.com/kv/internal/pb"
+	"google.golang.org/protobuf/proto"
+)
+
+func newLink() *Link {
+	l := &Link{options: new(Options), cancel: func() {}}
+	l.waiting = map[uint64]*call{}
+	return l
+}
+
+// put returns once the call waits in the queue.
+func put(ctx context.Context, l *Link, bytes int) <-chan *fault.Fault {
+	ended := make(chan *fault.Fault, 1)
+	go func() {
+		request := &pb.PutRequest{Header: new(pb.RequestHeader), Value: make([]byte, bytes)}
+		_, f := l.Call(ctx, &pb.PipelineCall{Request: &pb.PipelineCall_Put{Put: request}}, request.Header, time.Now().Add(time.Minute))
+		ended <- f
+	}()
+	synctest.Wait()
+	return ended
+}
+
+func TestCallsThatWaitTogetherShareAMessageUpToItsSize(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink()
+		for _, bytes := range []int{1, 1, 1, gatheredBytesMax, 1} {
+			put(t.Context(), l, bytes)
+		}
+		for _, want := range []int{3, 1, 1, 0} {
+			var message pb.PipelineRequest
+			if err := proto.Unmarshal(l.gather(), &message); err != nil || len(message.GetCalls()) != want {
+				t.Fatalf("a message has %d calls, not %d (%v)", len(message.GetCalls()), want, err)
+			}
+		}
+	})
+}
+
+func TestACallThatIsGivenUpInTheQueueIsNeverSentAndLeavesNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink()
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := put(ctx, l, 1)
+		cancel()
+		if f := <-ended; f.MayBeApplied || l.gather() != nil || l.pending() != 0 {
+			t.Fatalf("%+v, with %d pending", *f, l.pending())
+		}
+	})
+}
+
+func TestOnlyWhatWasSentMayBeAppliedWhenTheLinkEnds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink()
+		sent := put(t.Context(), l, 1)
+		l.gather()
+		queued := put(t.Context(), l, 1)
+		l.end(true, "it broke")
+		after := put(t.Context(), l, 1)
+		if !(<-sent).MayBeApplied || (<-queued).MayBeApplied || (<-after).MayBeApplied || l.pending() != 0 {
+			t.Fatal("an outcome is wrong, or a call is left")
+		}
+	})
+}

@@ -1,0 +1,84 @@
+// Readme makes a project of the blocks of a README: readme README ENDPOINT FOLDER.
+//
+// The folder gets the shell's blocks as install-1.sh, install-2.sh and so on, the whole program as main.go, and the other
+// blocks of Go as the program in blocks, which runs all but those that connect over TLS.
+package main
+
+import (
+	"fmt"
+	"go/format"
+	"log"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+)
+
+const frame = `package main
+
+import ("context"; "errors"; "fmt"; "log"; "os"; "time"; "example.com/kv")
+
+func check(err error) {
+	if err != nil {
+		log.Panic(err)
+	}
+}
+
+func main() {
+	ctx := context.Background()
+	client, err := kv.Connect(ctx, []string{"127.0.0.1:7001"})
+	check(err)
+	defer client.Close()
+	%s
+}
+`
+
+var blocks = regexp.MustCompile("(?ms)^```(\\w+)\n(.*?)^```")
+
+func main() {
+	log.SetFlags(0)
+	if len(os.Args) != 4 {
+		log.Fatal("usage: readme README ENDPOINT FOLDER")
+	}
+	if err := extract(os.Args[1], os.Args[2], os.Args[3]); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func extract(readme, endpoint, folder string) error {
+	text, err := os.ReadFile(readme)
+	if err != nil {
+		return err
+	}
+	files, installs := map[string]string{}, 0
+	var calls strings.Builder
+	for _, block := range blocks.FindAllStringSubmatch(string(text), -1) {
+		language, code := block[1], block[2]
+		if language == "sh" {
+			installs++
+			files[fmt.Sprintf("install-%d.sh", installs)] = code
+			continue
+		}
+		if formatted, err := format.Source([]byte(code)); err != nil || string(formatted) != code {
+			return fmt.Errorf("this block is not as gofmt has it (%v):\n%s", err, code)
+		}
+		switch {
+		case strings.HasPrefix(code, "package "):
+			files["main.go"] = code
+		case strings.Contains(code, "kv.WithCA("):
+			fmt.Fprintf(&calls, "_ = func() {\n%s}\n", code)
+		default:
+			fmt.Fprintf(&calls, "func() {\n%s}()\n", code)
+		}
+	}
+	files["blocks/main.go"] = fmt.Sprintf(frame, calls.String())
+	if err := os.MkdirAll(filepath.Join(folder, "blocks"), 0o755); err != nil {
+		return err
+	}
+	for name, code := range files {
+		if err := os.WriteFile(filepath.Join(folder, name), []byte(strings.ReplaceAll(code, "127.0.0.1:7001", endpoint)), 0o644); err != nil {
+			return err
+		}
+	}
+	return nil
+}
