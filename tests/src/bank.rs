@@ -13,6 +13,7 @@ use kv_checkers::history::{self, Outcome, Versioned};
 use kv_client::{Client, Entry, Error, Transaction};
 use rand::RngExt as _;
 
+use crate::language::{Language, Read, Seen};
 use crate::recorder::Recorder;
 
 const EACH: i64 = 100;
@@ -37,11 +38,7 @@ pub struct Bank {
     numbers: Arc<AtomicU64>,
 }
 
-type Read = (String, Option<Versioned>);
-
-/// What one run read and wrote. Values are an amount and a number that makes them unique.
-type Seen = (Vec<Read>, Vec<(String, String)>);
-
+/// Values are an amount and a number that makes them unique.
 fn amount(value: &[u8]) -> i64 {
     std::str::from_utf8(value).ok().and_then(|value| value.split(' ').next()?.parse().ok()).unwrap_or(0)
 }
@@ -131,6 +128,30 @@ impl Bank {
             let (reads, writes) = last.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let complete = Some(recorder.now());
             let done = history::Transaction { process, invoke, complete, reads, writes, outcome };
+            recorder.with(|history| history.transactions.push(done));
+            tokio::time::sleep(pace).await;
+        }
+    }
+
+    /// The same through the client of another language.
+    pub async fn work_in(
+        self,
+        language: Arc<Language>,
+        recorder: Arc<Recorder>,
+        pace: Duration,
+        stop: Arc<AtomicBool>,
+    ) {
+        let process = recorder.process();
+        while !stop.load(Ordering::Relaxed) {
+            let (invoke, payment) = (recorder.now(), self.choose());
+            let keys = payment.map_or_else(|| self.keys(), |(from, to)| vec![self.account(from), self.account(to)]);
+            let pay = |reads: &[Read]| {
+                let moved = reads.iter().zip([-1, 1]).filter(|_| payment.is_some());
+                let held = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| amount(found.value.as_bytes()));
+                moved.map(|((key, found), change)| (key.clone(), self.value(held(found) + change))).collect()
+            };
+            let ((reads, writes), outcome) = language.transaction(&keys, pay).await;
+            let done = history::Transaction { process, invoke, complete: Some(recorder.now()), reads, writes, outcome };
             recorder.with(|history| history.transactions.push(done));
             tokio::time::sleep(pace).await;
         }

@@ -1,4 +1,4 @@
-//! Carries out calls of a history: through kv-client, or as plain unary gRPC as another language's SDK would.
+//! Carries out calls of a history: through kv-client, through the client of another language, or as plain unary gRPC.
 //!
 //! Invariants: an outcome is NotApplied only if every attempt was; a unary write keeps its session and sequence over
 //! its attempts.
@@ -23,6 +23,8 @@ use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::language::{Language, increment};
+
 /// One attempt of a unary call.
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// All attempts of a unary call.
@@ -41,6 +43,8 @@ pub enum Caller {
     Client(Keyspace),
     /// The generated client, one call at a time.
     Unary(Unary),
+    /// The client of another language, and the keyspace.
+    Language(Arc<Language>, String),
 }
 
 /// Unary calls to one node, until it fails or has had its share, and then to the next.
@@ -91,6 +95,7 @@ impl Caller {
         match self {
             Self::Client(keyspace) => by_client(keyspace, call).await.unwrap_or_else(|error| failed(&error)),
             Self::Unary(unary) => unary.call(call).await,
+            Self::Language(language, keyspace) => language.call(keyspace, call).await,
         }
     }
 }
@@ -122,11 +127,6 @@ fn consistency(mode: Mode) -> Consistency {
         Mode::Stale { max_ms } => Consistency::Stale { max: Duration::from_millis(max_ms) },
         Mode::Snapshot { at } => Consistency::Snapshot { at: Timestamp(at) },
     }
-}
-
-/// What a counter is expected to hold, and what it is set to.
-fn increment(from: u64) -> (Option<String>, String) {
-    ((from > 0).then(|| from.to_string()), (from + 1).to_string())
 }
 
 async fn by_client(keyspace: &Keyspace, call: &Call) -> kv_client::Result<Outcome> {

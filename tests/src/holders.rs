@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::caller::failed;
+use crate::language::Language;
 use crate::recorder::Recorder;
 
 /// What the second one guards lies in several shards.
@@ -73,6 +74,23 @@ impl Holders {
         Self { stop, tasks }
     }
 
+    /// One more for each lock, who goes through the client of another language.
+    pub fn add(&mut self, language: &Arc<Language>, recorder: &Arc<Recorder>) {
+        for lock in 0..LOCKS {
+            let (language, recorder, stop) = (Arc::clone(language), Arc::clone(recorder), Arc::clone(&self.stop));
+            self.tasks.spawn(async move {
+                let process = recorder.process();
+                while !stop.load(Ordering::Relaxed) {
+                    if let Some(turn) = turn_in(&language, lock, process, &recorder).await {
+                        recorder.with(|history| history.turns.push(turn));
+                    }
+                    sleep(BETWEEN_TURNS).await;
+                }
+                Ok(())
+            });
+        }
+    }
+
     /// Ends their turns.
     pub async fn stop(mut self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
@@ -97,6 +115,23 @@ fn stand_still(endpoints: Vec<String>, lock: usize, recorder: &Arc<Recorder>, st
         Holder { stands_still: true, ..Holder::new(client, lock, recorder) }.run(stop).await;
         Ok(())
     })
+}
+
+/// None if it did not get the lock.
+async fn turn_in(language: &Language, lock: usize, process: u64, recorder: &Recorder) -> Option<Turn> {
+    let (name, invoke) = (format!("lock {lock}"), recorder.now());
+    let (guard, token) = language.lock(&name, LEASE, PATIENCE).await?;
+    let (held, writes) = (recorder.now(), entries(lock, &token.to_string()));
+    let outcome = language.write_guarded(&guard, &writes).await;
+    recorder.enter(process, None, held, Call::WriteMany { entries: writes.clone() }, outcome);
+    language.release(&guard).await;
+    Some(Turn { process, lock: name, invoke, held, token, writes })
+}
+
+fn entries(lock: usize, value: &str) -> Vec<(String, String)> {
+    let elsewhere = (lock > 0).then(|| format!("d/lock {lock}/elsewhere"));
+    let keys = (0..KEYS).map(|key| format!("{}{key}", guarded(lock)));
+    keys.chain(elsewhere).map(|key| (key, value.to_owned())).collect()
 }
 
 struct Holder {
@@ -133,7 +168,7 @@ impl Holder {
         }
         let mut writes = Vec::new();
         for number in 0..WRITES {
-            let entries = self.entries(&format!("{token}/{number}"));
+            let entries = entries(self.lock, &format!("{token}/{number}"));
             writes.extend(entries.iter().cloned());
             if let Outcome::NotApplied { .. } = self.write(&lock, entries).await {
                 break;
@@ -143,12 +178,6 @@ impl Holder {
         // If nobody can be told, it expires.
         let _ = lock.release().await;
         Some(Turn { process: self.process, lock: name, invoke, held, token, writes })
-    }
-
-    fn entries(&self, value: &str) -> Vec<(String, String)> {
-        let elsewhere = (self.lock > 0).then(|| format!("d/lock {}/elsewhere", self.lock));
-        let keys = (0..KEYS).map(|key| format!("{}{key}", guarded(self.lock)));
-        keys.chain(elsewhere).map(|key| (key, value.to_owned())).collect()
     }
 
     async fn write(&self, lock: &Lock, entries: Vec<(String, String)>) -> Outcome {

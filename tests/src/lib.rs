@@ -20,6 +20,7 @@ pub mod cluster;
 pub mod settings;
 pub mod network;
 pub mod caller;
+pub mod language;
 pub mod recorder;
 
 pub mod admin;

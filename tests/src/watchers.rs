@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::plain::Plain;
+use crate::language::Language;
 use crate::recorder::Recorder;
 
 /// From the end of the load until all watchers have been told of everything.
@@ -42,7 +43,7 @@ pub struct Post {
 }
 
 /// How somebody watches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Habit {
     /// By one watch, for as long as that goes on.
     Stays,
@@ -50,6 +51,8 @@ pub enum Habit {
     Moves(Duration),
     /// Without kv-client, and sleeps most of the time.
     Sleeps,
+    /// By one watch of another language's client.
+    In(Arc<Language>),
 }
 
 /// Watchers at work.
@@ -94,7 +97,8 @@ impl Watchers {
             let mut endpoints = endpoints.to_vec();
             let first = number % endpoints.len().max(1);
             endpoints.rotate_left(first);
-            match post.habit {
+            match &post.habit {
+                Habit::In(language) => tasks.spawn(watch_in(Arc::clone(language), post, notes)),
                 Habit::Sleeps => tasks.spawn(Plain::new(post, notes, Arc::clone(&ending)).run(endpoints)),
                 Habit::Stays | Habit::Moves(_) => tasks.spawn(Watcher { post, notes, position: None }.run(endpoints)),
             };
@@ -119,6 +123,25 @@ impl Watchers {
             ensure!(!ended.is_err_and(|error| error.is_panic()), "a watcher panicked");
         }
         Ok(())
+    }
+}
+
+/// Begins anew only where nobody knows what came after its position: all else is the client's own business.
+async fn watch_in(language: Arc<Language>, post: Post, notes: Notes) {
+    loop {
+        let Ok(watch) = language.watch(post.keyspace, &post.of).await else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        notes.began();
+        loop {
+            let news = language.next(&watch).await;
+            let has_ended = !matches!(news, News::Commit { .. });
+            notes.enter(news);
+            if has_ended {
+                break;
+            }
+        }
     }
 }
 
@@ -169,7 +192,7 @@ impl Watcher {
         };
         let leaves = match self.post.habit {
             Habit::Moves(after) => Some(Instant::now() + after),
-            Habit::Stays | Habit::Sleeps => None,
+            Habit::Stays | Habit::Sleeps | Habit::In(_) => None,
         };
         loop {
             let next = match leaves {

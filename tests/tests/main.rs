@@ -28,6 +28,7 @@ mod growth;
 mod guarantees;
 mod identity;
 mod idle;
+mod languages;
 mod leases;
 mod local_cluster;
 mod locks;

@@ -28,7 +28,13 @@ async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     let client = cluster.client().await?;
     let liar = Liar::start(&cluster.node(1).address(), lie, EVERY).await?;
     let recorder = Arc::new(Recorder::new(0));
-    let load = Workload { crews: 3, pace: Duration::from_millis(1), seed: rand::random(), client: false };
+    let load = Workload {
+        crews: 3,
+        pace: Duration::from_millis(1),
+        seed: rand::random(),
+        client: false,
+        languages: Vec::new(),
+    };
     let began = Instant::now();
     let load = load.start(&client, vec![liar.address().to_owned()], recorder).await?;
     wait::until("the liar to lie often enough", HANGS, || async {

@@ -25,6 +25,7 @@ use super::schedule::{Kind, Schedule};
 use crate::cacher::Cacher;
 use crate::cluster::Cluster;
 use crate::holders::{self, Holders};
+use crate::language::Language;
 use crate::leaseholders::Leaseholders;
 use crate::recorder::Recorder;
 use crate::replicas;
@@ -88,11 +89,11 @@ pub fn settings(nodes: usize) -> Settings {
 }
 
 /// Who watches: keys of some crews of the load, the accounts of its bank, and what locks guard.
-fn posts() -> Vec<Post> {
+fn posts(languages: &[Arc<Language>]) -> Vec<Post> {
     let prefix = |keyspace, prefix: &str, habit| Post { keyspace, of: Watched::Prefix(prefix.to_owned()), habit };
     let moves = |seconds| Habit::Moves(Duration::from_secs(seconds));
     let one = Watched::Key(format!("{}0", holders::guarded(0)));
-    vec![
+    let mut posts = vec![
         prefix("default", "d/0/", Habit::Stays),
         prefix("default", "d/", Habit::Sleeps),
         prefix("default", "d/2/", moves(5)),
@@ -102,7 +103,11 @@ fn posts() -> Vec<Post> {
         Post { keyspace: "default", of: one, habit: moves(4) },
         prefix(ORDERED, "a/0/", Habit::Stays),
         prefix(ORDERED, "z/1/", moves(7)),
-    ]
+    ];
+    for habit in languages.iter().cloned().map(Habit::In) {
+        posts.extend([prefix("default", "d/1/", habit.clone()), prefix(ORDERED, "z/0/", habit)]);
+    }
+    posts
 }
 
 /// Lets the schedule loose on the cluster under this load.
@@ -110,10 +115,12 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
     workload::prepare(cluster.admin().await?).await?;
     let recorder = Arc::new(Recorder::new(schedule.seed));
     let client = cluster.client().await?;
-    let watchers = Watchers::start(posts(), &cluster.endpoints(), &recorder);
+    let languages = load.languages.clone();
+    let watchers = Watchers::start(posts(&languages), &cluster.endpoints(), &recorder);
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
     let cacher = Cacher::start(&client, holders::GUARDED, &recorder);
-    let holders = Holders::start(&client, &cluster.endpoints(), &recorder);
+    let mut holders = Holders::start(&client, &cluster.endpoints(), &recorder);
+    languages.iter().for_each(|language| holders.add(language, &recorder));
     let leaseholders = Leaseholders::start(&client, &recorder);
     let large = Reader::start(&client, cluster.endpoints()).await?;
     let mut faults = Faults::new(schedule.seed, recorder.clone());

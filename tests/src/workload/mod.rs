@@ -32,6 +32,7 @@ use self::process::{Process, ROLES};
 use crate::admin::Admin;
 use crate::bank::{Bank, Place};
 use crate::caller::{Caller, Nodes};
+use crate::language::Language;
 use crate::load::{read_all, scan_all};
 use crate::recorder::Recorder;
 
@@ -59,6 +60,8 @@ pub struct Workload {
     pub seed: u64,
     /// Whether some processes go through kv-client; without it all are unary.
     pub client: bool,
+    /// If there are any, they make the calls in the place of all others, and have tellers of their own.
+    pub languages: Vec<Arc<Language>>,
 }
 
 impl Workload {
@@ -66,7 +69,7 @@ impl Workload {
     /// gone.
     #[must_use]
     pub fn of_storm(seed: u64, length: Duration) -> Self {
-        let load = Self { crews: CREWS, pace: Duration::from_millis(80), seed, client: true };
+        let load = Self { crews: CREWS, pace: Duration::from_millis(80), seed, client: true, languages: Vec::new() };
         let processes = u32::try_from(load.crews * CREW).unwrap_or(u32::MAX);
         let least = (length * processes).div_f64(OPERATIONS_MAX as f64);
         Self { pace: load.pace.max(least), ..load }
@@ -104,14 +107,17 @@ impl Workload {
         let routes = routes(client).await?;
         let crews: Vec<Arc<Crew>> = (0..self.crews).map(|number| Arc::new(Crew::new(number))).collect();
         let mut processes = JoinSet::new();
+        let mut languages = self.languages.iter().cycle();
         for crew in &crews {
             // As many clients of one machine share their connections.
             let nodes = Arc::new(Nodes::new(endpoints.clone()));
             for number in 0..CREW {
-                let caller = |keyspace: &str| match number / ROLES.len() {
-                    0 if self.client => Caller::client(client.keyspace(keyspace)),
-                    1 => Caller::unary(nodes.clone(), keyspace, WrongNode::Redirect),
-                    _ => Caller::unary(nodes.clone(), keyspace, WrongNode::Forward),
+                let language = languages.next();
+                let caller = |keyspace: &str| match (language, number / ROLES.len()) {
+                    (Some(language), _) => Caller::Language(Arc::clone(language), keyspace.to_owned()),
+                    (None, 0) if self.client => Caller::client(client.keyspace(keyspace)),
+                    (None, 1) => Caller::unary(nodes.clone(), keyspace, WrongNode::Redirect),
+                    (None, _) => Caller::unary(nodes.clone(), keyspace, WrongNode::Forward),
                 };
                 let process = recorder.process();
                 let process = Process {
@@ -130,8 +136,11 @@ impl Workload {
         }
         let bank = if self.client {
             let bank = Bank::open(client, &recorder, Place::Everywhere, ACCOUNTS).await?;
-            for _ in 0..TELLERS {
+            for _ in self.languages.len()..TELLERS {
                 processes.spawn(bank.clone().work(client.clone(), recorder.clone(), self.pace, stop.clone()));
+            }
+            for language in &self.languages {
+                processes.spawn(bank.clone().work_in(language.clone(), recorder.clone(), self.pace, stop.clone()));
             }
             Some(bank)
         } else {

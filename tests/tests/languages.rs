@@ -1,0 +1,54 @@
+//! The clients of other languages keep the promise together, while leaders die and links are cut.
+//!
+//! `scripts/test clients` builds their drivers and runs this; `KV_CLIENTS=go,java` chooses some.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use kv_tests::cluster::Cluster;
+use kv_tests::language::Language;
+use kv_tests::nemesis::schedule::Schedule;
+use kv_tests::nemesis::storm;
+use kv_tests::workload::Workload;
+
+/// Five, which has no factor in common with the number of roles in a crew: each language has every role.
+const ALL: &str = "python,python-blocking,typescript,go,java";
+
+/// Far below what each does on a slow machine.
+const LEAST: [(&str, u64); 9] = [
+    ("get", 200),
+    ("put", 200),
+    ("compare_and_set", 50),
+    ("batch", 50),
+    ("get_many", 20),
+    ("scan", 10),
+    ("committed", 10),
+    ("next", 200),
+    ("release", 2),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the drivers that scripts/clients builds"]
+async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() -> Result<()> {
+    let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
+    let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
+    let built =
+        Path::new(&std::env::var_os("CARGO_TARGET_DIR").context("CARGO_TARGET_DIR is not set")?).join("clients");
+    let mut languages = Vec::new();
+    for name in std::env::var("KV_CLIENTS").as_deref().unwrap_or(ALL).split(',').filter(|name| *name != "rust") {
+        let driver =
+            if name == "python-blocking" { "python/driver-blocking".to_owned() } else { format!("{name}/driver") };
+        let program = [built.join(driver).display().to_string()];
+        languages.push(Language::start(name, &program, &cluster.endpoints()).await.with_context(|| name.to_owned())?);
+    }
+    let load = Workload::of_storm(u64::from(rand::random::<u32>()), schedule.length);
+    let load = Workload { crews: 3, languages: languages.clone(), ..load };
+    let after = storm::run(&mut cluster, &schedule, load).await?;
+    println!("{}", after.storm);
+    languages.iter().for_each(|language| println!("{language}"));
+    after.storm.passed()?;
+    for language in &languages {
+        language.finish(&LEAST).await?;
+    }
+    cluster.finish_storm().await
+}
