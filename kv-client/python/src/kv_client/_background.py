@@ -1,0 +1,98 @@
+"""One thread for what no caller drives: renewals, watches, fetching routes, and requests that fan out.
+
+It has an event loop of its own, so leases are renewed also while the program's loop is busy. It starts when it is first
+needed.
+"""
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from concurrent import futures
+from math import inf
+from typing import Any, Generic, TypeVar
+
+from ._failure import CLOSED
+from ._waiting import Cell, Wait
+from .errors import Outcome
+
+T = TypeVar("T")
+
+ERRANDS_SECONDS = 1.0
+"""How long closing waits for errands. What they give back ends by itself otherwise."""
+
+
+class Job(Generic[T]):
+    """A coroutine that runs in the background."""
+
+    def __init__(self, future: "futures.Future[T]") -> None:
+        self.future = future
+        ended: Cell[bool] = Cell()
+        self.ended = ended
+        future.add_done_callback(lambda _: ended.set(True))
+
+    def cancel(self) -> None:
+        self.future.cancel()
+
+    async def result(self, wait: Wait, outcome: Outcome = Outcome.NOT_APPLIED) -> T:
+        """The outcome is what is told if the client was closed before it ended."""
+        await wait(inf, self.ended)
+        if self.future.cancelled():
+            raise CLOSED.error(outcome)
+        return self.future.result()
+
+
+class Background:
+    """See the module."""
+
+    def __init__(self) -> None:
+        # The collector may drop a watch, and so cancel a job, at any point of any thread.
+        self._lock = threading.RLock()
+        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+        self._is_stopped = False
+        self._jobs: dict[futures.Future[Any], bool] = {}
+
+    def spawn(self, work: Coroutine[Any, Any, T], *, is_errand: bool = False) -> Job[T]:
+        """An errand gives something back that others wait for: closing lets it finish."""
+        with self._lock:
+            if self._is_stopped:
+                work.close()
+                future: futures.Future[T] = futures.Future()
+                future.cancel()
+                return Job(future)
+            if self._running is None:
+                loop = asyncio.SelectorEventLoop()
+                thread = threading.Thread(target=_serve, args=(loop,), name="kv-background", daemon=True)
+                thread.start()
+                self._running = loop, thread
+            future = asyncio.run_coroutine_threadsafe(work, self._running[0])
+            self._jobs[future] = is_errand
+        future.add_done_callback(self._jobs.pop)
+        return Job(future)
+
+    def finish_errands(self) -> None:
+        futures.wait([job for job, is_errand in self._jobs.copy().items() if is_errand], ERRANDS_SECONDS)
+
+    def stop(self) -> None:
+        with self._lock:
+            if self._running and not self._is_stopped:
+                self._running[0].call_soon_threadsafe(self._running[0].stop)
+            self._is_stopped = True
+        if self._running:
+            self._running[1].join()
+
+    def disown(self) -> None:
+        """In the child of a fork, where the thread is gone and its tasks never end: that is nothing to report."""
+        self._lock, self._is_stopped = threading.RLock(), True
+        if self._running:
+            self._running[0].set_exception_handler(lambda _loop, _context: None)
+
+
+def _serve(loop: asyncio.AbstractEventLoop) -> None:
+    loop.run_forever()
+    while tasks := asyncio.all_tasks(loop):
+        for task in tasks:
+            task.cancel()
+        loop.run_until_complete(asyncio.wait(tasks))
+    # Tasks that have just ended tell their jobs in the next round.
+    loop.run_until_complete(asyncio.sleep(0))
+    loop.close()

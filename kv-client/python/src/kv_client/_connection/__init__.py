@@ -1,0 +1,1 @@
+"""One connection to each node, with one stream for all requests."""

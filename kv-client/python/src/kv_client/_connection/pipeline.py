@@ -1,0 +1,143 @@
+"""One pipelined stream to one node: many callers, one message for all that wait at the same moment.
+
+Whenever gRPC can take a message it pulls all calls that wait then: alone a call leaves at once, and under load they
+share one.
+
+Invariants:
+- a call is in `_unsent` or `_sent` until it is answered, failed or given up, so there are never more than callers;
+- a call that was given up before it was pulled is never sent;
+- once the stream is closed, every call in it has been failed and no other one enters.
+
+Not here: when to connect (pool).
+"""
+
+import itertools
+import queue
+import threading
+from time import monotonic
+from typing import NamedTuple, TypeAlias
+
+from .._failure import UNIMPLEMENTED, Failure, Silence, decode, silent
+from .._generated import messages as pb
+from .._waiting import Cell, Wait, Waker, wake
+from .wire import MESSAGE_BYTES_MAX
+
+CALLS_MAX = 4096
+"""Of one message."""
+GATHERED_BYTES_MAX = 1 << 20
+"""A message of several calls stays below this: more only delays the first of them."""
+
+Answer: TypeAlias = pb.PipelineReply | Failure
+
+
+class Closed(NamedTuple):
+    """Why a stream ended, and whether the node is to blame."""
+
+    why: str
+    failed: bool
+    at: float
+
+
+class Pipeline:
+    """The unanswered calls of one stream."""
+
+    def __init__(self) -> None:
+        self.closed: Closed | None = None
+        self._ids = itertools.count(1)
+        self._lock = threading.Lock()
+        self._unsent: dict[int, tuple[bytes, Cell[Answer], float]] = {}
+        self._sent: dict[int, Cell[Answer]] = {}
+        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._is_idle = False
+
+    def pending(self) -> int:
+        return len(self._unsent) + len(self._sent)
+
+    async def call(self, wait: Wait, message: pb.PipelineRequest, until: float) -> Answer:
+        """Sends the one call of the message.
+
+        Such messages, one after the other, are one message with all their calls.
+        """
+        number = message.calls[0].id = next(self._ids)
+        encoded = message.SerializeToString()
+        if len(encoded) > MESSAGE_BYTES_MAX:
+            why = f"invalid request: it has {len(encoded)} bytes, at most {MESSAGE_BYTES_MAX} are allowed"
+            return Failure(why, "INVALID_REQUEST")
+        answer: Cell[Answer] = Cell()
+        is_sent = False
+        try:
+            with self._lock:
+                if self.closed is not None:
+                    return silent(Silence.LOST, self.closed.why)
+                self._unsent[number] = encoded, answer, until
+                if self._is_idle:
+                    self._bell.put(None)
+                    self._is_idle = False
+            await wait(until, answer)
+        finally:
+            if answer.value is None:
+                with self._lock:
+                    self._unsent.pop(number, None)
+                    is_sent = self._sent.pop(number, None) is not None
+        # Answers are given under the lock, so one that came at the last moment is here by now.
+        return answer.value or silent(Silence.TIMED_OUT, "no answer in time", sent=is_sent)
+
+    def pull(self) -> bytes | None:
+        while True:
+            with self._lock:
+                if self.closed is not None:
+                    return None
+                if gathered := self._gather():
+                    return gathered
+                self._is_idle = not self._unsent
+                if not self._is_idle:
+                    continue
+            self._bell.get()
+
+    def _gather(self) -> bytes:
+        parts: list[bytes] = []
+        size, now = 0, monotonic()
+        for number, (encoded, answer, until) in list(itertools.islice(self._unsent.items(), CALLS_MAX)):
+            if parts and size + len(encoded) > GATHERED_BYTES_MAX:
+                break
+            del self._unsent[number]
+            if until > now:
+                self._sent[number] = answer
+                parts.append(encoded)
+                size += len(encoded)
+        return b"".join(parts)
+
+    def complete(self, encoded: bytes) -> None:
+        replies = [(reply.id, _answer(reply)) for reply in pb.PipelineResponse.FromString(encoded).replies]
+        wakers: list[Waker] = []
+        with self._lock:
+            for number, told in replies:
+                if (answer := self._sent.pop(number, None)) is not None:
+                    answer.value = told
+                    wakers += answer.wakers.copy()
+        wake(wakers)
+
+    def close(self, why: str, *, failed: bool) -> None:
+        with self._lock:
+            if self.closed is not None:
+                return
+            self.closed = Closed(why, failed, monotonic())
+            self._bell.put(None)
+            for _, answer, _ in self._unsent.values():
+                answer.set(silent(Silence.LOST, why))
+            for answer in self._sent.values():
+                answer.set(silent(Silence.LOST, why, sent=True))
+            self._unsent.clear()
+            self._sent.clear()
+
+    def stop(self) -> None:
+        self.close("the stream has ended", failed=True)
+
+
+def _answer(reply: pb.PipelineReply) -> Answer:
+    kind = reply.WhichOneof("response")
+    if kind == "failure":
+        return decode(reply.failure)
+    if kind is None:
+        return decode(pb.Failure(code=UNIMPLEMENTED, message="the node's reply holds nothing that this client knows"))
+    return reply

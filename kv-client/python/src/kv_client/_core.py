@@ -1,0 +1,120 @@
+"""What all keyspaces of one client share within one process: the pool, the cluster's id, the retry budget.
+
+Invariant: once the cluster's id is known, an answer of another cluster is an error.
+
+Not here: anything about one keyspace (scope), a new core after a fork (handle).
+"""
+
+import os
+import threading
+from time import monotonic
+from typing import NamedTuple
+
+from . import _arguments as arguments
+from ._background import Background
+from ._budget import Budget
+from ._connection.credentials import Credentials
+from ._connection.pool import Pool
+from ._failure import Failure
+from ._options import Options
+from ._routes import Routes
+from ._session import Lane
+from ._waiting import Cell
+from .data import Seconds
+from .errors import ClosedError, DeadlineExceededError, Outcome
+
+WAY_BACK = 0.05
+"""Most time that is kept for an answer on its way."""
+TIMEOUT_MS_MAX = 60_000
+
+
+class Deadline(NamedTuple):
+    """When a request ends, and how long that was from its beginning."""
+
+    at: float
+    timeout: float
+
+    def remaining(self) -> float:
+        return max(self.at - monotonic(), 0.0)
+
+    def at_most(self, seconds: float) -> "Deadline":
+        return min(self, Deadline(monotonic() + seconds, seconds))
+
+    def exceeded(self, why: str, outcome: Outcome = Outcome.NOT_APPLIED) -> DeadlineExceededError:
+        return DeadlineExceededError(f"no success within {self.timeout:g} s, {why}", outcome=outcome)
+
+
+def timeout_ms(until: float) -> int:
+    """A node is told a little less than there is, so that it says what it waited for before the client gives up."""
+    left = until - monotonic()
+    return min(max(int((left - min(left / 10, WAY_BACK)) * 1000), 1), TIMEOUT_MS_MAX)
+
+
+class Core:
+    """See the module."""
+
+    def __init__(self, options: Options, credentials: Credentials, cluster: str) -> None:
+        self.pid = os.getpid()
+        self.options = options
+        self.background = Background()
+        self.pool = Pool(options, credentials, self.background)
+        self.budget = Budget()
+        self.lane = Lane()
+        """Of writes over several shards."""
+        self.cluster = cluster
+        self.seen = 0
+        """The highest timestamp that a node told. What is written from then on gets a later one, in whatever shard."""
+        self.closed: Cell[bool] = Cell()
+        self._answered = 0
+        self._lock = threading.Lock()
+
+    def deadline(self, timeout: Seconds | None = None) -> Deadline:
+        """That of a call with this timeout, or with the client's."""
+        if timeout is None:
+            return Deadline(monotonic() + self.options.timeout, self.options.timeout)
+        seconds = arguments.seconds(timeout, "timeout", arguments.TIMEOUT_MAX)
+        return Deadline(monotonic() + seconds, seconds)
+
+    def attempt_until(self, deadline: Deadline) -> float:
+        return min(deadline.at, monotonic() + self.options.attempt_timeout)
+
+    def addresses(self, routes: Routes | None) -> list[str]:
+        """Whom to ask for what any node knows: live nodes first, beginning with the endpoint that answered last."""
+        endpoints, first = self.options.endpoints, self._answered
+        known = dict.fromkeys([*endpoints[first:], *endpoints[:first], *(routes.addresses if routes else ())])
+        return sorted(known, key=lambda address: not self.pool.get(address).is_available())
+
+    def answered(self, address: str) -> None:
+        if address in self.options.endpoints:
+            self._answered = self.options.endpoints.index(address)
+
+    def note_seen(self, timestamp: int) -> None:
+        if timestamp > self.seen:
+            with self._lock:
+                self.seen = max(self.seen, timestamp)
+
+    def check_cluster(self, theirs: str) -> Failure | None:
+        self.cluster = self.cluster or theirs
+        if theirs in ("", self.cluster):
+            return None
+        why = f"this is cluster {theirs}, the request is for cluster {self.cluster}"
+        return Failure(why, "CLUSTER_MISMATCH", metadata={"ours": theirs})
+
+    def is_inherited(self) -> bool:
+        return self.pid != os.getpid()
+
+    def closed_error(self, outcome: Outcome = Outcome.NOT_APPLIED) -> ClosedError:
+        why = (
+            "this was begun before a fork, and belongs to the parent" if self.is_inherited() else "the client is closed"
+        )
+        return ClosedError(why, outcome=outcome)
+
+    def close(self) -> None:
+        if self.is_inherited():
+            return
+        try:
+            self.background.finish_errands()
+        finally:
+            self.closed.set(True)
+            self.pool.close()
+            self.background.stop()

@@ -1,0 +1,219 @@
+"""One request, from its first attempt to its result: find the shard, choose a node, send, and do what retry decides.
+
+Invariants:
+- all attempts of a write carry the same client id and sequence, unless it has yielded;
+- the request ends by its deadline;
+- the outcome is UNKNOWN once that of any attempt was.
+
+Not here: what to do about a failed attempt (retry), which keys go together (requests).
+"""
+
+import random
+from collections.abc import Sequence
+from enum import Enum
+from time import monotonic
+
+from ._choice import Choice, choose
+from ._connection.pool import PATIENCE, Standing
+from ._core import Deadline, timeout_ms
+from ._failure import Failure, Troubles, not_ready
+from ._generated import messages as pb
+from ._retry import Step, decide
+from ._routes import Route, Routes
+from ._scope import Scope
+from ._session import Lane, Write
+from .errors import KvError, Outcome
+
+
+class Kind(Enum):
+    """What a request does."""
+
+    WRITE = "changes something, under a session"
+    READ = "reads what only the leader knows"
+    READ_ANYWHERE = "reads from any replica"
+
+
+class Request:
+    """Whoever makes one fills in a field of `call`, and awaits `execute` once."""
+
+    # Most requests succeed at once, and never set these.
+    route: Route | None = None
+    """That of the last attempt."""
+    failure: Failure | None = None
+    """Of the last attempt."""
+    position: bytes | None = None
+    """An encoded key, which it goes by in place of its keys."""
+    _choice: Choice | None = None
+    _write: Write | None = None
+    _troubles: Troubles | None = None
+    _outcome = Outcome.NOT_APPLIED
+    _avoid = ""
+
+    def __init__(self, scope: Scope, deadline: Deadline, keys: Sequence[bytes]) -> None:
+        """It goes to the shard of the first key. A read's other keys must lie there too."""
+        self._scope = scope
+        self._deadline = deadline
+        self._keys = keys
+        self._message = pb.PipelineRequest()
+        self.call = self._message.calls.add()
+        # Random, so that clients spread over the replicas.
+        self._turn = random.getrandbits(16)
+
+    async def execute(self, name: str, kind: Kind) -> pb.PipelineReply:
+        """`name` is that of the field of the call, and of the reply."""
+        header: pb.RequestHeader = getattr(self.call, name).header
+        if self._scope.wire_name:
+            header.keyspace = self._scope.wire_name
+        attempts = 0
+        try:
+            while True:
+                attempts += 1
+                answer = await self._attempt(header, kind)
+                if not isinstance(answer, Failure):
+                    self._succeeded(answer, name, kind)
+                    return answer
+                self._note(answer, header, kind)
+                await self._prepare_retry(answer, attempts)
+        finally:
+            if self._write is not None:
+                self._write.finish()
+
+    async def _attempt(self, header: pb.RequestHeader, kind: Kind) -> pb.PipelineReply | Failure:
+        scope, core = self._scope, self._scope.core
+        self._choice = None
+        if core.closed.value:
+            raise core.closed_error(self._outcome)
+        until = core.attempt_until(self._deadline)
+        route = self._locate(scope.routes.known) or await self._find(until)
+        if isinstance(route, Failure):
+            return route
+        self.route = route
+        choice = self._choice = choose(scope, route, kind is Kind.READ_ANYWHERE, self._avoid, self._turn)
+        if choice is None:
+            return not_ready(f"no replica of shard {route.shard} is known yet")
+        if kind is Kind.WRITE:
+            write = self._write = self._write or self._lane(route).begin()
+            session = header.session
+            session.client_id = write.numbers.client_id
+            session.sequence = write.sequence
+            session.lowest_unfinished = write.numbers.lowest
+            header.seen_timestamp = core.seen
+        link = await choice.node.link(scope.wait, until if choice.is_only else min(until, monotonic() + PATIENCE))
+        if isinstance(link, Failure):
+            return link
+        header.shard_id = route.shard
+        header.epoch = route.epoch
+        header.wrong_node = pb.WRONG_NODE_REDIRECT if choice.replica else pb.WRONG_NODE_FORWARD
+        header.timeout_ms = timeout_ms(until)
+        answer = await link.call(scope.wait, self._message, header, core.cluster, until)
+        return choice.node.without_strangers(answer) if isinstance(answer, Failure) else answer
+
+    def _locate(self, routes: Routes | None) -> Route | Failure | None:
+        """None in a hole."""
+        if routes is None:
+            return None
+        if self.position is not None:
+            return routes.at(self.position)
+        first = routes.of(self._keys[0])
+        if first is not None and len(self._keys) > 1 and self.call.HasField("batch_get"):
+            for other in map(routes.of, self._keys):
+                if other is not first:
+                    return other and Failure(f"keys of shards {first.shard} and {other.shard}", "CROSS_SHARD")
+        return first
+
+    async def _find(self, until: float) -> Route | Failure:
+        routes = await self._scope.routes.refresh(self._scope.wait, until)
+        if isinstance(routes, Failure):
+            return routes
+        return self._locate(routes) or not_ready(
+            f"keyspace {self._scope.routes.keyspace!r} has no shard for the key yet"
+        )
+
+    def _lane(self, route: Route) -> Lane:
+        """Writes over several shards share one, or each shard would get to know one for each other."""
+        routes = self._scope.routes.known
+        if routes is not None and len(self._keys) > 1:
+            for other in map(routes.of, self._keys):
+                if other is None or other.shard != route.shard:
+                    return self._scope.core.lane
+        return route.lane
+
+    def _succeeded(self, reply: pb.PipelineReply, name: str, kind: Kind) -> None:
+        if not reply.HasField(name):
+            outcome = Outcome.UNKNOWN if kind is Kind.WRITE else Outcome.NOT_APPLIED
+            raise KvError(f"the node answered a {name} with a {reply.WhichOneof('response')}", outcome=outcome)
+        told: pb.ResponseHeader = getattr(reply, name).header
+        self._scope.core.budget.earn()
+        self._scope.core.note_seen(told.timestamp)
+        if self._choice and not self._choice.replica and self.route and kind is not Kind.READ_ANYWHERE:
+            self.route.leader = told.node_id or self.route.leader
+
+    def _note(self, failure: Failure, header: pb.RequestHeader, kind: Kind) -> None:
+        self.failure = failure
+        # If nobody was asked it failed while it was routed: nothing of the write was sent.
+        if kind is Kind.WRITE and self._choice is not None and failure.outcome is Outcome.UNKNOWN:
+            self._outcome = Outcome.UNKNOWN
+        self._troubles = self._troubles or Troubles()
+        self._troubles.note(self._choice.node.address if self._choice else "", failure)
+        if failure.reason == "YIELDED" and self._write is not None:
+            # Nothing that was sent under its number will ever be applied: it begins again under another one.
+            self._write.finish()
+            self._write, self._outcome = None, Outcome.NOT_APPLIED
+            began = failure.metadata.get("began", "")
+            header.began = int(began) if began.isdecimal() else 0
+
+    async def _prepare_retry(self, failure: Failure, attempts: int) -> None:
+        """Raises if there is to be none."""
+        scope, deadline = self._scope, self._deadline
+        budget = attempts == 1 or scope.core.budget.spend()
+        step, least, window = decide(failure, attempts, deadline.remaining(), budget)
+        if step is Step.FAIL:
+            raise failure.error(self._outcome)
+        if step is not Step.TOO_LATE:
+            self._learn(failure)
+            goes_elsewhere = step in (Step.ELSEWHERE, Step.REFRESH)
+            self._avoid = self._choice.node.address if self._choice and goes_elsewhere else ""
+            self._turn += 1
+            await scope.pause(min(least + window * random.random(), deadline.remaining()))
+            if step is Step.REFRESH:
+                # The old routes do until better ones can be had.
+                await scope.routes.refresh(scope.wait, scope.core.attempt_until(deadline))
+        if step is Step.TOO_LATE or not deadline.remaining():
+            raise deadline.exceeded(f"in {_counted(attempts)}: {self._troubles}", self._outcome)
+
+    def _learn(self, failure: Failure) -> None:
+        if failure.hint is not None:
+            self._scope.routes.merge(failure.hint)
+        # A leader that was never reached may lead all the same.
+        elif failure.silence is not None and self._choice and self._choice.node.standing() is not Standing.BEYOND:
+            route = self._locate(self._scope.routes.known)
+            if isinstance(route, Route) and route.leader == self._choice.replica:
+                route.leader = 0
+
+
+def _counted(attempts: int) -> str:
+    return "1 attempt" if attempts == 1 else f"{attempts} attempts"
+
+
+async def known_routes(scope: Scope, deadline: Deadline) -> Routes:
+    """The routes as far as they are known, to plan a request over many shards; waits until there are some."""
+    attempts = 0
+    while True:
+        attempts += 1
+        scope.check_open()
+        routes = scope.routes.known or await scope.routes.refresh(scope.wait, scope.core.attempt_until(deadline))
+        if not isinstance(routes, Failure):
+            return routes
+        step, least, window = decide(routes, attempts, deadline.remaining(), budget=True)
+        if step is Step.FAIL:
+            raise routes.error()
+        if step is Step.TOO_LATE:
+            raise deadline.exceeded(f"in {_counted(attempts)}: {routes.message}")
+        await scope.pause(min(least + window * random.random(), deadline.remaining()))
+
+
+async def reach(scope: Scope) -> None:
+    """Any node's answer will do: a cluster that is still starting has no keyspace yet."""
+    found = await scope.routes.refresh(scope.wait, scope.core.deadline().at)
+    if isinstance(found, Failure) and (found.silence or found.reason in ("CLUSTER_MISMATCH", "INVALID_REQUEST")):
+        raise found.error()

@@ -1,0 +1,67 @@
+"""Reading a range of keys, page by page and shard after shard.
+
+Invariant: a key that exists during the whole scan comes exactly once, also if shards are split or merged meanwhile.
+"""
+
+from .. import _arguments as arguments
+from .._core import Deadline
+from .._execute import Request, known_routes
+from .._generated import messages as pb
+from .._scope import Scope
+from ..data import Data, Entry, Read
+from .reads import reading
+
+PAGE_SIZE = 1000
+"""Small enough to answer soon, and large enough to hide the round trip."""
+PAGE_SIZE_MAX = 10_000
+
+
+class Scan:
+    """Where a scan is: at an encoded key, and at the last cursor that a node gave.
+
+    A node begins at the later of the cursor and its shard's start, so both stay right when shards split in between.
+    """
+
+    def __init__(
+        self,
+        bounds: tuple[Data, Data, Data],
+        limit: int | None = None,
+        page_size: int = PAGE_SIZE,
+        keys_only: bool = False,
+        read: Read = "linearizable",
+    ) -> None:
+        """The bounds are prefix, start and end."""
+        self.keys = arguments.bounds(*bounds)
+        self.left = arguments.UINT64_MAX if limit is None else arguments.number(limit, "limit")
+        self.is_over = self.left == 0 or self.keys.is_empty()
+        self.asked = pb.ScanRequest(keys_only=bool(keys_only))
+        if bounds[0]:
+            self.asked.prefix = self.keys.start
+        else:
+            self.asked.start, self.asked.end = self.keys
+        self.asked.page_size = min(arguments.number(page_size, "page_size", 1, PAGE_SIZE_MAX), self.left)
+        self._kind = reading(read, self.asked.read)
+        self._position = b""
+
+    async def page(self, scope: Scope, deadline: Deadline) -> list[Entry]:
+        """It may be empty before the end."""
+        layout = (await known_routes(scope, deadline)).layout
+        whole = layout.encode_range(self.keys) or layout.whole
+        position = self._position or whole.start
+        request = Request(scope, deadline, ())
+        request.position = position
+        request.call.scan.CopyFrom(self.asked)
+        answer = (await request.execute("scan", self._kind)).scan
+        entries = [arguments.entry(entry) for entry in answer.entries]
+        # A shard that was merged with those before it answers for them as well.
+        if entries and layout.encode(entries[0].key) < position:
+            entries = [entry for entry in entries if layout.encode(entry.key) >= position]
+        if answer.cursor:
+            self.asked.cursor = answer.cursor
+        else:
+            self._position = request.route.range.end if request.route else b""
+            self.is_over = not self._position or not whole.holds(self._position)
+        del entries[min(self.left, len(entries)) :]
+        self.left -= len(entries)
+        self.is_over |= self.left == 0
+        return entries

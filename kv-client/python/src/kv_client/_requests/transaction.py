@@ -1,0 +1,258 @@
+"""Reads and writes that take effect together, as if nobody else did anything meanwhile.
+
+A transaction reads as it goes and keeps its writes to itself. To commit, it sends them on the condition that whatever
+it read is as it was. If that does not hold, all of it runs again, until it holds or the time is up.
+
+Invariants: nothing is written unless every read still holds at that moment; an error of the caller is told only if they
+do.
+"""
+
+import random
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from .. import _arguments as arguments
+from .._core import Deadline
+from .._execute import Kind, Request, known_routes
+from .._generated import messages as pb
+from .._keys import KeyRange
+from .._scope import Scope
+from ..data import Data, Delete, Entry, Put, Read
+from ..errors import InvalidRequestError, KvError, Outcome
+from . import reads, writes
+from .scan import PAGE_SIZE, Scan
+
+T = TypeVar("T")
+
+PAUSE_MAX = 0.1
+"""Before a transaction runs again; it begins with a hundredth of that."""
+ADVICE_SECONDS = 2.0
+"""How long it waits at most for what only helps it."""
+HELD_MAX = 32
+"""Keys that are held for a transaction that runs again. One with more takes its chances."""
+SCANNED_MAX = 4000
+"""As many conditions as a request may hold, less some for other keys."""
+
+
+class Run:
+    """One run of the caller's function. It may find keys as they were at different moments: then it does not commit."""
+
+    def __init__(self, scope: Scope, deadline: Deadline) -> None:
+        self.deadline = deadline
+        self.version: int | None = None
+        self.is_over = False
+        self.reserve = 0
+        """If not 0, the keys that it is likely to need are held for it."""
+        self._scope = scope
+        self._read: Read = "linearizable"
+        self._ahead: dict[bytes, Entry | None] = {}
+        self._reads: dict[bytes, Entry | None] = {}
+        """As they were found first."""
+        self._ranges: list[KeyRange] = []
+        """Of which all keys were read."""
+        self._requests = 0
+        """That read all this, each at one moment."""
+        self._writes: dict[bytes, pb.WriteOperation] = {}
+
+    def _check_running(self) -> None:
+        if self.is_over:
+            raise arguments.invalid("transaction", "is over: use it only within its function")
+
+    def write(self, given: Put | Delete) -> None:
+        self._check_running()
+        operation = arguments.operation(given)
+        self._writes[operation.put.key or operation.delete.key] = operation
+
+    def _was_read(self, key: bytes) -> bool:
+        return key in self._reads or any(keys.holds(key) for keys in self._ranges)
+
+    def _seen(self, key: bytes) -> Entry | None:
+        if (written := self._writes.get(key)) is not None:
+            return Entry(key, written.put.value, 0) if written.HasField("put") else None
+        return self._reads.get(key)
+
+    async def get(self, given: Data) -> Entry | None:
+        self._check_running()
+        key = arguments.key(given)
+        if key not in self._writes and not self._was_read(key):
+            if key in self._ahead:
+                found = self._ahead.pop(key)
+            else:
+                found = await reads.get(self._scope, key, self._read, self.deadline)
+            self._requests += 1
+            # Another task of the function may have read it meanwhile.
+            if not self._was_read(key):
+                self._reads[key] = found
+        return self._seen(key)
+
+    async def scan(self, bounds: tuple[Data, Data, Data], limit: int | None) -> list[Entry]:
+        self._check_running()
+        most = SCANNED_MAX + 1 if limit is None else min(arguments.number(limit, "limit"), SCANNED_MAX + 1)
+        keys = arguments.bounds(*bounds)
+        if most == 0:
+            return []
+        if keys.is_empty():
+            raise arguments.invalid("end", "must come after start")
+        if (await known_routes(self._scope, self.deadline)).layout.encode_range(keys) is None:
+            why = "in a hash keyspace a transaction scans keys of one hash tag, as of the prefix `{user1}:`"
+            raise arguments.invalid("prefix", f"{why}; a snapshot, or a range keyspace, has no such bound")
+        # Some of what is found may be deleted by the transaction itself.
+        wanted = most + sum(keys.holds(key) and self._seen(key) is None for key in self._writes)
+        scan = Scan(bounds, page_size=min(wanted, PAGE_SIZE), read=self._read)
+        scan.asked.header.reserve = self.reserve
+        found: list[Entry] = []
+        while not scan.is_over and len(found) < wanted:
+            found += await scan.page(self._scope, self.deadline)
+            self._requests += 1
+            # A key that was found missing stays so for this run, which then does not commit.
+            found = [entry for entry in found if self._reads.get(entry.key) or not self._was_read(entry.key)]
+            if min(len(found), wanted) > SCANNED_MAX:
+                why = f"a transaction reads at most {SCANNED_MAX} keys of a range; a snapshot reads any number"
+                raise arguments.invalid("limit", why)
+        if len(found) >= wanted:
+            del found[wanted:]
+            keys = KeyRange(keys.start, found[-1].key + b"\0")
+        for entry in found:
+            self._reads.setdefault(entry.key, entry)
+        self._went_by(keys)
+        within = sorted(filter(keys.holds, {*self._reads, *self._writes}))
+        return [entry for entry in map(self._seen, within) if entry is not None][:limit]
+
+    def _went_by(self, read: KeyRange) -> None:
+        """Makes one of ranges that touch each other."""
+        apart = []
+        for other in self._ranges:
+            if (not read.end or other.start <= read.end) and (not other.end or read.start <= other.end):
+                read = KeyRange(min(read.start, other.start), read.end and other.end and max(read.end, other.end))
+            else:
+                apart.append(other)
+        self._ranges = sorted([*apart, read])
+
+    def _conditions(self) -> list[pb.Condition]:
+        conditions = [
+            pb.Condition(key=key, commit_timestamp=found.version) if found else pb.Condition(key=key, exists=False)
+            for key, found in sorted(self._reads.items())
+        ]
+        return conditions + [pb.Condition(key=start, no_others_before=end) for start, end in self._ranges]
+
+    async def commit(self) -> bool:
+        """False if something that was read has changed."""
+        if not self._writes:
+            self.version = 0 if await self.holds() else None
+        else:
+            operations = [self._writes[key] for key in sorted(self._writes)]
+            written = await writes.write(self._scope, self._conditions(), operations, self.deadline, self.reserve)
+            self.version = written.version if written else None
+        return self.version is not None
+
+    async def holds(self) -> bool:
+        """Whether all that was read was so at one moment. What one request read was, and so was a snapshot."""
+        if self._requests < 2 or self._read != "linearizable":
+            return True
+        if self._ranges:
+            return await self._holds_by_logs()
+        keys, is_at_once = sorted(self._reads), True
+        try:
+            found = await reads.read_at_once(Request(self._scope, self.deadline, keys), keys, "linearizable")
+            now = [found.get(key) for key in keys]
+        except KvError as error:
+            # They lie in several shards, or are too much for one answer.
+            if error.reason not in ("CROSS_SHARD", "INVALID_REQUEST"):
+                raise
+            now, is_at_once = await reads.get_many(self._scope, keys, "linearizable", self.deadline), False
+        if now != [self._reads[key] for key in keys]:
+            return False
+        # A key that has the same version twice had it all the while. One that was missing twice may have come and gone.
+        return is_at_once or None not in now or await self._holds_by_logs()
+
+    async def _holds_by_logs(self) -> bool:
+        try:
+            return (await writes.write(self._scope, self._conditions(), [], self.deadline, self.reserve)).applied
+        except KvError as error:
+            # Of more than a request may ask it is not known: the next run reads a snapshot.
+            if isinstance(error, InvalidRequestError) and not self._writes:
+                return False
+            error.outcome = Outcome.NOT_APPLIED
+            raise
+
+    async def follow(self, last: "Run") -> None:
+        """After a run that only read, this one gets a snapshot. After others it waits for its turn, and reads ahead."""
+        scope, advice = self._scope, self.deadline.at_most(ADVICE_SECONDS)
+        if not last._writes:
+            # Where no snapshot can be had now, it tries as before.
+            with suppress(KvError):
+                self._read = await reads.snapshot(scope, self.deadline.remaining(), advice)
+            return
+        touched = {*last._reads, *last._writes}
+        keys = sorted(key for key in touched if not any(read.holds(key) for read in last._ranges))
+        # A range is named by its first key, whichever keys it holds by then.
+        firsts = [read.start or b"\0" for read in last._ranges]
+        if len(keys) + len(firsts) > HELD_MAX:
+            return
+        reserve = self.reserve = secrets.randbits(64) | 1
+        await _turn(scope, reserve, sorted({*keys, *firsts}), advice)
+        found = await scope.each(keys, lambda scope, key: reads.get(scope, key, "linearizable", self.deadline, reserve))
+        self._ahead = dict(zip(keys, found, strict=True))
+
+    def end_turn(self) -> None:
+        core = self._scope.core
+        if self.reserve:
+            ending = _turn(self._scope.behind(), self.reserve, [], core.deadline(ADVICE_SECONDS))
+            core.background.spawn(ending, is_errand=True)
+
+
+async def _turn(scope: Scope, reserve: int, keys: list[bytes], deadline: Deadline) -> None:
+    """Waits for its turn; without keys, ends it.
+
+    Without a turn it takes its chances, and one that is not ended runs out.
+    """
+    # All ask the same node.
+    request = Request(scope, deadline, (b"",))
+    request.call.take_turn.header.reserve = reserve
+    request.call.take_turn.keys.extend(keys)
+    with suppress(KvError):
+        await request.execute("take_turn", Kind.READ)
+
+
+async def transact(scope: Scope, function: Callable[[Run], Awaitable[T]], deadline: Deadline) -> T:
+    last, runs = None, 0
+    while True:
+        run = Run(scope, deadline)
+        runs += 1
+        try:
+            if last is not None:
+                await run.follow(last)
+            if ended := await _once(run, function):
+                return ended[0]
+        finally:
+            run.end_turn()
+        pause = min(PAUSE_MAX / 100 * (1 << min(runs, 8)), PAUSE_MAX) * random.random()
+        if deadline.remaining() <= pause:
+            raise deadline.exceeded(f"in {runs} runs of the transaction: others changed what it had read")
+        if not run.reserve:
+            await scope.pause(pause)
+        last = run
+
+
+async def _once(run: Run, function: Callable[[Run], Awaitable[T]]) -> tuple[T] | None:
+    """None if it has to run again."""
+    try:
+        try:
+            result = await function(run)
+        finally:
+            run.is_over = True
+    except Exception:
+        # What it went by may never have been so.
+        with suppress(KvError):
+            if not await run.holds():
+                return None
+        raise
+    if not run.deadline.remaining():
+        raise too_slow(run)
+    return (result,) if await run.commit() else None
+
+
+def too_slow(run: Run) -> KvError:
+    return run.deadline.exceeded("since the transaction's function took longer")

@@ -1,0 +1,217 @@
+"""Being told of changes as they are committed.
+
+A follower in the background reads from one node after the other, and hands whole commits to the caller.
+
+Invariants: each change of a key comes once and in order, whatever breaks meanwhile, or the watch ends with an error;
+the position that the caller sees is that of what it was given.
+"""
+
+from itertools import groupby
+from math import inf
+from time import monotonic
+from typing import NamedTuple
+
+from .. import _arguments as arguments
+from .._connection.link import Feed, Link
+from .._core import Deadline
+from .._failure import UNIMPLEMENTED, Failure, Retry, Silence, Troubles, decode, silent
+from .._generated import messages as pb
+from .._keys import KeyRange
+from .._positions import Positions
+from .._scope import Scope
+from .._waiting import Cell, Mailbox
+from ..data import Data, Event
+
+PAUSE_MIN = 0.02
+PAUSE_MAX = 1.0
+"""Between two rounds to find a node that goes on."""
+COMMITS_AHEAD = 16
+"""That wait for the caller. The rest stays with the node."""
+
+
+class _Commit(NamedTuple):
+    """Without events it only tells a position."""
+
+    events: list[Event]
+    keys: KeyRange | None
+    place: int
+
+
+def start_of(key: Data | None, bounds: tuple[Data, Data, Data], keys_only: bool, previous: bool) -> pb.StartWatch:
+    """The bounds are prefix, start and end."""
+    start, keys = pb.StartWatch(keys_only=bool(keys_only), previous=bool(previous)), arguments.bounds(*bounds)
+    if key is not None:
+        if any(bounds):
+            raise arguments.invalid("key", "not together with prefix, start or end")
+        start.key = arguments.key(key)
+    elif bounds[0]:
+        start.prefix = keys.start
+    elif any(keys):
+        start.range.start, start.range.end = keys
+    return start
+
+
+class Watching:
+    """The caller's end."""
+
+    def __init__(self, scope: Scope, follower: "_Follower", deadline: Deadline) -> None:
+        self.positions = Positions()
+        self.is_stopped = False
+        self._scope = scope
+        self._commits = follower.commits
+        self._job = scope.core.background.spawn(follower.follow(deadline))
+        self._job.future.add_done_callback(lambda _: follower.commits.closed.set(True))
+
+    @staticmethod
+    async def begin(scope: Scope, start: pb.StartWatch, after: bytes | None, deadline: Deadline) -> "Watching":
+        follower = _Follower(scope.behind(), start, Positions() if after is None else Positions.stored(after))
+        watching = Watching(scope, follower, deadline)
+        try:
+            await scope.wait(inf, follower.started, watching._job.ended)
+            watching.positions = follower.started.value or await watching._job.result(scope.wait)
+        except BaseException:
+            watching.stop()
+            raise
+        return watching
+
+    async def next(self, until: float) -> list[Event] | None:
+        """None if the moment has come, or it was stopped."""
+        while not self.is_stopped:
+            self._scope.check_open()
+            is_ended = self._commits.closed.value and not self.is_stopped
+            commit = await self._commits.take(self._scope.wait, until)
+            if commit is not None:
+                if commit.keys is not None:
+                    self.positions.reach(commit.keys, commit.place)
+                if commit.events:
+                    return commit.events
+            elif is_ended:
+                await self._job.result(self._scope.wait)
+            elif monotonic() >= until:
+                break
+        return None
+
+    def stop(self) -> None:
+        self.is_stopped = True
+        if not self._scope.core.closed.value:
+            self._job.cancel()
+
+
+class _Follower:
+    def __init__(self, scope: Scope, start: pb.StartWatch, after: Positions) -> None:
+        self.commits: Mailbox[_Commit] = Mailbox(COMMITS_AHEAD)
+        self.started: Cell[Positions] = Cell()
+        self._scope = scope
+        self._start = start
+        self._positions = after
+        """Of what was handed over."""
+
+    async def follow(self, deadline: Deadline) -> Positions:
+        """Ends only by an error, or by being cancelled."""
+        while True:
+            link, feed = await self._open(deadline)
+            self.started.set(Positions(self._positions.parts()))
+            deadline = Deadline(inf, inf)
+            try:
+                failure = link.refused(await self._read(feed))
+            finally:
+                feed.close()
+            # What proved who this client is may have expired: it is proved anew.
+            if not (_passes(failure) or _is_behind(failure) or failure.reason == "UNAUTHENTICATED"):
+                raise failure.error()
+            await self._scope.pause(PAUSE_MIN)
+
+    async def _read(self, feed: Feed) -> Failure:
+        # Of a commit whose rest is still to come. If the stream breaks, the next node tells it from its beginning.
+        begun: list[pb.KeyChange] = []
+        while not isinstance(told := await self._take(feed, inf), Failure):
+            changes = told.changes
+            self._scope.core.note_seen(changes.timestamp)
+            begun += changes.changes
+            if changes.goes_on or not told.HasField("changes"):
+                continue
+            keys = KeyRange(changes.position.start, changes.position.end) if changes.HasField("position") else None
+            for place, commit in groupby(begun, lambda change: change.place):
+                await self._hand_over(_Commit([_event(change) for change in commit], keys, place))
+            await self._hand_over(_Commit([], keys, changes.position.place))
+            begun = []
+        return told
+
+    async def _hand_over(self, commit: _Commit) -> None:
+        await self.commits.put(self._scope.wait, commit, self._scope.core.closed)
+        if commit.keys is not None:
+            self._positions.reach(commit.keys, commit.place)
+
+    async def _take(self, feed: Feed, until: float) -> pb.WatchResponse | Failure:
+        message = await feed.messages.take(self._scope.wait, until)
+        if message is None:
+            return feed.failure if feed.messages.closed.value else silent(Silence.TIMED_OUT, "no answer in time")
+        told = pb.WatchResponse.FromString(message)
+        return decode(told.ended) if told.HasField("ended") else told
+
+    async def _open(self, deadline: Deadline) -> tuple[Link, Feed]:
+        """Finds a node that goes on from the position."""
+        scope, core, pause, troubles = self._scope, self._scope.core, PAUSE_MIN, Troubles()
+        # The routes tell the cluster, and the other nodes.
+        if scope.routes.known is None:
+            found = await scope.routes.refresh(scope.wait, core.attempt_until(deadline))
+            if isinstance(found, Failure) and found.reason in ("CLUSTER_MISMATCH", "INVALID_REQUEST"):
+                raise found.error()
+        while True:
+            failures = []
+            for address in core.addresses(scope.routes.known):
+                scope.check_open()
+                opened = await self._ask(address, core.attempt_until(deadline))
+                if not isinstance(opened, Failure):
+                    core.answered(address)
+                    return opened
+                failure = core.pool.get(address).without_strangers(opened)
+                if not (_passes(failure) or _is_behind(failure)):
+                    raise failure.error()
+                failures.append(failure)
+                troubles.note(address, failure)
+                if not deadline.remaining():
+                    raise deadline.exceeded(f"no node began the watch: {troubles}")
+            if all(map(_is_behind, failures)):
+                raise failures[-1].error()
+            await scope.pause(min(pause, deadline.remaining()))
+            pause = min(pause * 2, PAUSE_MAX)
+
+    async def _ask(self, address: str, until: float) -> tuple[Link, Feed] | Failure:
+        scope = self._scope
+        link = await scope.core.pool.get(address).link(scope.wait, until)
+        if isinstance(link, Failure):
+            return link
+        request = pb.WatchRequest(watch_id=1, start=self._start)
+        request.start.header.cluster_id = scope.core.cluster
+        request.start.header.keyspace = scope.wire_name
+        request.start.after.extend(self._positions.parts())
+        feed, is_started = link.watch(request), False
+        try:
+            first = await self._take(feed, until)
+            if isinstance(first, Failure):
+                return link.refused(first)
+            if not first.HasField("started"):
+                return silent(Silence.LOST, "the node did not start the watch")
+            self._positions, is_started = Positions(first.started.positions), True
+            return link, feed
+        finally:
+            if not is_started:
+                feed.close()
+
+
+def _passes(failure: Failure) -> bool:
+    return failure.retry not in (Retry.NEVER, Retry.ANEW)
+
+
+def _is_behind(failure: Failure) -> bool:
+    """Whether others may know better.
+
+    A node of an earlier build has no watches, and one that just started no keyspaces.
+    """
+    return failure.code == UNIMPLEMENTED or failure.reason == "KEYSPACE_NOT_FOUND"
+
+
+def _event(change: pb.KeyChange) -> Event:
+    entry, previous = change.entry, arguments.entry(change.previous) if change.HasField("previous") else None
+    return Event(entry.key, None if change.deleted else entry.value, entry.commit_timestamp, previous)

@@ -1,0 +1,120 @@
+"""The routes of one keyspace, fetched when they are needed and corrected by hints.
+
+Invariant: at most one fetch at a time. It runs in the background, so that it goes on for the others if a caller gives
+up.
+
+Not here: what routes are (routes), when they are fetched anew (retry).
+"""
+
+import asyncio
+import threading
+from time import monotonic
+
+from ._background import Job
+from ._core import Core, timeout_ms
+from ._failure import CLOSED, Failure, Silence, Troubles, silent
+from ._generated import messages as pb
+from ._routes import Routes
+from ._waiting import ASYNCIO, Wait
+
+NODE_SECONDS = 1.0
+"""For one node to list routes before the next is asked."""
+FETCH_SECONDS = 3.0
+"""For one fetch over all nodes; callers with a later deadline begin another."""
+GRACE = 0.2
+"""Once one endpoint has answered, the others get so long to say that they are of the same cluster."""
+
+
+class RouteCache:
+    """See the module."""
+
+    def __init__(self, core: Core, keyspace: str) -> None:
+        self.keyspace = keyspace
+        self.known: Routes | None = None
+        self._core = core
+        self._lock = threading.Lock()
+        self._fetching: Job[Routes | Failure] | None = None
+
+    async def refresh(self, wait: Wait, until: float) -> Routes | Failure:
+        """Fetches anew, or joins a fetch that is under way."""
+        with self._lock:
+            if self._fetching is None or self._fetching.future.done():
+                self._fetching = self._core.background.spawn(self._fetch())
+            job = self._fetching
+        await wait(until, job.ended)
+        if self._core.closed.value:
+            return CLOSED
+        if job.future.done():
+            return await job.result(wait)
+        troubles = Troubles()
+        for address in self._core.options.endpoints:
+            troubles.note(address, silent(Silence.TIMED_OUT, self._core.pool.get(address).trouble))
+        return troubles.cause()
+
+    def merge(self, hint: pb.RouteHint) -> None:
+        with self._lock:
+            for told in (hint.shard, *hint.current):
+                if self.known is not None and told.shard_id:
+                    self.known = self.known.merged(told)
+
+    async def _fetch(self) -> Routes | Failure:
+        core, until = self._core, monotonic() + FETCH_SECONDS
+        if not core.cluster and len(core.options.endpoints) > 1 and (failure := await self._meet(until)):
+            return failure
+        troubles, addresses, strangers = Troubles(), core.addresses(self.known), []
+        for address in addresses:
+            answer = await self._ask(address, min(until, monotonic() + NODE_SECONDS))
+            if not isinstance(answer, Failure):
+                if (mismatch := core.check_cluster(answer.cluster_id)) is None:
+                    core.answered(address)
+                    return self._keep(answer)
+                answer = mismatch
+            if answer.reason == "CLUSTER_MISMATCH":
+                strangers.append(answer)
+            troubles.note(address, core.pool.get(address).without_strangers(answer))
+            if monotonic() >= until:
+                break
+        # If all say so, this client was told the wrong cluster.
+        return strangers[0] if len(strangers) == len(addresses) else troubles.cause()
+
+    def _keep(self, answer: pb.ListRoutesResponse) -> Routes | Failure:
+        with self._lock:
+            routes = Routes.listed(answer, self.known)
+            self.known = routes or self.known
+        return routes or Failure(f"the routes of keyspace {self.keyspace!r} are damaged")
+
+    async def _ask(self, address: str, until: float) -> pb.ListRoutesResponse | Failure:
+        link = await self._core.pool.get(address).link(ASYNCIO, until)
+        if isinstance(link, Failure):
+            return link
+        header = pb.RequestHeader(cluster_id=self._core.cluster, keyspace=self.keyspace, timeout_ms=timeout_ms(until))
+        answer = await link.list_routes(ASYNCIO, pb.ListRoutesRequest(header=header), until)
+        return answer if isinstance(answer, Failure) else pb.ListRoutesResponse.FromString(answer)
+
+    async def _meet(self, until: float) -> Failure | None:
+        """Learns the cluster. Endpoints of two clusters are refused: the first answer would decide where writes go."""
+        core, troubles = self._core, Troubles()
+        asked = {address: asyncio.create_task(self._ask(address, until)) for address in core.options.endpoints}
+        pending = set(asked.values())
+        try:
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                if pending and any(getattr(task.result(), "silence", None) is None for task in done):
+                    await asyncio.wait(pending, timeout=GRACE)
+                    break
+        finally:
+            answers = {address: task.result() for address, task in asked.items() if not task.cancel()}
+        clusters: dict[str, str] = {}
+        for address, answer in answers.items():
+            if isinstance(answer, Failure):
+                troubles.note(address, answer)
+            else:
+                clusters.setdefault(answer.cluster_id, address)
+        if len(clusters) > 1:
+            which = " and ".join(f"{address} is of cluster {cluster}" for cluster, address in clusters.items())
+            why = f"invalid request: endpoints: {which}: leave one of them out, or say which cluster is meant"
+            return Failure(why, "INVALID_REQUEST")
+        for cluster, address in clusters.items():
+            core.answered(address)
+            return core.check_cluster(cluster)
+        return troubles.cause()

@@ -1,0 +1,92 @@
+"""What a client knows of a keyspace's shards: ranges, epochs, leaders, addresses.
+
+Invariants: routes are in range order and do not overlap; none is replaced by one of a lower epoch. Only leaders change
+in place, so routes are read without a lock.
+
+Not here: how they are fetched (route_cache), which node of a route is asked (choice).
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import NamedTuple
+
+from ._generated import messages as pb
+from ._keys import KeyRange, Layout
+from ._session import Lane
+
+
+class Replica(NamedTuple):
+    """One that may be asked."""
+
+    node: int
+    address: str
+    voter: bool
+
+
+class Route:
+    """Where one shard is served. Its leader is 0 if it is not known."""
+
+    def __init__(self, told: pb.ShardRoute, before: "Route | None") -> None:
+        self.shard = told.shard_id
+        self.epoch = told.epoch
+        self.range = KeyRange(told.start, told.end)
+        self.leader = told.leader_node_id
+        self.replicas = [Replica(replica.node_id, replica.address, replica.voter) for replica in told.replicas]
+        self.lane: Lane = before.lane if before else Lane()
+
+    def displaces(self, other: "Route") -> bool:
+        return self.shard == other.shard or self.range.overlaps(other.range)
+
+
+class Routes:
+    """Those of one keyspace at one moment. They may have holes."""
+
+    def __init__(self, layout: Layout, shards: Iterable[Route]) -> None:
+        self.layout = layout
+        self.shards = sorted(shards, key=lambda route: route.range.start)
+        self.addresses = list(dict.fromkeys(replica.address for route in self.shards for replica in route.replicas))
+        self._starts = [route.range.start for route in self.shards]
+        self._by_id = {route.shard: route for route in self.shards}
+
+    def of(self, key: bytes) -> Route | None:
+        return self.at(self.layout.encode(key))
+
+    def at(self, encoded: bytes) -> Route | None:
+        after = bisect_right(self._starts, encoded)
+        if after and (route := self.shards[after - 1]).range.holds(encoded):
+            return route
+        return None
+
+    @staticmethod
+    def listed(answer: pb.ListRoutesResponse, before: "Routes | None") -> "Routes | None":
+        """From an answer; None if it is damaged. What is known to be newer than the node's catalog stays."""
+        known = before._by_id if before else {}
+        layout = Layout(answer.keyspace_id, answer.hashed)
+        told = Routes(layout, (Route(route, known.get(route.shard_id)) for route in answer.shards))
+        if any(route.range.is_empty() for route in told.shards):
+            return None
+        if any(left.displaces(right) for left, right in pairwise(told.shards)):
+            return None
+        kept = [own for route in told.shards if (own := known.get(route.shard)) and own.epoch > route.epoch]
+        if not kept:
+            return told
+        for route in (*told.shards, *known.values()):
+            if not any(route.displaces(other) for other in kept):
+                kept.append(route)
+        return Routes(layout, kept)
+
+    def merged(self, told: pb.ShardRoute) -> "Routes":
+        """With what a node said.
+
+        Routes that overlap it go; a hole that is left has the next request there fetch all.
+        """
+        if told.keyspace_id != self.layout.keyspace_id or KeyRange(told.start, told.end).is_empty():
+            return self
+        known = self._by_id.get(told.shard_id)
+        if known and known.epoch >= told.epoch:
+            if known.epoch == told.epoch:
+                known.leader = told.leader_node_id
+            return self
+        new = Route(told, known)
+        return Routes(self.layout, [new, *(route for route in self.shards if not new.displaces(route))])

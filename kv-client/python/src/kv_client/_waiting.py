@@ -1,0 +1,150 @@
+"""How the one mechanism serves threads and asyncio alike.
+
+It is written as coroutines that wait in a single way: for a `Cell` to be set, until some moment. With `ASYNCIO` they
+run as any others do. With `BLOCKING` a wait blocks the thread and never suspends, so `run` takes them to their end in
+the caller's own thread, where KeyboardInterrupt unwinds them as cancellation does. Moments are those of
+`time.monotonic`.
+"""
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Coroutine, Iterable
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar, cast
+
+T = TypeVar("T")
+Waker: TypeAlias = "threading.Lock | asyncio.Future[None]"
+
+
+class Cell(Generic[T]):
+    """Set once, by any thread.
+
+    It needs no lock: who waits leaves a waker and then looks at the value; who sets does both the other way round.
+    """
+
+    __slots__ = ("value", "wakers")
+
+    def __init__(self) -> None:
+        self.value: T | None = None
+        self.wakers: set[Waker] = set()
+
+    def set(self, value: T) -> None:
+        if self.value is None:
+            self.value = value
+            wake(self.wakers.copy())
+
+
+def wake(wakers: Iterable[Waker]) -> None:
+    """Each loop is woken once for all of its tasks, since that costs a system call."""
+    loops: dict[asyncio.AbstractEventLoop, list[asyncio.Future[None]]] = {}
+    for waker in wakers:
+        if isinstance(waker, asyncio.Future):
+            loops.setdefault(waker.get_loop(), []).append(waker)
+        else:
+            # Another cell may have woken it.
+            with suppress(RuntimeError):
+                waker.release()
+    for loop, futures in loops.items():
+        # The loop may be closed by now.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(_resolve, *futures)
+
+
+def _resolve(*futures: "asyncio.Future[None]") -> None:
+    for future in futures:
+        if not future.done():
+            future.set_result(None)
+
+
+class Wait(Protocol):
+    """Waits until one of the cells is set, or the moment has come."""
+
+    async def __call__(self, until: float, /, *cells: Cell[Any]) -> None: ...
+
+
+async def _block(until: float, /, *cells: Cell[Any]) -> None:
+    waker = threading.Lock()
+    waker.acquire()
+    try:
+        for cell in cells:
+            cell.wakers.add(waker)
+            if cell.value is not None:
+                return
+        waker.acquire(timeout=min(max(until - monotonic(), 0), threading.TIMEOUT_MAX))
+    finally:
+        for cell in cells:
+            cell.wakers.discard(waker)
+
+
+async def _suspend(until: float, /, *cells: Cell[Any]) -> None:
+    loop = asyncio.get_running_loop()
+    waker: asyncio.Future[None] = loop.create_future()
+    timer = None if until == inf else loop.call_later(until - monotonic(), _resolve, waker)
+    try:
+        for cell in cells:
+            cell.wakers.add(waker)
+            if cell.value is not None:
+                return
+        await waker
+    finally:
+        if timer is not None:
+            timer.cancel()
+        for cell in cells:
+            cell.wakers.discard(waker)
+
+
+BLOCKING: Wait = _block
+ASYNCIO: Wait = _suspend
+
+
+def run(work: Coroutine[Any, Any, T]) -> T:
+    """The result of a coroutine that waits by `BLOCKING` alone."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return cast("T", end.value)
+    finally:
+        work.close()
+    raise AssertionError("a blocking request was suspended")
+
+
+class Mailbox(Generic[T]):
+    """A bounded queue from one writer to readers in any threads or tasks."""
+
+    def __init__(self, room: int) -> None:
+        self.closed: Cell[bool] = Cell()
+        self._room = room
+        self._items: deque[T] = deque()
+        self._changed: Cell[bool] = Cell()
+        self._lock = threading.Lock()
+
+    def _change(self) -> None:
+        with self._lock:
+            changed, self._changed = self._changed, Cell()
+        changed.set(True)
+
+    async def put(self, wait: Wait, item: T, unless: Cell[Any]) -> bool:
+        """Waits for room; false if it was closed or `unless` was set before."""
+        while self.closed.value is None and unless.value is None:
+            changed = self._changed
+            if len(self._items) < self._room:
+                self._items.append(item)
+                self._change()
+                return True
+            await wait(inf, changed, self.closed, unless)
+        return False
+
+    async def take(self, wait: Wait, until: float) -> T | None:
+        """None if the moment has come, or if it is closed and empty."""
+        while True:
+            changed, is_closed = self._changed, self.closed.value
+            with suppress(IndexError):
+                item = self._items.popleft()
+                self._change()
+                return item
+            if is_closed or monotonic() >= until:
+                return None
+            await wait(until, changed, self.closed)

@@ -1,0 +1,100 @@
+"""What is wrong with an argument is said at once, and nothing of it is sent."""
+
+import math
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import kv_client as kv
+from fakes import Fake, dead_address
+from kv_client._options import endpoints, is_here
+
+NONE: Any = None
+WORD: Any = "soon"
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ([], "at least one"),
+        (" , ", "at least one"),
+        (None, "must be a list"),
+        ("http://localhost:1", "URL"),
+        ("https://ann:secret@localhost:1", "^(?!.*secret).*URL"),
+        ("localhost", "no port"),
+        ("[::1]", "no port"),
+        ("localhost:70000", "65535"),
+        ("::1:1", "brackets"),
+        ("127.0.0.256:1", "no IPv4 address"),
+    ],
+)
+def test_endpoints_that_are_none_are_refused(given: list[str] | str, said: str) -> None:
+    with pytest.raises(kv.InvalidRequestError, match=said):
+        kv.Client(given)
+
+
+def test_endpoints_are_taken_as_variables_hold_them() -> None:
+    assert endpoints([" a:1, [::1]:2,", "a:1"]) == ["a:1", "[::1]:2"]
+
+
+def test_only_loopback_counts_as_this_machine() -> None:
+    assert all(map(is_here, ["localhost:1", "127.3.2.1:1", "[::1]:1"]))
+    assert not any(map(is_here, ["localhost.example:1", "192.0.2.1:1"]))
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"timeout": 0}, "timeout: must be above 0"),
+        ({"connect_timeout": -1}, "connect_timeout"),
+        ({"user": "ann"}, "password"),
+        ({"token": "top\nsecret"}, "^(?!.*secret).*token"),
+        ({"tls": kv.Tls("ca.pem")}, "not its name"),
+        ({"tls": kv.Tls(key="secret")}, "go together"),
+    ],
+)
+def test_options_that_cannot_work_are_refused(options: dict[str, Any], said: str) -> None:
+    with pytest.raises(ValueError, match=said):
+        kv.AsyncClient(dead_address(), **options)
+
+
+def test_no_repr_shows_a_secret() -> None:
+    client = kv.Client(dead_address(), user="ann", password="secret")
+    assert "secret" not in repr([client, vars(client), vars(client._handle), kv.Tls(key="secret")])
+
+
+def test_bad_calls_name_their_fault_and_disturb_no_others(fake: Fake, client: kv.Client) -> None:
+    async def not_blocking(_: kv.Transaction) -> None:
+        pass
+
+    calls: dict[str, Callable[[], object]] = {
+        "key: must be str or bytes, not NoneType": lambda: client.get(NONE),
+        "key: is empty": lambda: client.delete(""),
+        "key: has 4097 bytes, at most 4096": lambda: client.get("k" * 4097),
+        "key: is text that UTF-8 cannot hold": lambda: client.get("\ud800"),
+        "value: has 1048577 bytes, at most 1048576": lambda: client.put("a", bytes(2**20 + 1)),
+        "at most 8388608": lambda: client.batch(kv.Put(str(key), bytes(2**20)) for key in range(9)),
+        "timeout: must be above 0": lambda: client.get("a", timeout=timedelta(0)),
+        "timeout: .* is nan": lambda: client.get("a", timeout=math.nan),
+        "ttl: must be seconds": lambda: client.put("a", "", ttl=WORD),
+        "ttl: not together with a lease": lambda: client.put("a", "", ttl=1, lease=7),
+        "keys: must be a list": lambda: client.get_many("ab"),
+        "read: must be": lambda: client.get("a", read=WORD),
+        "say one of": lambda: client.compare_and_set(kv.Condition("a"), ""),
+        "version: must be between": lambda: client.compare_and_set(kv.Condition("a", version=-1), ""),
+        "at least one operation": lambda: client.batch([]),
+        "page_size: must be between 1 and 10000": lambda: client.scan(page_size=0),
+        "prefix: not together": lambda: client.scan("a", start="b"),
+        "after: is not the position": lambda: client.watch(after=b"\xff"),
+        "mode: must be": lambda: client.lock("a", mode=WORD),
+        "needs an AsyncClient": lambda: client.transaction(not_blocking),
+        "is over": lambda: client.transaction(lambda run: run).put("a", ""),
+    }
+    for said, call in calls.items():
+        with pytest.raises(kv.InvalidRequestError, match=said):
+            call()
+    assert fake.sent() == []
+    client.put(bytearray(b"a"), memoryview(b"1"))
+    assert [entry.value for entry in client.scan()] == [b"1"]
