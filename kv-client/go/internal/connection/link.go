@@ -146,7 +146,7 @@ func (l *Link) deny(f *fault.Fault) error {
 func (l *Link) explain(err error) error {
 	why := status.Convert(err).Message()
 	switch {
-	case strings.Contains(why, "HTTP/1.1"):
+	case strings.Contains(why, "HTTP/1.1"), strings.Contains(why, "HTTP status code"):
 		why += " (a node's HTTP port is not the one for clients)"
 	case strings.Contains(why, "server preface") && l.options.TLS == nil:
 		why += " (is it a node's port for clients, and does it want TLS?)"
