@@ -50,17 +50,22 @@ async function load(call: (key: string) => Promise<unknown>, callers: number, se
     return { per_second: Number(perSecond.toFixed(1)), p50_ms: quantile(0.5), p99_ms: quantile(0.99), errors };
 }
 
-const [system, endpoints, kind, ...numbers] = process.argv.slice(2);
-const [callers = 0, seconds = 0] = numbers.map(Number);
-const isKnown = (system === "kv" || system === "etcd") && (kind === "put" || kind === "get");
-if (!(isKnown && endpoints && Number.isInteger(callers) && callers > 0 && seconds > 0)) {
-    console.error("usage: bench kv|etcd ENDPOINTS put|get CALLERS SECONDS");
-    process.exit(2);
+async function main(): Promise<number> {
+    const [system, endpoints, kind, ...numbers] = process.argv.slice(2);
+    const [callers = 0, seconds = 0] = numbers.map(Number);
+    const isKnown = (system === "kv" || system === "etcd") && (kind === "put" || kind === "get");
+    if (!(isKnown && endpoints && Number.isInteger(callers) && callers > 0 && seconds > 0)) {
+        console.error("usage: bench kv|etcd ENDPOINTS put|get CALLERS SECONDS");
+        return 2;
+    }
+    const store = await (system === "kv" ? openKv : openEtcd)(endpoints.split(","));
+    if (kind === "get") {
+        await Promise.all(KEYS.map(store.put));
+    }
+    await load(store[kind], callers, WARM_UP_SECONDS);
+    console.log(JSON.stringify(await load(store[kind], callers, seconds)));
+    await store.close();
+    return 0;
 }
-const store = await (system === "kv" ? openKv : openEtcd)(endpoints.split(","));
-if (kind === "get") {
-    await Promise.all(KEYS.map(store.put));
-}
-await load(store[kind], callers, WARM_UP_SECONDS);
-console.log(JSON.stringify(await load(store[kind], callers, seconds)));
-await store.close();
+
+process.exitCode = await main();

@@ -41,6 +41,8 @@ export interface ConnectOptions extends Proof {
     readonly attemptTimeoutMs?: number | undefined;
     /** The time that a node gets to accept a connection. Default 1 s. */
     readonly connectTimeoutMs?: number | undefined;
+    /** The time that the answer to a ping may take before a connection counts as dead. Default 1 s. */
+    readonly pingTimeoutMs?: number | undefined;
     /** Refuse any other cluster. Without it the first answer tells which cluster the client is of. */
     readonly clusterId?: string | undefined;
     /** Of the requests that begin at the client itself; `default` unless set. */
@@ -95,9 +97,10 @@ export class Client extends Keyspace implements AsyncDisposable {
  */
 export async function connect(endpoints: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
     const { timeoutMs = 5000, attemptTimeoutMs = 2000, connectTimeoutMs = 1000 } = checkObject("options", options);
-    const { clusterId, keyspace = DEFAULT_KEYSPACE, tls, signal } = options;
+    const { pingTimeoutMs = 1000, clusterId, keyspace = DEFAULT_KEYSPACE, tls, signal } = options;
     const pool = new Pool({
         connectTimeoutMs: checkTimeout("connectTimeoutMs", connectTimeoutMs),
+        pingTimeoutMs: checkTimeout("pingTimeoutMs", pingTimeoutMs),
         tls: tls ? toSecureContext(tls === true ? {} : checkObject("tls", tls)) : undefined,
         credentials: new Credentials(options),
     });

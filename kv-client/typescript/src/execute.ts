@@ -37,6 +37,8 @@ export interface Operation<Case extends Request["$case"]> {
     /** About how many bytes its keys and values take. */
     readonly bytes: number;
     readonly deadline: Deadline;
+    /** Of a write that only has conditions, whose outcome is never in doubt. */
+    readonly changesNothing?: boolean;
     /** Builds the message of one attempt, around a header that is its own to change. */
     readonly message: (header: pb.RequestHeader) => Request & { $case: Case };
 }
@@ -240,7 +242,8 @@ class Course implements Progress {
     }
 
     #note(failure: Failure): void {
-        if (this.#operation.kind === "write" && this.#asked && failure.outcome === "UNKNOWN") {
+        const { kind, changesNothing } = this.#operation;
+        if (kind === "write" && !changesNothing && this.#asked && failure.outcome === "UNKNOWN") {
             this.outcome = "UNKNOWN";
         }
         this.#troubles ??= new Troubles();

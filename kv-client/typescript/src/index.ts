@@ -1,5 +1,7 @@
 // All that users of the package see.
 
+/// <reference types="node" preserve="true" />
+
 export type { Claim, LockMode } from "./claims.js";
 export { Client, type ConnectOptions, connect, type TlsOptions } from "./client.js";
 export type * from "./data.js";

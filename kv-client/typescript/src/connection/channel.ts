@@ -40,9 +40,8 @@ export const LIST_ROUTES = method("/kv.v1.KvService/ListRoutes", pb.ListRoutesRe
 export const LOGIN = method("/kv.access.v1.AccessService/Login", LoginRequest, LoginResponse);
 
 const OPTIONS: grpc.ChannelOptions = {
-    // A node that is silent but keeps its socket is noticed by these.
+    // A node that is silent but keeps its socket is noticed by pings.
     "grpc.keepalive_time_ms": 500,
-    "grpc.keepalive_timeout_ms": 1000,
     "grpc.max_receive_message_length": MESSAGE_BYTES_MAX,
     "grpc-node.flow_control_window": 4 << 20,
     // Only this client knows what may be sent again.
@@ -91,15 +90,25 @@ class EndableAddress implements grpc.experimental.Resolver {
 
 grpc.experimental.registerResolver(SCHEME, EndableAddress);
 
+export interface ChannelSettings {
+    readonly tls: SecureContext | undefined;
+    readonly pingTimeoutMs: number;
+}
+
 export class Channel {
     readonly address: string;
     readonly #client: grpc.Client;
     readonly #ending = new AbortController();
     readonly #calls = new Set<{ cancel(): void }>();
 
-    constructor(address: string, tls: SecureContext | undefined) {
+    constructor(address: string, { tls, pingTimeoutMs }: ChannelSettings) {
         const { host } = splitAddress(address);
-        const options = { ...OPTIONS, "grpc.default_authority": address, [SIGNAL_OPTION]: this.#ending.signal };
+        const options = {
+            ...OPTIONS,
+            "grpc.default_authority": address,
+            "grpc.keepalive_timeout_ms": pingTimeoutMs,
+            [SIGNAL_OPTION]: this.#ending.signal,
+        };
         // TLS names no server by an IP address, and Node warns of that. The certificate is checked against it all the same.
         const name = tls && isIP(host) ? { "grpc.ssl_target_name_override": "unnamed.invalid" } : {};
         const security = tls

@@ -57,6 +57,7 @@ export class Pipeline {
     readonly #unsent = new Set<Waiting>();
     #nextId = 1;
     #isWriting = false;
+    #hasStatus = false;
     /** One timer for all deadlines, which is due at the first. */
     #timer: NodeJS.Timeout | undefined;
     #timerAt = Number.POSITIVE_INFINITY;
@@ -68,7 +69,8 @@ export class Pipeline {
         this.#onEnd = onEnd;
         stream.on("data", ({ replies }: pb.PipelineResponse) => this.#complete(replies));
         stream.on("status", (status) => {
-            // The status may overtake the last replies.
+            // The status may overtake the last replies, which are waited for. Nothing more is written meanwhile.
+            this.#hasStatus = true;
             setImmediate(() => this.end(status.code !== 0, describe(status)));
         });
     }
@@ -128,6 +130,9 @@ export class Pipeline {
     }
 
     readonly #write = (): void => {
+        if (this.#hasStatus) {
+            return;
+        }
         const calls = this.#gather();
         if (calls.length > 0) {
             this.#stream.write({ calls }, this.#written);

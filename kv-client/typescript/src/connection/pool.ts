@@ -4,11 +4,10 @@
 //
 // Not here: the stream itself (pipeline), which node is asked (choice).
 
-import type { SecureContext } from "node:tls";
 import { isLoopback } from "../address.js";
 import { CLOSED, type Failure, isTold, Silence, Told, timedOut, unreachable } from "../failure.js";
 import { race } from "../waiting.js";
-import { Channel } from "./channel.js";
+import { Channel, type ChannelSettings } from "./channel.js";
 import { Circuit } from "./circuit.js";
 import type { Credentials } from "./credentials.js";
 import { Link } from "./link.js";
@@ -22,9 +21,8 @@ const TAKEOVER_MS = 2000;
 /** Who was not let in tries again after this. */
 const DENIED_MS = 1000;
 
-export interface ConnectionOptions {
+export interface ConnectionOptions extends ChannelSettings {
     readonly connectTimeoutMs: number;
-    readonly tls: SecureContext | undefined;
     readonly credentials: Credentials;
 }
 
@@ -169,7 +167,7 @@ export class Node {
         let channel: Channel | undefined;
         let opened: Link | Told | string | undefined;
         try {
-            channel = new Channel(this.address, tls);
+            channel = new Channel(this.address, this.#options);
             opened = await race(Link.open(channel, credentials), performance.now() + connectTimeoutMs, [this.#closed]);
         } catch (error) {
             opened = String(error);

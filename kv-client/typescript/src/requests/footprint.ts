@@ -47,7 +47,7 @@ export class Footprint {
         const apart: KeyRange[] = [];
         for (const other of this.ranges) {
             if (reaches(range, other) && reaches(other, range)) {
-                start = other.start < start ? other.start : start;
+                start = compare(other.start, start) < 0 ? other.start : start;
                 end = end !== "" && (other.end === "" || other.end > end) ? other.end : end;
             } else {
                 apart.push(other);

@@ -317,14 +317,12 @@ function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | 
         }
         if (entry) {
             const { key, value, commitTimestamp: version } = entry;
-            steps
-                .at(-1)
-                ?.events.push({
-                    key,
-                    value: deleted ? undefined : value,
-                    version,
-                    previous: previous && toEntry(previous),
-                });
+            steps.at(-1)?.events.push({
+                key,
+                value: deleted ? undefined : value,
+                version,
+                previous: previous && toEntry(previous),
+            });
         }
     }
     return [...steps, { events: [], range, place: position?.place ?? 0n }];

@@ -77,6 +77,7 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
         kind: "write",
         target,
         others: keys,
+        changesNothing: operations.length === 0,
         bytes: checkSize(writes),
         deadline,
         message: (header) => ({
@@ -137,11 +138,11 @@ function checkSize({ conditions, operations }: Writes): number {
             throw invalid(field, `there are ${length}, at most ${BATCH_OPERATIONS_MAX} are allowed`);
         }
     }
-    const written = operations.reduce((bytes, operation) => bytes + operationBytes(operation), 0);
+    const written = operations.reduce((sum, operation) => sum + operationBytes(operation), 0);
     if (written > BATCH_BYTES_MAX) {
         throw invalid("operations", `hold ${written} bytes, at most ${BATCH_BYTES_MAX} are allowed`);
     }
-    const expected = conditions.reduce((bytes, condition) => bytes + conditionBytes(condition), 0);
+    const expected = conditions.reduce((sum, condition) => sum + conditionBytes(condition), 0);
     const bytes = written + expected + (conditions.length + operations.length) * ITEM_OVERHEAD_BYTES;
     if (bytes + HEADER_BYTES > MESSAGE_BYTES_MAX) {
         throw invalid("conditions", `hold ${expected} bytes, and the whole request at most ${MESSAGE_BYTES_MAX}`);

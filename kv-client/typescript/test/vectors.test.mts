@@ -1,0 +1,139 @@
+// The pure parts decide as those of the Rust client do: kv-client/spec/vectors.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { Budget } from "#internal/budget";
+import { readClaims } from "#internal/claims";
+import { Circuit } from "#internal/connection/circuit";
+import { Silence, type SilenceKind, Told } from "#internal/failure";
+import * as pb from "#internal/generated/kv/v1/kv";
+import { encode, slotOf } from "#internal/keys";
+import { Positions } from "#internal/positions";
+import { decide } from "#internal/retry";
+import { Lane, type Write } from "#internal/session";
+import { variable } from "./support.mjs";
+
+function cases<T>(name: string): T[] {
+    const all: T[] = JSON.parse(readFileSync(join(variable("KV_VECTORS"), `${name}.json`), "utf8"));
+    assert.ok(all.length > 0);
+    return all;
+}
+
+function binary(hex: string): string {
+    return Buffer.from(hex, "hex").toString("latin1");
+}
+
+function told(hex: string): Told {
+    return Told.read(pb.Failure.decode(Buffer.from(hex, "hex")));
+}
+
+test("keys have their slots and are encoded", () => {
+    type Case = { key: string; keyspace_id: number; slot: number; hashed: string; ranged: string };
+    for (const { key, keyspace_id: keyspaceId, slot, hashed, ranged } of cases<Case>("keys")) {
+        assert.equal(slotOf(binary(key)), slot, key);
+        assert.equal(encode({ keyspaceId, isHashed: true }, binary(key)), binary(hashed), key);
+        assert.equal(encode({ keyspaceId, isHashed: false }, binary(key)), binary(ranged), key);
+    }
+});
+
+test("failures say their reason, their outcome and where to retry", () => {
+    for (const { failure, ...expected } of cases<{ failure: string }>("errors")) {
+        const { reason, outcome, retry, retryAfterMs } = told(failure);
+        assert.deepEqual({ reason, outcome, retry, retry_after_ms: retryAfterMs ?? null }, expected, failure);
+    }
+});
+
+test("a failed attempt is met as in every client", () => {
+    type Case = { failure?: string; silence: SilenceKind; attempt: number; remaining_ms: number; budget: boolean };
+    for (const one of cases<Case>("retry")) {
+        const { failure, silence, attempt, remaining_ms, budget, ...expected } = one;
+        const met = failure === undefined ? new Silence(silence, "") : told(failure);
+        const made = decide(met, { number: attempt, remainingMs: remaining_ms, hasBudget: budget });
+        const found =
+            typeof made === "string"
+                ? { decision: made }
+                : { decision: made.step, least_ms: made.leastMs, window_ms: made.windowMs };
+        assert.deepEqual(found, expected, JSON.stringify(one));
+    }
+});
+
+test("writes are numbered within a window", () => {
+    type Step = { begin?: string; finish?: string; pass?: number; look?: string };
+    for (const { steps } of cases<{ steps: Step[] }>("sessions")) {
+        const lane = new Lane();
+        const writes = new Map<string | undefined, Write>();
+        const clients = new Set<string>();
+        for (const { begin, finish, pass = 0, look, ...expected } of steps) {
+            if (begin !== undefined) {
+                writes.set(begin, lane.begin());
+            }
+            writes.get(finish)?.finish();
+            for (let passed = 0; passed < pass; passed++) {
+                lane.begin().finish();
+            }
+            if (look !== undefined) {
+                const { clientId, sequence, lowestUnfinished } = writes.get(look)?.session() ?? assert.fail(look);
+                const client = [...clients.add(clientId.toString("hex"))].indexOf(clientId.toString("hex"));
+                assert.deepEqual(
+                    { client, sequence: `${sequence}`, lowest_unfinished: `${lowestUnfinished}` },
+                    expected,
+                );
+            }
+        }
+    }
+});
+
+test("a circuit lets one probe through after a wait that doubles", () => {
+    for (const { steps } of cases<{ steps: { at_ms: number; do: string; admission?: string }[] }>("circuit")) {
+        const circuit = new Circuit();
+        for (const step of steps) {
+            if (step.do === "fail") {
+                circuit.failed(step.at_ms, 0);
+            } else if (step.do === "succeed") {
+                circuit.succeeded();
+            } else {
+                assert.equal(circuit.admit(step.at_ms), step.admission, JSON.stringify(step));
+            }
+        }
+    }
+});
+
+test("retries are paid for by successes", () => {
+    for (const { steps } of cases<{ steps: { earn?: number; spend?: number; granted?: number }[] }>("budget")) {
+        const budget = new Budget();
+        for (const { earn = 0, spend = 0, granted = 0 } of steps) {
+            for (let earned = 0; earned < earn; earned++) {
+                budget.earn();
+            }
+            assert.equal(Array.from({ length: spend }).filter(() => budget.spend()).length, granted);
+        }
+    }
+});
+
+test("claims say who holds a lock", () => {
+    for (const { claims, holders } of cases<{ claims: { value: string; token: string }[]; holders: string[] }>(
+        "locks",
+    )) {
+        const read = readClaims(
+            claims.map(({ value, token }) => ({ value: Buffer.from(value), version: BigInt(token) })),
+        );
+        assert.deepEqual(
+            read.filter(({ holds }) => holds).map(({ token }) => `${token}`),
+            holders,
+        );
+    }
+});
+
+test("positions are stored in the bytes of every client", () => {
+    type Case = { reached: { start: string; end: string; place: string }[]; stored: string };
+    for (const { reached, stored } of cases<Case>("positions")) {
+        const positions = new Positions();
+        for (const { start, end, place } of reached) {
+            positions.reach({ start: binary(start), end: binary(end) }, BigInt(place));
+        }
+        assert.equal(positions.store().toString("hex"), stored);
+        assert.deepEqual(Positions.load(Buffer.from(stored, "hex"))?.toWire(), positions.toWire());
+    }
+});
