@@ -1,0 +1,248 @@
+package kv.driver;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import com.google.gson.JsonElement;
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.io.PrintStream;
+import java.util.HexFormat;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import kv.client.AsyncKeyspace;
+import kv.client.AsyncKvClient;
+import kv.client.AsyncTransaction;
+import kv.client.AsyncWatcher;
+import kv.client.Batch;
+import kv.client.Bytes;
+import kv.client.ClientBuilder;
+import kv.client.Commit;
+import kv.client.Condition;
+import kv.client.Credentials;
+import kv.client.Expiry;
+import kv.client.KvClient;
+import kv.client.KvException;
+import kv.client.Lease;
+import kv.client.Lock;
+import kv.client.Outcome;
+import kv.client.Page;
+import kv.client.Tls;
+import kv.client.WriteResult;
+
+/** The driver of kv-client/spec: does what each line of its input says, through the public interface of the client. */
+public final class Driver {
+    private final Map<String, AsyncKvClient> clients = new ConcurrentHashMap<>();
+    private final Map<String, Steered> transactions = new ConcurrentHashMap<>();
+    private final Map<String, AsyncWatcher> watches = new ConcurrentHashMap<>();
+    private final Map<String, Lease> leases = new ConcurrentHashMap<>();
+    private final Map<String, Lock> locks = new ConcurrentHashMap<>();
+    private final PrintStream out = new PrintStream(System.out, true, UTF_8);
+
+    private Driver() {}
+
+    public static void main(String[] arguments) throws IOException {
+        Driver driver = new Driver();
+        BufferedReader input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
+        for (String line = input.readLine(); line != null; line = input.readLine()) {
+            driver.serve(new Fields(JsonParser.parseString(line).getAsJsonObject()));
+        }
+        driver.clients.values().forEach(AsyncKvClient::close);
+    }
+
+    private void serve(Fields request) {
+        JsonElement id = request.json().get("id");
+        var unused = completedFuture(request)
+                .thenCompose(this::run)
+                .handle((ok, error) -> error == null
+                        ? Fields.answer("id", id, "ok", ok)
+                        : Fields.answer("id", id, "error", told(error)))
+                .thenAccept(out::println);
+    }
+
+    private static JsonObject told(Throwable error) {
+        if (error.getCause() instanceof KvException known) {
+            return Fields.answer("reason", known.reason(), "outcome", known.outcome(), "message", known.getMessage());
+        }
+        return Fields.answer("reason", "DRIVER", "outcome", Outcome.UNKNOWN, "message", error);
+    }
+
+    private static <T> T named(Map<String, T> made, Fields request, String field) {
+        return requireNonNull(made.get(request.text(field)), "no such " + field);
+    }
+
+    private static CompletableFuture<JsonObject> done(Runnable action) {
+        action.run();
+        return completedFuture(Fields.answer());
+    }
+
+    private CompletableFuture<JsonObject> run(Fields request) {
+        String op = request.text("op");
+        if (request.has("txn") && !op.equals("begin")) {
+            return inTransaction(named(transactions, request, "txn"), request);
+        }
+        return switch (op) {
+            case "connect" -> connect(request);
+            case "close" -> done(named(clients, request, "client")::close);
+            case "next" -> {
+                AsyncWatcher watcher = named(watches, request, "watch");
+                yield watcher.next()
+                        .thenApply(commit ->
+                                Fields.answer("events", commit.map(Commit::events), "position", watcher.position()));
+            }
+            case "stop" -> done(named(watches, request, "watch")::close);
+            case "revoke" -> named(leases, request, "lease").revokeAsync().thenApply(any -> Fields.answer());
+            case "release" -> named(locks, request, "lock").releaseAsync().thenApply(any -> Fields.answer());
+            case "lost" ->
+                (request.has("lease")
+                                ? named(leases, request, "lease").lost()
+                                : named(locks, request, "lock").lost())
+                        .thenApply(any -> Fields.answer());
+            default -> inKeyspace(keyspace(request), request);
+        };
+    }
+
+    private CompletableFuture<JsonObject> connect(Fields request) {
+        ClientBuilder builder = KvClient.builder(
+                request.list("endpoints").map(JsonElement::getAsString).toArray(String[]::new));
+        request.millis("timeout_ms").ifPresent(builder::timeout);
+        request.millis("connect_timeout_ms").ifPresent(builder::connectTimeout);
+        request.maybe("cluster_id").ifPresent(builder::clusterId);
+        request.maybe("ca").map(Tls::trusting).ifPresent(builder::tls);
+        request.maybe("bearer").map(Credentials::bearer).ifPresent(builder::credentials);
+        request.maybe("user")
+                .map(user -> Credentials.password(user, request.text("password")))
+                .ifPresent(builder::credentials);
+        return builder.connectAsync().thenApply(client -> {
+            clients.put(request.text("client"), client);
+            return Fields.answer("cluster_id", client.clusterId());
+        });
+    }
+
+    private AsyncKeyspace keyspace(Fields request) {
+        AsyncKeyspace keyspace = named(clients, request, "client");
+        keyspace = request.maybe("keyspace").map(keyspace::keyspace).orElse(keyspace);
+        keyspace = request.millis("timeout_ms").map(keyspace::withTimeout).orElse(keyspace);
+        return request.has("read") ? keyspace.withReads(request.object("read").readMode()) : keyspace;
+    }
+
+    private Expiry expiry(Fields request) {
+        return request.has("lease")
+                ? Expiry.with(named(leases, request, "lease"))
+                : request.millis("ttl_ms").map(Expiry::after).orElse(Expiry.NEVER);
+    }
+
+    private CompletableFuture<JsonObject> inTransaction(Steered steered, Fields request) {
+        AsyncTransaction transaction = steered.transaction();
+        return switch (request.text("op")) {
+            case "get" -> transaction.get(request.bytes("key")).thenApply(entry -> Fields.answer("entry", entry));
+            case "scan" -> transaction.scan(request.scan()).thenApply(entries -> Fields.answer("entries", entries));
+            case "put" -> done(() -> transaction.put(request.bytes("key"), request.bytes("value"), expiry(request)));
+            case "delete" -> done(() -> transaction.delete(request.bytes("key")));
+            case "end" -> steered.end(request.flag("fail"));
+            default -> throw new IllegalArgumentException("no op of a transaction: " + request.text("op"));
+        };
+    }
+
+    private CompletableFuture<JsonObject> inKeyspace(AsyncKeyspace kv, Fields request) {
+        Bytes key = request.bytes("key");
+        return switch (request.text("op")) {
+            case "get" -> kv.get(key).thenApply(entry -> Fields.answer("entry", entry));
+            case "get_many" ->
+                kv.getMany(request.list("keys")
+                                .map(item -> Fields.decode(item.getAsString()))
+                                .toList())
+                        .thenApply(entries -> Fields.answer("entries", entries));
+            case "scan" ->
+                kv.scan(request.scan())
+                        .thenCompose(Page::toList)
+                        .thenApply(entries -> Fields.answer("entries", entries));
+            case "put" ->
+                kv.put(key, request.bytes("value"), expiry(request))
+                        .thenApply(version -> Fields.answer("version", version));
+            case "delete" ->
+                kv.delete(key).thenApply(gone -> Fields.answer("version", gone.version(), "deleted", gone.existed()));
+            case "compare_and_set" -> {
+                Condition condition = request.object("condition").condition();
+                var written = request.has("value")
+                        ? kv.compareAndSet(condition, request.bytes("value"), expiry(request))
+                        : kv.compareAndDelete(condition);
+                yield written.thenApply(result -> result.applied()
+                        ? applied(result)
+                        : Fields.answer("applied", false, "current", result.current()));
+            }
+            case "batch" ->
+                kv.write(batch(request))
+                        .thenApply(result -> result.applied()
+                                ? applied(result)
+                                : Fields.answer(
+                                        "applied",
+                                        false,
+                                        "failed_condition",
+                                        result.failedCondition(),
+                                        "current",
+                                        result.current()));
+            case "expire" -> kv.expire(key, expiry(request)).thenApply(exists -> Fields.answer("exists", exists));
+            case "time_to_live" ->
+                kv.timeToLive(key).thenApply(ttl -> Fields.answer("exists", ttl.exists(), "ttl_ms", ttl.left()));
+            case "snapshot" ->
+                kv.snapshot(request.millis("keep_ms").orElseThrow()).thenApply(at -> Fields.answer("at", at));
+            case "begin" -> keep(transactions, request, "txn", new Steered()).begin(kv);
+            case "watch" ->
+                kv.watch(request.watch())
+                        .thenApply(watcher -> Fields.answer(
+                                "position",
+                                keep(watches, request, "watch", watcher).position()));
+            case "lease" ->
+                kv.lease(request.millis("ttl_ms").orElseThrow())
+                        .thenApply(lease -> Fields.answer(
+                                "lease_id",
+                                HexFormat.of()
+                                        .toHexDigits(keep(leases, request, "lease", lease)
+                                                .id())));
+            case "lock" ->
+                request.millis("wait_ms")
+                        .map(wait -> kv.tryLock(request.lock(), wait))
+                        .orElseGet(() -> kv.lock(request.lock()).thenApply(Optional::of))
+                        .thenApply(held -> Fields.answer(
+                                "token",
+                                held.map(lock ->
+                                        keep(locks, request, "lock", lock).token())));
+            case "claims" -> kv.claims(request.text("name")).thenApply(claims -> Fields.answer("claims", claims));
+            default -> throw new IllegalArgumentException("no op: " + request.text("op"));
+        };
+    }
+
+    private static <T> T keep(Map<String, T> made, Fields request, String field, T value) {
+        made.put(request.text(field), value);
+        return value;
+    }
+
+    private static JsonObject applied(WriteResult result) {
+        return Fields.answer("applied", true, "version", result.version());
+    }
+
+    private Batch batch(Fields request) {
+        Batch batch = new Batch();
+        request.list("conditions").forEach(item -> batch.require(new Fields(item.getAsJsonObject()).condition()));
+        if (request.has("guard")) {
+            batch.require(named(locks, request, "guard").guard());
+        }
+        request.list("operations")
+                .map(item -> new Fields(item.getAsJsonObject()))
+                .forEach(write -> {
+                    if (write.has("value")) {
+                        batch.put(write.bytes("key"), write.bytes("value"), expiry(write));
+                    } else {
+                        batch.delete(write.bytes("key"));
+                    }
+                });
+        return batch;
+    }
+}

@@ -1,0 +1,169 @@
+package kv.driver;
+
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+
+import com.google.gson.JsonArray;
+import com.google.gson.JsonElement;
+import com.google.gson.JsonNull;
+import com.google.gson.JsonObject;
+import com.google.gson.JsonPrimitive;
+import java.time.Duration;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.Optional;
+import java.util.stream.Stream;
+import kv.client.Bytes;
+import kv.client.Claim;
+import kv.client.Condition;
+import kv.client.Entry;
+import kv.client.Event;
+import kv.client.LockMode;
+import kv.client.LockRequest;
+import kv.client.Position;
+import kv.client.ReadMode;
+import kv.client.Scan;
+import kv.client.Watch;
+
+/** A request to the driver, and the forms in which keys and numbers travel. */
+record Fields(JsonObject json) {
+    boolean has(String name) {
+        return json.has(name) && !json.get(name).isJsonNull();
+    }
+
+    String text(String name) {
+        return json.get(name).getAsString();
+    }
+
+    Optional<String> maybe(String name) {
+        return has(name) ? Optional.of(text(name)) : Optional.empty();
+    }
+
+    boolean flag(String name) {
+        return has(name) && json.get(name).getAsBoolean();
+    }
+
+    long number(String name) {
+        return Long.parseUnsignedLong(text(name));
+    }
+
+    Optional<Duration> millis(String name) {
+        return maybe(name).map(Long::parseLong).map(Duration::ofMillis);
+    }
+
+    /** Empty if it is missing. */
+    Bytes bytes(String name) {
+        return decode(maybe(name).orElse(""));
+    }
+
+    Fields object(String name) {
+        return new Fields(json.getAsJsonObject(name));
+    }
+
+    Stream<JsonElement> list(String name) {
+        return has(name) ? json.getAsJsonArray(name).asList().stream() : Stream.empty();
+    }
+
+    static Bytes decode(String text) {
+        return Bytes.of(text.getBytes(ISO_8859_1));
+    }
+
+    /** Of names and values in turn. */
+    static JsonObject answer(Object... parts) {
+        JsonObject object = new JsonObject();
+        for (int at = 0; at < parts.length; at += 2) {
+            object.add((String) parts[at], encode(parts[at + 1]));
+        }
+        return object;
+    }
+
+    private static JsonElement encode(Object value) {
+        if (value instanceof JsonElement element) {
+            return element;
+        } else if (value instanceof Optional<?> maybe) {
+            return maybe.map(Fields::encode).orElse(JsonNull.INSTANCE);
+        } else if (value instanceof List<?> list) {
+            JsonArray array = new JsonArray();
+            list.forEach(item -> array.add(encode(item)));
+            return array;
+        } else if (value instanceof Entry entry) {
+            return answer("key", entry.key(), "value", entry.value(), "version", entry.version());
+        } else if (value instanceof Event event) {
+            return answer(
+                    "key",
+                    event.key(),
+                    "value",
+                    event.value(),
+                    "version",
+                    event.version(),
+                    "previous",
+                    event.previous());
+        } else if (value instanceof Claim claim) {
+            return answer("owner", claim.owner(), "mode", claim.mode(), "token", claim.token(), "holds", claim.holds());
+        } else if (value instanceof Bytes bytes) {
+            return new JsonPrimitive(new String(bytes.toArray(), ISO_8859_1));
+        } else if (value instanceof Duration time) {
+            return new JsonPrimitive(time.toMillis());
+        } else if (value instanceof Boolean flag) {
+            return new JsonPrimitive(flag);
+        } else if (value instanceof Integer number) {
+            return new JsonPrimitive(number);
+        }
+        return new JsonPrimitive(value.toString());
+    }
+
+    Scan scan() {
+        Scan scan = has("prefix") ? Scan.prefix(bytes("prefix")) : Scan.range(bytes("start"), bytes("end"));
+        scan = has("limit") ? scan.limit(number("limit")) : scan;
+        scan = has("page_size") ? scan.pageSize(json.get("page_size").getAsInt()) : scan;
+        return flag("keys_only") ? scan.keysOnly() : scan;
+    }
+
+    Watch watch() {
+        Watch watch = Watch.all();
+        if (has("key")) {
+            watch = Watch.key(bytes("key"));
+        } else if (has("prefix")) {
+            watch = Watch.prefix(bytes("prefix"));
+        } else if (has("start") || has("end")) {
+            watch = Watch.range(bytes("start"), bytes("end"));
+        }
+        watch = flag("keys_only") ? watch.keysOnly() : watch;
+        watch = flag("previous") ? watch.previous() : watch;
+        return has("after") ? watch.after(Position.fromBytes(HexFormat.of().parseHex(text("after")))) : watch;
+    }
+
+    Condition condition() {
+        if (has("value")) {
+            return Condition.value(bytes("key"), bytes("value"));
+        }
+        if (has("version")) {
+            return Condition.version(bytes("key"), number("version"));
+        }
+        return flag("exists") ? Condition.exists(bytes("key")) : Condition.absent(bytes("key"));
+    }
+
+    ReadMode readMode() {
+        return switch (text("mode")) {
+            case "lease" -> ReadMode.LEASE;
+            case "stale" ->
+                millis("max_ms")
+                        .filter(most -> !most.isZero())
+                        .map(ReadMode::stale)
+                        .orElse(ReadMode.STALE);
+            case "snapshot" -> ReadMode.snapshot(number("at"));
+            default -> ReadMode.LINEARIZABLE;
+        };
+    }
+
+    LockRequest lock() {
+        LockRequest request = LockRequest.named(text("name"));
+        String mode = maybe("mode").orElse("exclusive");
+        if (mode.startsWith("among:")) {
+            request = request.mode(LockMode.among(Integer.parseInt(mode.substring("among:".length()))));
+        } else if (mode.equals("shared")) {
+            request = request.mode(LockMode.SHARED);
+        }
+        return request.owner(maybe("owner").orElse(request.owner()))
+                .ttl(millis("ttl_ms").orElse(request.ttl()));
+    }
+}

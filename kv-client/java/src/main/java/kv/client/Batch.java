@@ -1,0 +1,52 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+
+import kv.v1.Kv;
+
+/**
+ * Writes and conditions on any keys of a keyspace: if all conditions hold, all writes are applied at one moment, and
+ * otherwise none. One thread fills it; what is added after it was handed to a client is not sent.
+ */
+public final class Batch implements Puts<Batch> {
+    private final Kv.BatchWriteRequest.Builder wire = Kv.BatchWriteRequest.newBuilder();
+
+    /** An empty one. */
+    public Batch() {}
+
+    public Batch require(Condition condition) {
+        wire.addConditions(condition.wire);
+        return this;
+    }
+
+    @Override
+    public Batch put(Bytes key, Bytes value, Expiry expiry) {
+        var put = Kv.PutOperation.newBuilder()
+                .setKey(requireNonNull(key, "key").wire)
+                .setValue(requireNonNull(value, "value").wire);
+        expiry.into(put::setExpiry);
+        wire.addOperations(Kv.WriteOperation.newBuilder().setPut(put));
+        return this;
+    }
+
+    public Batch delete(Bytes key) {
+        var delete = Kv.DeleteOperation.newBuilder().setKey(requireNonNull(key, "key").wire);
+        wire.addOperations(Kv.WriteOperation.newBuilder().setDelete(delete));
+        return this;
+    }
+
+    public Batch delete(String key) {
+        return delete(Bytes.of(key));
+    }
+
+    Batch expire(Bytes key, Expiry expiry) {
+        var expire = Kv.ExpireOperation.newBuilder().setKey(key.wire);
+        expiry.into(expire::setExpiry);
+        wire.addOperations(Kv.WriteOperation.newBuilder().setExpire(expire));
+        return this;
+    }
+
+    Kv.BatchWriteRequest build() {
+        return wire.build();
+    }
+}

@@ -1,0 +1,38 @@
+package kv.client;
+
+import java.time.Duration;
+
+/**
+ * When something ends.
+ *
+ * @param at by {@link System#nanoTime}
+ * @param timeout how long that was from its beginning
+ */
+record Deadline(long at, Duration timeout) {
+    static Deadline after(Duration timeout) {
+        return new Deadline(System.nanoTime() + timeout.toNanos(), timeout);
+    }
+
+    /** Nanoseconds. */
+    long remaining() {
+        return Math.max(0, at - System.nanoTime());
+    }
+
+    boolean isOver() {
+        return remaining() == 0;
+    }
+
+    /** This, or so long from now if that is sooner. */
+    Deadline within(Duration most) {
+        Deadline other = after(most);
+        return other.at - at < 0 ? other : this;
+    }
+
+    KvException exceeded(int attempts, Outcome outcome, String why) {
+        String tries = attempts + (attempts == 1 ? " attempt" : " attempts");
+        return KvException.of(
+                "DEADLINE_EXCEEDED",
+                outcome,
+                "no success within " + Durations.words(timeout) + ", in " + tries + ": " + why);
+    }
+}

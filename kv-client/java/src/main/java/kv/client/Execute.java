@@ -1,0 +1,255 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * One request from its first attempt to its result: find the shard, choose a node, send, and do what {@link Retry} decides.
+ * Of the loop alone.
+ *
+ * <p>All attempts of a write carry the same client and sequence. The request ends by its deadline. The outcome that is told
+ * is unknown once that of any attempt was.
+ */
+final class Execute {
+    /** A reply and the route it came by. */
+    record Answer(Kv.PipelineReply reply, Routes.Route route) {}
+
+    private final RouteCache scope;
+    private final Core core;
+    private final Job job;
+    private final Operation operation;
+    private final Choice.Chooser chooser;
+    private final CompletableFuture<Answer> result = new CompletableFuture<>();
+    private final Troubles troubles = new Troubles();
+    private int attempts;
+    private Outcome outcome = Outcome.NOT_APPLIED;
+    private Session.@Nullable Write write;
+
+    /** When it was tried first, as a node said that had it begin again. */
+    private long began;
+
+    /** Of the attempt under way, as far as it has come. */
+    private @Nullable Choice asked;
+
+    private Pipeline.@Nullable Call call;
+
+    private Execute(RouteCache scope, Job job, Operation operation) {
+        this.scope = scope;
+        this.core = scope.core;
+        this.job = job;
+        this.operation = operation;
+        this.chooser = new Choice.Chooser(scope);
+    }
+
+    /** Fails with a {@link KvException}. */
+    static CompletableFuture<Answer> run(RouteCache scope, Job job, Operation operation) {
+        Execute execute = new Execute(scope, job, operation);
+        execute.attempt();
+        return execute.result;
+    }
+
+    private void attempt() {
+        attempts++;
+        Deadline deadline = attemptDeadline();
+        Futures.then(
+                Futures.attempt(() -> find(deadline)).thenCompose(route -> send(route, deadline)),
+                this::succeed,
+                this::failed);
+    }
+
+    private Deadline attemptDeadline() {
+        return operation.deadline().within(core.settings.attemptTimeout());
+    }
+
+    /** Fetches routes if there are none, or a hole where the shard should be. */
+    private CompletableFuture<Routes.Route> find(Deadline deadline) {
+        Routes.Route known = scope.known == null ? null : operation.locate(scope.known);
+        if (known != null) {
+            return completedFuture(known);
+        }
+        return scope.refresh(job, deadline).thenApply(routes -> {
+            Routes.Route route = operation.locate(routes);
+            if (route == null) {
+                throw Refusal.foreseen("NOT_READY", "keyspace \"" + scope.name + "\" has no shard for the key yet");
+            }
+            return route;
+        });
+    }
+
+    private CompletableFuture<Answer> send(Routes.Route route, Deadline deadline) {
+        Choice choice = chooser.choose(route, operation.kind())
+                .orElseThrow(
+                        () -> Refusal.foreseen("NOT_READY", "no replica of shard " + route.shard + " is known yet"));
+        asked = choice;
+        if (isWrite() && write == null) {
+            // Writes over several shards share one lane, or each shard would get to know one for each other.
+            write = (operation.spreadsBeyond(route, requireNonNull(scope.known)) ? core.lane : route.lane).begin();
+        }
+        return choice.node()
+                .pipeline(job, choice.isOnly() ? deadline : deadline.within(Node.PATIENCE))
+                .thenCompose(pipeline -> {
+                    if (deadline.isOver()) {
+                        throw Silence.timedOut(false);
+                    }
+                    Pipeline.Call sent = pipeline.call(
+                            core.cluster,
+                            cluster -> operation.message().apply(header(cluster, route, choice, deadline)));
+                    call = sent;
+                    return job.own(sent.reply, deadline, () -> Silence.timedOut(sent.sent));
+                })
+                .thenApply(reply -> new Answer(reply, route));
+    }
+
+    private Kv.RequestHeader.Builder header(String cluster, Routes.Route route, Choice choice, Deadline deadline) {
+        var header = Core.header(cluster, deadline)
+                .setKeyspace(scope.wireName)
+                .setShardId(route.shard)
+                .setEpoch(route.epoch);
+        if (choice.forwards()) {
+            header.setWrongNode(Kv.WrongNode.WRONG_NODE_FORWARD);
+        }
+        if (write != null) {
+            header.setSession(write.wire()).setBegan(began).setSeenTimestamp(core.seen);
+        }
+        return header;
+    }
+
+    private boolean isWrite() {
+        return operation.kind() == Operation.Kind.WRITE;
+    }
+
+    private void succeed(Answer answer) {
+        Kv.ResponseHeader header = headerOf(answer.reply());
+        core.noteSeen(header.getTimestamp());
+        if (requireNonNull(asked).forwards()
+                && operation.kind() != Operation.Kind.READ_ANYWHERE
+                && header.getNodeId() != 0) {
+            answer.route().leader = header.getNodeId();
+        }
+        core.budget.earn();
+        finishWrite();
+        result.complete(answer);
+    }
+
+    private static Kv.ResponseHeader headerOf(Kv.PipelineReply reply) {
+        return switch (reply.getResponseCase()) {
+            case GET -> reply.getGet().getHeader();
+            case PUT -> reply.getPut().getHeader();
+            case DELETE -> reply.getDelete().getHeader();
+            case COMPARE_AND_SET -> reply.getCompareAndSet().getHeader();
+            case BATCH_GET -> reply.getBatchGet().getHeader();
+            case BATCH_WRITE -> reply.getBatchWrite().getHeader();
+            case SCAN -> reply.getScan().getHeader();
+            case TAKE_SNAPSHOT -> reply.getTakeSnapshot().getHeader();
+            case TAKE_TURN -> reply.getTakeTurn().getHeader();
+            default -> Kv.ResponseHeader.getDefaultInstance();
+        };
+    }
+
+    private void failed(Throwable error) {
+        // A job that is stopped knows nothing of its call; a miss says more than that it was sent.
+        boolean mayApply =
+                call != null && call.sent && !(error instanceof Miss miss && miss.outcome == Outcome.NOT_APPLIED);
+        if (isWrite() && mayApply) {
+            outcome = Outcome.UNKNOWN;
+        }
+        Choice choice = asked;
+        asked = null;
+        call = null;
+        if (error instanceof Miss miss) {
+            missed(choice == null ? miss : choice.node().withoutStrangers(miss), choice);
+        } else {
+            fail(error);
+        }
+    }
+
+    private void missed(Miss miss, @Nullable Choice choice) {
+        troubles.note(choice == null ? "routes" : choice.node().address, miss);
+        if (miss instanceof Refusal refusal && refusal.is("YIELDED")) {
+            // Nothing that was sent under its number will ever be applied: it begins again under another one.
+            finishWrite();
+            outcome = Outcome.NOT_APPLIED;
+            began = refusal.began();
+        }
+        long remaining = operation.deadline().remaining();
+        if (remaining == 0) {
+            failLate();
+            return;
+        }
+        Retry.Decision decision =
+                Retry.decide(miss, attempts, Duration.ofNanos(remaining), attempts == 1 || core.budget.spend());
+        switch (decision.step()) {
+            case FAIL -> fail(miss.told(outcome));
+            case TOO_LATE -> failLate();
+            default -> {
+                learn(miss, choice);
+                boolean goesElsewhere =
+                        decision.step() == Retry.Step.ELSEWHERE || decision.step() == Retry.Step.REFRESH;
+                chooser.next(goesElsewhere && choice != null ? choice.node() : null);
+                again(Math.min(decision.drawPause(), remaining), decision.step() == Retry.Step.REFRESH);
+            }
+        }
+    }
+
+    /** Corrects the routes by what the failure says. */
+    private void learn(Miss miss, @Nullable Choice choice) {
+        Routes routes = scope.known;
+        if (routes == null) {
+            return;
+        }
+        if (miss instanceof Refusal refusal) {
+            routes.merge(refusal.hint);
+        } else if (choice != null && choice.node().standing() != Node.Standing.BEYOND) {
+            // Only of one that was reached before: another may lead all the same.
+            Bytes first = operation.keys().get(0);
+            Routes.Route route = operation.target() == Operation.Target.POSITION ? routes.at(first) : routes.of(first);
+            if (route != null && route.leader == choice.id()) {
+                route.leader = 0;
+            }
+        }
+    }
+
+    private void again(long pause, boolean refreshes) {
+        CompletableFuture<Boolean> ready = job.sleep(pause).thenCompose(slept -> {
+            if (!refreshes) {
+                return completedFuture(true);
+            }
+            // Old routes do until better ones can be had.
+            return Futures.recover(
+                    scope.refresh(job, attemptDeadline()).thenApply(routes -> true),
+                    Miss.class,
+                    miss -> completedFuture(false));
+        });
+        Futures.then(
+                ready,
+                any -> {
+                    if (operation.deadline().isOver()) {
+                        failLate();
+                    } else {
+                        attempt();
+                    }
+                },
+                this::fail);
+    }
+
+    private void failLate() {
+        fail(operation.deadline().exceeded(attempts, outcome, troubles.tell()));
+    }
+
+    private void fail(Throwable error) {
+        finishWrite();
+        result.completeExceptionally(error instanceof KvException known ? known.with(outcome) : error);
+    }
+
+    private void finishWrite() {
+        if (write != null) {
+            write.finish();
+            write = null;
+        }
+    }
+}

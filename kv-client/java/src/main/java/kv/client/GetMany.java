@@ -1,0 +1,115 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.TreeMap;
+import java.util.TreeSet;
+import java.util.concurrent.CompletableFuture;
+import kv.v1.Kv;
+
+/** Reads many keys, from all their shards at once. Of the loop alone. */
+final class GetMany {
+    /** Of one request. */
+    static final int KEYS_MAX = 4096;
+
+    private static final int BYTES_MAX = 4 << 20;
+    private static final int FAN_OUT_MAX = 16;
+
+    private final Requests requests;
+    private final Map<Bytes, Entry> found = new HashMap<>();
+    private final List<Bytes> ungrouped;
+    private final Deque<List<Bytes>> groups = new ArrayDeque<>();
+
+    private GetMany(Requests requests, List<Bytes> keys) {
+        this.requests = requests;
+        this.ungrouped = new ArrayList<>(new TreeSet<>(keys));
+    }
+
+    /** One answer for each key, in their order. */
+    static Job.Work<List<Optional<Entry>>> of(Requests requests, List<Bytes> asked) {
+        List<Bytes> keys = asked.stream().map(key -> requireNonNull(key, "key")).toList();
+        GetMany many = new GetMany(requests.until(requests.deadline()), keys);
+        return job -> job.repeat(() -> many.round(job))
+                .thenApply(found -> keys.stream()
+                        .map(key -> Optional.ofNullable(found.get(key)))
+                        .toList());
+    }
+
+    /** Those that exist of keys in one shard, at one moment; fails with CROSS_SHARD otherwise. */
+    static Job.Work<List<Entry>> together(Requests requests, List<Bytes> keys) {
+        var request = Kv.BatchGetRequest.newBuilder().setRead(requests.read().wire);
+        keys.forEach(key -> request.addKeys(key.wire));
+        return requests.execute(
+                        Operation.Target.ONE_SHARD,
+                        keys,
+                        requests.read().kind(),
+                        header -> Requests.call().setBatchGet(request.setHeader(header)))
+                .map(answer -> answer.reply().getBatchGet().getEntriesList().stream()
+                        .map(Entry::of)
+                        .toList());
+    }
+
+    /** What a node says of the keys together, not of one of them: one answer does not hold their values. */
+    static boolean isTooMuch(KvException error) {
+        return error instanceof KvException.InvalidRequest && error.getMessage().startsWith("invalid request: keys: ");
+    }
+
+    private CompletableFuture<Optional<Map<Bytes, Entry>>> round(Job job) {
+        if (ungrouped.isEmpty() && groups.isEmpty()) {
+            return completedFuture(Optional.of(found));
+        }
+        return requests.scope().await(job, requests.deadline()).thenCompose(routes -> {
+            group(routes);
+            List<CompletableFuture<Boolean>> reads = new ArrayList<>();
+            for (int more = Math.min(groups.size(), FAN_OUT_MAX); more > 0; more--) {
+                reads.add(read(job, groups.remove()));
+            }
+            return Futures.all(reads).thenApply(all -> Optional.empty());
+        });
+    }
+
+    /** What lies in no known shard is kept together, and its request finds out more. */
+    private void group(Routes routes) {
+        Map<Long, List<Bytes>> shards = new TreeMap<>();
+        for (Bytes key : ungrouped) {
+            Routes.Route route = routes.of(key);
+            shards.computeIfAbsent(route == null ? 0 : route.shard, shard -> new ArrayList<>())
+                    .add(key);
+        }
+        ungrouped.clear();
+        groups.addAll(shards.values());
+    }
+
+    private CompletableFuture<Boolean> read(Job job, List<Bytes> keys) {
+        if (keys.size() > KEYS_MAX
+                || (keys.size() > 1 && keys.stream().mapToLong(Bytes::size).sum() > BYTES_MAX)) {
+            return halve(keys);
+        }
+        var read = together(requests, keys).run(job).thenApply(entries -> {
+            entries.forEach(entry -> found.put(entry.key(), entry));
+            return true;
+        });
+        return Futures.recover(read, KvException.class, error -> {
+            if (error.reason().equals("CROSS_SHARD")) {
+                // The shard was split meanwhile.
+                return completedFuture(ungrouped.addAll(keys));
+            }
+            return keys.size() > 1 && isTooMuch(error) ? halve(keys) : failedFuture(error);
+        });
+    }
+
+    private CompletableFuture<Boolean> halve(List<Bytes> keys) {
+        groups.add(keys.subList(0, keys.size() / 2));
+        groups.add(keys.subList(keys.size() / 2, keys.size()));
+        return completedFuture(true);
+    }
+}

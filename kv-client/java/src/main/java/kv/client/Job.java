@@ -1,0 +1,81 @@
+package kv.client;
+
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
+import java.util.function.Supplier;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * One call of the caller, or one task in the background, with all that it waits for. To stop it is to fail those waits:
+ * what depends on them then unwinds as after any failure. Of the loop alone.
+ */
+final class Job {
+    /** What a job does. It is begun on the loop. */
+    interface Work<T> {
+        CompletableFuture<T> run(Job job);
+
+        default <U> Work<U> map(Function<T, U> change) {
+            return job -> run(job).thenApply(change);
+        }
+    }
+
+    private final Loop loop;
+    private final List<CompletableFuture<?>> waits = new ArrayList<>(2);
+    private @Nullable KvException stopped;
+
+    Job(Loop loop) {
+        this.loop = loop;
+    }
+
+    void stop(KvException why) {
+        if (stopped == null) {
+            stopped = why;
+            List.copyOf(waits).forEach(wait -> wait.completeExceptionally(why));
+        }
+    }
+
+    boolean isStopped() {
+        return stopped != null;
+    }
+
+    /** Has a future that nobody else waits for fail when the job is stopped. */
+    <T> CompletableFuture<T> own(CompletableFuture<T> wait) {
+        if (stopped != null) {
+            wait.completeExceptionally(stopped);
+        } else if (!wait.isDone()) {
+            waits.add(wait);
+            Futures.whenEnded(wait, () -> waits.remove(wait));
+        }
+        return wait;
+    }
+
+    /** The same, and it fails when its time is up. */
+    <T> CompletableFuture<T> own(CompletableFuture<T> wait, Deadline deadline, Supplier<? extends Throwable> late) {
+        if (!own(wait).isDone()) {
+            Futures.whenEnded(wait, loop.schedule(deadline.remaining(), () -> wait.completeExceptionally(late.get())));
+        }
+        return wait;
+    }
+
+    /** Waits for what others wait for as well, and what goes on without this job. */
+    <T> CompletableFuture<T> share(CompletableFuture<T> shared, Deadline deadline, Supplier<? extends Throwable> late) {
+        return own(shared.copy(), deadline, late);
+    }
+
+    /** Gives nothing, as a step does after which {@link #repeat} goes on. */
+    <T> CompletableFuture<Optional<T>> sleep(long nanos) {
+        CompletableFuture<Optional<T>> wait = new CompletableFuture<>();
+        Futures.whenEnded(wait, loop.schedule(nanos, () -> wait.complete(Optional.empty())));
+        return own(wait);
+    }
+
+    /** Takes steps until one gives something. */
+    <T> CompletableFuture<T> repeat(Supplier<CompletableFuture<Optional<T>>> step) {
+        return Futures.repeat(loop, () -> stopped == null ? step.get() : failedFuture(stopped));
+    }
+}

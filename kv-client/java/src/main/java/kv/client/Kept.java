@@ -1,0 +1,162 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+
+/**
+ * A key that is renewed until it is ended, or the cluster says that it is gone: a lease, or the claim of a lock. It counts
+ * as over here once it may be over for the cluster.
+ */
+final class Kept {
+    /** So many times while it lasts. */
+    private static final int RENEWALS = 3;
+
+    static final Duration TTL_MIN = Duration.ofSeconds(1);
+    static final String OWNER = "process " + ProcessHandle.current().pid();
+
+    final Bytes key;
+    private final Requests requests;
+    private final Duration ttl;
+    private final Job renewing;
+    private volatile Deadline lasts;
+    private volatile boolean isGone;
+
+    /** Completed where callbacks run; replaced if a renewal succeeds after all. */
+    private volatile CompletableFuture<Void> lost = new CompletableFuture<>();
+
+    /** Of the loop alone. */
+    private boolean isToldLost;
+
+    private Runnable dropTimer = () -> {};
+
+    /** On the loop. {@code lasts} is counted from before the key was written. */
+    Kept(Requests requests, Bytes key, Deadline lasts) {
+        this.requests = requests;
+        this.key = key;
+        this.ttl = lasts.timeout();
+        this.lasts = lasts;
+        extend(lasts);
+        renewing = requests.jobs().background(this::keep);
+    }
+
+    /** Writes such a key by a batch. If the caller will not learn that it was written, nobody need wait until it expires. */
+    static CompletableFuture<WriteResult> create(Job job, Requests requests, Bytes key, Batch batch) {
+        return Futures.recover(requests.write(batch).run(job), KvException.class, error -> {
+            if (error.outcome() == Outcome.UNKNOWN) {
+                requests.jobs().background(requests.delete(key));
+            }
+            return failedFuture(error);
+        });
+    }
+
+    static Duration ttl(Duration asked) {
+        Duration ttl = Durations.positive("ttl", asked);
+        return ttl.compareTo(TTL_MIN) < 0 ? TTL_MIN : ttl;
+    }
+
+    private CompletableFuture<Boolean> keep(Job job) {
+        Duration interval = ttl.dividedBy(RENEWALS);
+        AtomicReference<Deadline> due =
+                new AtomicReference<>(new Deadline(lasts.at() - ttl.toNanos() + interval.toNanos(), interval));
+        CompletableFuture<Boolean> ended = job.repeat(
+                () -> job.sleep(requireNonNull(due.get()).remaining()).thenCompose(slept -> {
+                    Deadline next = Deadline.after(interval);
+                    due.set(next);
+                    return renew(job, next);
+                }));
+        Futures.whenEnded(ended, () -> {
+            isGone = true;
+            dropTimer.run();
+            tellLost();
+        });
+        return ended;
+    }
+
+    /** Gives something once the key is gone. It lasts from when the last renewal was sent that succeeded. */
+    private CompletableFuture<Optional<Boolean>> renew(Job job, Deadline deadline) {
+        Deadline renewed = Deadline.after(ttl);
+        CompletableFuture<Optional<Boolean>> gone = requests.until(deadline)
+                .expire(key, Expiry.leased(ttl))
+                .run(job)
+                .thenApply(exists -> {
+                    if (!exists) {
+                        return Optional.of(true);
+                    }
+                    extend(renewed);
+                    return Optional.empty();
+                });
+        return Futures.recover(gone, KvException.class, error -> completedFuture(Optional.empty()));
+    }
+
+    private void extend(Deadline until) {
+        if (isToldLost) {
+            isToldLost = false;
+            lost = new CompletableFuture<>();
+        }
+        lasts = until;
+        dropTimer.run();
+        dropTimer = requests.jobs().loop.schedule(until.remaining(), this::tellLost);
+    }
+
+    private void tellLost() {
+        isToldLost = true;
+        CompletableFuture<Void> told = lost;
+        requests.jobs().callBack(() -> told.complete(null));
+    }
+
+    boolean lasts() {
+        return !isGone && !lasts.isOver();
+    }
+
+    CompletableFuture<Void> lost() {
+        return lost.copy();
+    }
+
+    Job.Work<Boolean> ending() {
+        isGone = true;
+        requests.jobs().cancel(renewing);
+        return requests.delete(key).map(Deleted::existed);
+    }
+
+    /** Whoever is interrupted lets go all the same. */
+    void end() {
+        try {
+            requests.jobs().await(ending());
+        } catch (KvException.Interrupted interrupted) {
+            abandon();
+            throw interrupted;
+        }
+    }
+
+    CompletableFuture<Void> endAsync() {
+        return requests.jobs().start(ending()).thenAccept(existed -> {});
+    }
+
+    /** Ends it without a wait. */
+    void abandon() {
+        requests.jobs().background(ending());
+    }
+
+    /** For try-with-resources, where an interrupt must not keep it from being ended, nor a failure hide what was done. */
+    void close() {
+        if (isGone) {
+            return;
+        }
+        boolean wasInterrupted = Thread.interrupted();
+        try {
+            end();
+        } catch (KvException untold) {
+            // It is not renewed any more, and expires.
+        } finally {
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+package kv.client;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.stream.Collectors;
+
+/**
+ * How a client comes to know its cluster. Endpoints of two clusters are refused, or the first answer would decide where
+ * writes go. Of the loop alone.
+ */
+final class Meeting {
+    /** Once one endpoint has answered, the others get so long to say that they are of the same cluster. */
+    private static final Duration GRACE = Duration.ofMillis(200);
+
+    private final Core core;
+    private final Map<String, String> clusters = new HashMap<>();
+    private final Troubles troubles = new Troubles();
+    private final CompletableFuture<Boolean> heard = new CompletableFuture<>();
+    private int unheard;
+
+    private Meeting(Core core) {
+        this.core = core;
+        this.unheard = core.settings.endpoints().size();
+    }
+
+    /** Of connecting. Any node's answer will do: a cluster that is still starting has no keyspace yet. */
+    static CompletableFuture<Boolean> reach(Job job, RouteCache scope, Deadline deadline) {
+        return job.repeat(() -> Futures.recover(
+                scope.refresh(job, deadline).thenApply(routes -> Optional.of(true)), Miss.class, miss -> {
+                    if (miss instanceof Silence silence
+                            && silence.kind == Silence.Kind.TIMED_OUT
+                            && !deadline.isOver()) {
+                        return completedFuture(Optional.empty());
+                    }
+                    if (miss instanceof Silence || miss.is("CLUSTER_MISMATCH") || miss.is("INVALID_REQUEST")) {
+                        throw miss.told(Outcome.NOT_APPLIED);
+                    }
+                    return completedFuture(Optional.of(true));
+                }));
+    }
+
+    /** Asks all endpoints at once, unless the cluster is known. */
+    static CompletableFuture<Boolean> meet(Job job, RouteCache scope, Deadline deadline) {
+        Core core = scope.core;
+        if (!core.cluster.isEmpty() || core.settings.endpoints().size() < 2) {
+            return completedFuture(true);
+        }
+        Meeting meeting = new Meeting(core);
+        for (String address : core.settings.endpoints()) {
+            Node node = core.pool.get(address);
+            Futures.then(
+                    scope.list(job, node, deadline),
+                    answer -> meeting.answered(node, answer.getClusterId()),
+                    error -> meeting.failed(node, error));
+        }
+        return job.own(meeting.heard).thenApply(all -> meeting.conclude());
+    }
+
+    private void answered(Node node, String cluster) {
+        if (clusters.isEmpty()) {
+            core.answered(node);
+            core.jobs.loop.schedule(GRACE.toNanos(), () -> heard.complete(true));
+        }
+        clusters.put(node.address, cluster);
+        count();
+    }
+
+    private void failed(Node node, Throwable error) {
+        if (error instanceof Refusal) {
+            // It is there, and the fetch will hear what it has to say.
+            answered(node, "");
+        } else if (error instanceof Silence silence) {
+            troubles.note(node.address, silence);
+            count();
+        } else {
+            heard.completeExceptionally(error);
+        }
+    }
+
+    private void count() {
+        if (--unheard == 0) {
+            heard.complete(true);
+        }
+    }
+
+    private boolean conclude() {
+        if (clusters.isEmpty()) {
+            throw troubles.cause();
+        }
+        clusters.values().removeIf(String::isEmpty);
+        if (Set.copyOf(clusters.values()).size() > 1) {
+            String which = core.settings.endpoints().stream()
+                    .filter(clusters::containsKey)
+                    .map(address -> address + " is of cluster " + clusters.get(address))
+                    .collect(Collectors.joining(", "));
+            throw Refusal.foreseen(
+                    "INVALID_REQUEST",
+                    "invalid request: endpoints: " + which + ": leave some out, or say which cluster is meant");
+        }
+        clusters.values().forEach(core::checkCluster);
+        return true;
+    }
+
+    /** No endpoint said anything before the time was up. */
+    static Miss nobody(Core core) {
+        Troubles troubles = new Troubles();
+        core.settings
+                .endpoints()
+                .forEach(
+                        address -> troubles.note(address, core.pool.get(address).silence()));
+        return troubles.cause();
+    }
+}

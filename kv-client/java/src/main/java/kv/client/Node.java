@@ -1,0 +1,148 @@
+package kv.client;
+
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import io.grpc.MethodDescriptor;
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
+import org.jspecify.annotations.Nullable;
+
+/** A node by its address: its circuit, and at most one connection or attempt to connect. Of the loop alone. */
+final class Node {
+    /** Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked. */
+    static final Duration PATIENCE = Duration.ofMillis(200);
+
+    /** A shard whose leader fails has another one before that. */
+    private static final Duration TAKEOVER = Duration.ofSeconds(2);
+
+    enum Standing {
+        UP,
+        /** Nobody has waited long for it yet. */
+        UNTRIED,
+        /** It answered until a moment ago: whoever takes over for it can be reached as well. */
+        FAILED,
+        /** It was never reached, or not for long. Other nodes may reach it. */
+        BEYOND
+    }
+
+    final String address;
+    private final Pool pool;
+    private final Circuit circuit = new Circuit();
+    private @Nullable Pipeline pipeline;
+    private boolean isUp;
+    private Deadline patience = Deadline.after(Duration.ZERO);
+    private Deadline takeover = Deadline.after(Duration.ZERO);
+
+    /** Why it was not reached last. */
+    private @Nullable String trouble;
+
+    Node(String address, Pool pool) {
+        this.address = address;
+        this.pool = pool;
+    }
+
+    /** Begins a probe where one is due, so that a node which nobody calls any more is still found alive again. */
+    Standing standing() {
+        if (circuit.isOpen()) {
+            probe();
+        } else if (isUp) {
+            return Standing.UP;
+        } else if (pipeline == null || !patience.isOver()) {
+            return Standing.UNTRIED;
+        }
+        return takeover.isOver() ? Standing.BEYOND : Standing.FAILED;
+    }
+
+    boolean isAvailable() {
+        probe();
+        return !circuit.isOpen();
+    }
+
+    private void probe() {
+        if (circuit.admit(System.nanoTime()) == Circuit.Admission.PROBE) {
+            connect();
+        }
+    }
+
+    /** The open stream; fails with a {@link Silence}. */
+    CompletableFuture<Pipeline> pipeline(Job job, Deadline deadline) {
+        if (isAvailable() && pipeline == null) {
+            connect();
+        }
+        if (circuit.isOpen() || pipeline == null) {
+            return job.own(failedFuture(new Silence(Silence.Kind.CIRCUIT_OPEN, String.valueOf(trouble), false)));
+        }
+        return isUp ? pipeline.opened : job.share(pipeline.opened, deadline, () -> Silence.timedOut(false));
+    }
+
+    /** A call beside the stream, on the same connection. */
+    <Q, R> CompletableFuture<R> unary(Job job, MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
+        return pipeline(job, deadline).thenCompose(open -> {
+            var answer = job.own(Rpc.unary(open.channel, method, open.headers(), request, deadline));
+            return Futures.recover(answer, Miss.class, miss -> failedFuture(open.refused(miss)));
+        });
+    }
+
+    /** A node of another cluster at a known address is as good as none there. */
+    Miss withoutStrangers(Miss miss) {
+        if (!(miss instanceof Refusal refusal && refusal.is("CLUSTER_MISMATCH"))) {
+            return miss;
+        }
+        String why = "a node of another cluster answers there: " + refusal.why();
+        if (pipeline != null) {
+            pipeline.end(true, why);
+        }
+        return Silence.unreachable(why);
+    }
+
+    private void connect() {
+        Pipeline made;
+        try {
+            made = pool.dial(address, this::ended);
+        } catch (RuntimeException refused) {
+            fail(String.valueOf(refused.getMessage()));
+            return;
+        }
+        pipeline = made;
+        patience = Deadline.after(PATIENCE);
+        Futures.then(
+                made.opened,
+                open -> {
+                    // Those who waited for it went first, and may have ended it.
+                    if (open.equals(pipeline)) {
+                        circuit.succeeded();
+                        isUp = true;
+                        trouble = null;
+                    }
+                },
+                error -> {});
+        made.open();
+    }
+
+    private void ended(boolean failed, String why) {
+        if (isUp) {
+            takeover = Deadline.after(TAKEOVER);
+        }
+        pipeline = null;
+        isUp = false;
+        if (failed) {
+            fail(why);
+        }
+    }
+
+    private void fail(String why) {
+        circuit.failed(System.nanoTime(), ThreadLocalRandom.current().nextDouble());
+        trouble = why;
+    }
+
+    Miss silence() {
+        return trouble == null ? Silence.timedOut(false) : Silence.unreachable(trouble);
+    }
+
+    void close() {
+        if (pipeline != null) {
+            pipeline.end(false, "the client is closed");
+        }
+    }
+}

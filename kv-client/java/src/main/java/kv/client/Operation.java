@@ -1,0 +1,64 @@
+package kv.client;
+
+import java.util.List;
+import java.util.function.Function;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * One request: what it is about, what it does there, and until when.
+ *
+ * @param keys not empty
+ * @param message builds the message of one attempt around its header
+ */
+record Operation(
+        Target target,
+        List<Bytes> keys,
+        Kind kind,
+        Deadline deadline,
+        Function<Kv.RequestHeader.Builder, Kv.PipelineCall.Builder> message) {
+    enum Target {
+        /** Users' keys that must lie in one shard. */
+        ONE_SHARD,
+        /** Users' keys of any shards: the leader of the first one's is asked. */
+        SPREAD,
+        /** An encoded key. */
+        POSITION
+    }
+
+    enum Kind {
+        WRITE,
+        /** Of what only the leader knows. */
+        READ,
+        READ_ANYWHERE
+    }
+
+    /** The shard to ask; null in a hole of the routes. */
+    Routes.@Nullable Route locate(Routes routes) {
+        if (target == Target.POSITION) {
+            return routes.at(keys.get(0));
+        }
+        Routes.Route first = routes.of(keys.get(0));
+        if (first != null && target == Target.ONE_SHARD) {
+            for (Bytes key : keys.subList(1, keys.size())) {
+                Routes.Route other = routes.of(key);
+                if (other == null) {
+                    return null;
+                }
+                if (other.shard != first.shard) {
+                    throw KvException.of(
+                            "CROSS_SHARD",
+                            Outcome.NOT_APPLIED,
+                            "the keys lie in shards " + first.shard + " and " + other.shard);
+                }
+            }
+        }
+        return first;
+    }
+
+    /** Whether other shards than this one take part. */
+    boolean spreadsBeyond(Routes.Route route, Routes routes) {
+        return target == Target.SPREAD
+                && keys.stream().map(routes::of).anyMatch(other -> other == null || other.shard != route.shard);
+    }
+}

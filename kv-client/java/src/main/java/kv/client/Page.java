@@ -1,0 +1,143 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import com.google.protobuf.ByteString;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.NoSuchElementException;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Consumer;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/** One page of a scan. It may hold fewer entries than asked, even none, before the end. */
+public final class Page {
+    private final Requests requests;
+    private final Scan scan;
+    private final List<Entry> entries;
+    private final @Nullable Place next;
+
+    /**
+     * Where a scan goes on. A node begins at the later of its shard's start and the cursor, so both stay right when shards
+     * split in between.
+     *
+     * @param rest the encoded keys that are still to be read
+     * @param cursor the last one that a node gave
+     * @param left how many entries the limit still allows
+     */
+    private record Place(KeyRange rest, ByteString cursor, long left) {}
+
+    private Page(Requests requests, Scan scan, List<Entry> entries, @Nullable Place next) {
+        this.requests = requests;
+        this.scan = scan;
+        this.entries = entries;
+        this.next = next;
+    }
+
+    public List<Entry> entries() {
+        return entries;
+    }
+
+    public boolean hasNext() {
+        return next != null;
+    }
+
+    /** Reads the page after this one. After a failure it may be called again. */
+    public CompletableFuture<Page> next() {
+        return requests.jobs().start(following());
+    }
+
+    /** The entries of this page and of all after it. */
+    public CompletableFuture<List<Entry>> toList() {
+        return requests.jobs().start(this::rest);
+    }
+
+    CompletableFuture<List<Entry>> rest(Job job) {
+        List<Entry> all = new ArrayList<>();
+        return visit(job, page -> all.addAll(page.entries)).thenApply(last -> all);
+    }
+
+    /** Shows this page and all after it; gives the last. */
+    CompletableFuture<Page> visit(Job job, Consumer<Page> visitor) {
+        AtomicReference<Page> current = new AtomicReference<>(this);
+        return job.repeat(() -> {
+            Page page = requireNonNull(current.get());
+            visitor.accept(page);
+            if (!page.hasNext()) {
+                return completedFuture(Optional.of(page));
+            }
+            return page.following().run(job).thenApply(following -> {
+                current.set(following);
+                return Optional.empty();
+            });
+        });
+    }
+
+    Job.Work<Page> following() {
+        if (next == null) {
+            throw new NoSuchElementException("this is the last page");
+        }
+        return read(requests, scan, next, requests.deadline());
+    }
+
+    static Job.Work<Page> first(Requests requests, Scan scan) {
+        Deadline deadline = requests.deadline();
+        KeyRange keys = scan.keys();
+        if (scan.limit == 0 || keys.isEmpty()) {
+            return job -> completedFuture(new Page(requests, scan, List.of(), null));
+        }
+        return job -> requests.scope().await(job, deadline).thenCompose(routes -> {
+            KeyRange encoded = routes.keys.range(keys).orElse(routes.keys.whole());
+            return read(requests, scan, new Place(encoded, ByteString.EMPTY, scan.limit), deadline)
+                    .run(job);
+        });
+    }
+
+    private static Job.Work<Page> read(Requests requests, Scan scan, Place place, Deadline deadline) {
+        var request = scan.wire.toBuilder()
+                .setRead(requests.read().wire)
+                .setCursor(place.cursor)
+                .setPageSize((int) Math.min(scan.wire.getPageSize(), place.left));
+        return requests.until(deadline)
+                .execute(
+                        Operation.Target.POSITION,
+                        List.of(place.rest.start()),
+                        requests.read().kind(),
+                        header -> Requests.call().setScan(request.setHeader(header)))
+                .map(answer -> {
+                    Kv.ScanResponse response = answer.reply().getScan();
+                    Keys keys = requireNonNull(requests.scope().known).keys;
+                    // A shard that was merged meanwhile tells again what was read of its other part.
+                    List<Entry> entries = response.getEntriesList().stream()
+                            .map(Entry::of)
+                            .dropWhile(entry -> keys.encode(entry.key()).isBefore(place.rest.start()))
+                            .limit(place.left)
+                            .toList();
+                    return new Page(
+                            requests,
+                            scan,
+                            entries,
+                            after(
+                                    place,
+                                    response.getCursor(),
+                                    answer.route().range.end(),
+                                    entries.size()));
+                });
+    }
+
+    private static @Nullable Place after(Place place, ByteString cursor, Bytes shardEnd, int entries) {
+        long left = place.left - entries;
+        if (left == 0) {
+            return null;
+        }
+        if (!cursor.isEmpty()) {
+            return new Place(place.rest, cursor, left);
+        }
+        boolean goesOn = !shardEnd.isEmpty() && place.rest.endsAfter(shardEnd);
+        return goesOn ? new Place(new KeyRange(shardEnd, place.rest.end()), place.cursor, left) : null;
+    }
+}

@@ -1,0 +1,90 @@
+package kv.client;
+
+import com.google.protobuf.Empty;
+import io.grpc.ManagedChannel;
+import io.grpc.Metadata;
+import java.time.Duration;
+import java.util.function.Consumer;
+
+/**
+ * Finds out that a node has fallen silent while calls or watches wait for it. gRPC for Java pings every ten seconds at
+ * best, which is longer than a request has; so the node's health is asked for instead. Of the loop alone.
+ */
+final class Pings {
+    private static final Duration QUIET = Duration.ofMillis(500);
+    private static final Duration TIMEOUT = Duration.ofSeconds(1);
+
+    /** What the loop has not seen yet gets this long, in case it was this process that stood still. */
+    private static final Duration GRACE = Duration.ofMillis(100);
+
+    private final Loop loop;
+    private final ManagedChannel channel;
+    private final Consumer<String> dead;
+    private int needed;
+    private boolean isHeard;
+    private boolean isRunning;
+    private boolean isStopped;
+
+    Pings(Loop loop, ManagedChannel channel, Consumer<String> dead) {
+        this.loop = loop;
+        this.channel = channel;
+        this.dead = dead;
+    }
+
+    /** Somebody waits for the node, until {@link #release}. */
+    void need() {
+        needed++;
+        if (!isRunning) {
+            isRunning = true;
+            listen();
+        }
+    }
+
+    void release() {
+        needed--;
+    }
+
+    void heard() {
+        isHeard = true;
+    }
+
+    void stop() {
+        isStopped = true;
+    }
+
+    private void listen() {
+        isHeard = false;
+        loop.schedule(QUIET.toNanos(), this::look);
+    }
+
+    private void look() {
+        if (isStopped || needed == 0) {
+            isRunning = false;
+        } else if (isHeard) {
+            listen();
+        } else {
+            ping();
+        }
+    }
+
+    /** Any answer will do, also that of a proxy which knows no such method. */
+    private void ping() {
+        var answer = Rpc.unary(
+                channel,
+                Rpc.HEALTH,
+                new Metadata(),
+                Empty.getDefaultInstance(),
+                Deadline.after(TIMEOUT.multipliedBy(60)));
+        Runnable judge = () -> {
+            if (!answer.isDone() && !isHeard) {
+                dead.accept("no answer to a ping within " + Durations.words(TIMEOUT));
+            }
+            answer.cancel(false);
+        };
+        Runnable dropTimer = loop.schedule(TIMEOUT.toNanos(), () -> loop.schedule(GRACE.toNanos(), judge));
+        Futures.whenEnded(answer, () -> {
+            dropTimer.run();
+            listen();
+        });
+    }
+}

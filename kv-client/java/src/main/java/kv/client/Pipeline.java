@@ -1,0 +1,240 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.ManagedChannel;
+import io.grpc.Metadata;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.Iterator;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * One connection to one node, with the one stream that carries all requests. Calls that wait together share a message;
+ * alone a call leaves at once. Of the loop alone.
+ *
+ * <p>A call that was given up before it was written is never sent. Once the stream has ended, every call in it has failed
+ * and no other one enters.
+ */
+final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
+    private static final int CALLS_MAX = 4096;
+
+    /** A message of several calls stays around this size: more only delays the first of them. */
+    private static final int GATHERED_BYTES_MAX = 1 << 20;
+
+    /** Tags and lengths around one call, generously. */
+    private static final int CALL_OVERHEAD_BYTES = 32;
+
+    /** Who was not let in tries again after this. */
+    private static final Duration DENIED = Duration.ofSeconds(1);
+
+    /** Is told once that the stream has ended, before its calls fail. */
+    interface Owner {
+        /** {@code failed} is false if the node is not to blame. */
+        void ended(boolean failed, String why);
+    }
+
+    /** One request, which may have reached the node once it is sent. */
+    static final class Call {
+        final CompletableFuture<Kv.PipelineReply> reply = new CompletableFuture<>();
+        private final Kv.PipelineCall request;
+        private final boolean namesCluster;
+        boolean sent;
+
+        private Call(Kv.PipelineCall request, boolean namesCluster) {
+            this.request = request;
+            this.namesCluster = namesCluster;
+        }
+    }
+
+    /** Done once the node has answered, or refused the login. */
+    final CompletableFuture<Pipeline> opened = new CompletableFuture<>();
+
+    final ManagedChannel channel;
+    final Pings pings;
+    private final Loop loop;
+    private final Login login;
+    private final Owner owner;
+    private final Map<Long, Call> waiting = new HashMap<>();
+    private final Set<Call> unsent = new LinkedHashSet<>();
+    private Login.Token token = Login.Token.NONE;
+    private @Nullable ClientCall<Kv.PipelineRequest, Kv.PipelineResponse> stream;
+    private @Nullable Refusal denied;
+    private @Nullable String ended;
+    private long nextId = 1;
+    private boolean isFlushDue;
+
+    /** The node has served a call that named the cluster. A stream leads to one node to its end. */
+    private boolean isConfirmed;
+
+    Pipeline(Loop loop, ManagedChannel channel, Login login, Owner owner) {
+        this.loop = loop;
+        this.channel = channel;
+        this.login = login;
+        this.owner = owner;
+        this.pings = new Pings(loop, channel, why -> end(true, why));
+    }
+
+    void open() {
+        Futures.then(Futures.attempt(() -> login.token(channel)), this::start, error -> {
+            if (error instanceof Refusal refusal && refusal.is("UNAUTHENTICATED")) {
+                // That is no fault of the node: each call says it.
+                denied = refusal;
+                loop.schedule(DENIED.toNanos(), () -> end(false, refusal.why()));
+                opened.complete(this);
+            } else {
+                end(true, String.valueOf(error.getMessage()));
+            }
+        });
+    }
+
+    private void start(Login.Token given) {
+        token = given;
+        stream = channel.newCall(Rpc.PIPELINE, CallOptions.DEFAULT);
+        stream.start(this, token.headers());
+        stream.request(2);
+    }
+
+    /** Queues a request, which is made of what it is to name as its cluster. Whoever fails the reply gives the call up. */
+    Call call(String cluster, Function<String, Kv.PipelineCall.Builder> request) {
+        check();
+        String named = isConfirmed ? "" : cluster;
+        long id = nextId++;
+        Call call = new Call(request.apply(named).setId(id).build(), !named.isEmpty());
+        if (size(call) > Rpc.MESSAGE_BYTES_MAX) {
+            // The node would end the stream, and with it everybody's calls.
+            throw Refusal.foreseen(
+                    "INVALID_REQUEST",
+                    "invalid request: it holds " + size(call) + " bytes; at most " + Rpc.MESSAGE_BYTES_MAX
+                            + " fit into a message");
+        }
+        waiting.put(id, call);
+        unsent.add(call);
+        pings.need();
+        Futures.whenEnded(call.reply, () -> {
+            waiting.remove(id);
+            unsent.remove(call);
+            pings.release();
+        });
+        if (!isFlushDue) {
+            // After what the loop has to do already, which may bring more calls.
+            isFlushDue = true;
+            loop.execute(this::flush);
+        }
+        return call;
+    }
+
+    /** For calls beside the stream. */
+    Metadata headers() {
+        check();
+        return token.headers();
+    }
+
+    private void check() {
+        if (denied != null) {
+            throw denied;
+        }
+        if (ended != null) {
+            throw Silence.lost(ended, false);
+        }
+    }
+
+    private static int size(Call call) {
+        return call.request.getSerializedSize() + CALL_OVERHEAD_BYTES;
+    }
+
+    /** Writes only what the transport takes now: the rest stays here, where it can be given up. */
+    private void flush() {
+        isFlushDue = false;
+        while (ended == null && stream != null && !unsent.isEmpty() && stream.isReady()) {
+            var message = Kv.PipelineRequest.newBuilder();
+            int bytes = 0;
+            for (Iterator<Call> calls = unsent.iterator(); calls.hasNext() && message.getCallsCount() < CALLS_MAX; ) {
+                Call call = calls.next();
+                bytes += size(call);
+                if (bytes > GATHERED_BYTES_MAX && message.getCallsCount() > 0) {
+                    break;
+                }
+                calls.remove();
+                call.sent = true;
+                message.addCalls(call.request);
+            }
+            stream.sendMessage(message.build());
+        }
+    }
+
+    @Override
+    public void onReady() {
+        flush();
+    }
+
+    @Override
+    public void onHeaders(Metadata headers) {
+        opened.complete(this);
+    }
+
+    @Override
+    public void onMessage(Kv.PipelineResponse message) {
+        pings.heard();
+        requireNonNull(stream).request(1);
+        for (Kv.PipelineReply reply : message.getRepliesList()) {
+            Call call = waiting.remove(reply.getId());
+            if (call != null) {
+                answer(call, reply);
+            }
+        }
+    }
+
+    private void answer(Call call, Kv.PipelineReply reply) {
+        if (reply.hasFailure()) {
+            call.reply.completeExceptionally(refused(Refusal.of(reply.getFailure())));
+        } else if (reply.getResponseCase()
+                .name()
+                .equals(call.request.getRequestCase().name())) {
+            isConfirmed |= call.namesCluster;
+            call.reply.complete(reply);
+        } else {
+            call.reply.completeExceptionally(
+                    Refusal.foreign(Status.Code.INTERNAL, "the node's reply is to another request"));
+        }
+    }
+
+    /** If the node does not believe the token and another login may help, the connection ends for it. */
+    Miss refused(Miss miss) {
+        if (denied != null || !miss.is("UNAUTHENTICATED") || !login.renew(token)) {
+            return miss;
+        }
+        String why = "the client logs in again";
+        end(false, why);
+        return Silence.lost(why, false);
+    }
+
+    @Override
+    public void onClose(Status status, Metadata trailers) {
+        end(!status.isOk(), status.isOk() ? "the node ended the stream" : Rpc.describe(status));
+    }
+
+    void end(boolean failed, String why) {
+        if (ended != null) {
+            return;
+        }
+        ended = why;
+        pings.stop();
+        channel.shutdownNow();
+        owner.ended(failed || !opened.isDone(), why);
+        opened.completeExceptionally(Silence.unreachable(why));
+        for (Call call : List.copyOf(waiting.values())) {
+            call.reply.completeExceptionally(Silence.lost(why, call.sent));
+        }
+    }
+}

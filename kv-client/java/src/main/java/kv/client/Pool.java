@@ -1,0 +1,88 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+
+import io.grpc.Grpc;
+import io.grpc.InsecureChannelCredentials;
+import io.grpc.ManagedChannel;
+import io.grpc.ManagedChannelRegistry;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * One {@link Node} for each address. Each connection has a channel of its own, so that the circuit decides when a node is
+ * tried again and not gRPC's backoff. Of the loop alone.
+ */
+final class Pool {
+    /** The first connection of a process loads Netty and TLS, which says nothing of the node. */
+    private static final Duration LOADING = Duration.ofSeconds(2);
+
+    private static final AtomicBoolean IS_LOADED = new AtomicBoolean();
+
+    private final Loop loop;
+    private final Settings settings;
+    private final Login login;
+    private final Map<String, Node> nodes = new HashMap<>();
+    private final List<ManagedChannel> channels = new ArrayList<>();
+    private boolean isClosed;
+
+    Pool(Loop loop, Settings settings) {
+        this.loop = loop;
+        this.settings = settings;
+        this.login = new Login(settings.credentials());
+    }
+
+    /** Loads the classes of the messages, and finds gRPC's transport. */
+    static void load() {
+        requireNonNull(Rpc.PIPELINE);
+        requireNonNull(ManagedChannelRegistry.getDefaultRegistry());
+    }
+
+    Node get(String address) {
+        return nodes.computeIfAbsent(address, unknown -> new Node(unknown, this));
+    }
+
+    /** A connection that is still to be opened, and that ends if this takes too long. */
+    Pipeline dial(String address, Pipeline.Owner owner) {
+        Tls tls = settings.tls();
+        if (isClosed) {
+            throw KvException.closed();
+        }
+        if (settings.credentials() != null && tls == null && !Addresses.isLoopback(address)) {
+            throw Silence.unreachable("whoever is between could read the password or key: say whom to trust over TLS");
+        }
+        ManagedChannel channel = Grpc.newChannelBuilder(
+                        "dns:///" + address.replace("[", "%5B").replace("]", "%5D"),
+                        tls == null ? InsecureChannelCredentials.create() : tls.wire)
+                .executor(loop)
+                .disableRetry()
+                .disableServiceConfigLookUp()
+                .maxInboundMessageSize(Rpc.MESSAGE_BYTES_MAX)
+                .userAgent("kv-client-java")
+                .build();
+        channels.removeIf(ManagedChannel::isTerminated);
+        channels.add(channel);
+        Pipeline pipeline = new Pipeline(loop, channel, login, owner);
+        Duration limit = IS_LOADED.get()
+                ? settings.connectTimeout()
+                : settings.connectTimeout().plus(LOADING);
+        Runnable dropTimer =
+                loop.schedule(limit.toNanos(), () -> pipeline.end(true, "no answer within " + Durations.words(limit)));
+        Futures.whenEnded(pipeline.opened, () -> {
+            IS_LOADED.set(true);
+            dropTimer.run();
+        });
+        return pipeline;
+    }
+
+    /** Ends all connections; gives the channels whose sockets may still be open. */
+    List<ManagedChannel> close() {
+        isClosed = true;
+        List.copyOf(nodes.values()).forEach(Node::close);
+        return List.copyOf(channels);
+    }
+}

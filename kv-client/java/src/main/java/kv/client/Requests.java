@@ -1,0 +1,202 @@
+package kv.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import com.google.protobuf.ByteString;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.List;
+import java.util.Optional;
+import java.util.function.Function;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * The requests for data, as both clients hand them to the loop. Each is made on the caller's thread, where its arguments are
+ * checked and its time begins.
+ *
+ * @param until of a transaction: the deadline of all requests together
+ * @param reserve of a transaction that runs again: its number, for which the keys that it reads are held
+ */
+record Requests(
+        RouteCache scope,
+        Duration timeout,
+        ReadMode read,
+        @Nullable Deadline until,
+        long reserve) {
+    private static final long SNAPSHOT_MS_MAX = 3_600_000;
+
+    Requests(RouteCache scope, Duration timeout) {
+        this(scope, timeout, ReadMode.LINEARIZABLE, null, 0);
+    }
+
+    Jobs jobs() {
+        return scope.core.jobs;
+    }
+
+    Requests in(String keyspace) {
+        return new Requests(scope.core.scope(keyspace), timeout, read, until, reserve);
+    }
+
+    Requests withTimeout(Duration other) {
+        return new Requests(scope, Durations.positive("timeout", other), read, until, reserve);
+    }
+
+    Requests withReads(ReadMode other) {
+        return new Requests(scope, timeout, requireNonNull(other, "read mode"), until, reserve);
+    }
+
+    Requests until(Deadline deadline) {
+        return new Requests(scope, timeout, read, deadline, reserve);
+    }
+
+    Requests reserving(long number) {
+        return new Requests(scope, timeout, read, until, number);
+    }
+
+    Deadline deadline() {
+        return until == null ? Deadline.after(timeout) : until;
+    }
+
+    Job.Work<Execute.Answer> execute(
+            Operation.Target target,
+            List<Bytes> keys,
+            Operation.Kind kind,
+            Function<Kv.RequestHeader.Builder, Kv.PipelineCall.Builder> message) {
+        var operation =
+                new Operation(target, keys, kind, deadline(), header -> message.apply(header.setReserve(reserve)));
+        return job -> Execute.run(scope, job, operation);
+    }
+
+    private Job.Work<Kv.PipelineReply> onKey(
+            Bytes key, Operation.Kind kind, Function<Kv.RequestHeader.Builder, Kv.PipelineCall.Builder> message) {
+        return execute(Operation.Target.ONE_SHARD, List.of(requireNonNull(key, "key")), kind, message)
+                .map(Execute.Answer::reply);
+    }
+
+    static Kv.PipelineCall.Builder call() {
+        return Kv.PipelineCall.newBuilder();
+    }
+
+    private Job.Work<Kv.GetResponse> read(Bytes key) {
+        return onKey(
+                        key,
+                        read.kind(),
+                        header -> call().setGet(Kv.GetRequest.newBuilder()
+                                .setHeader(header)
+                                .setKey(key.wire)
+                                .setRead(read.wire)))
+                .map(Kv.PipelineReply::getGet);
+    }
+
+    Job.Work<Optional<Entry>> get(Bytes key) {
+        return read(key).map(found -> Entry.of(found.hasEntry(), found.getEntry()));
+    }
+
+    Job.Work<TimeToLive> timeToLive(Bytes key) {
+        return read(key)
+                .map(found -> new TimeToLive(
+                        found.hasEntry(),
+                        Optional.of(found.getEntry())
+                                .filter(Kv.KeyValue::hasTtlMs)
+                                .map(entry -> Duration.ofMillis(entry.getTtlMs()))));
+    }
+
+    Job.Work<Long> put(Bytes key, Bytes value, Expiry expiry) {
+        var put = Kv.PutRequest.newBuilder()
+                .setKey(requireNonNull(key, "key").wire)
+                .setValue(requireNonNull(value, "value").wire);
+        expiry.into(put::setExpiry);
+        return onKey(key, Operation.Kind.WRITE, header -> call().setPut(put.setHeader(header)))
+                .map(reply -> reply.getPut().getCommitTimestamp());
+    }
+
+    Job.Work<Deleted> delete(Bytes key) {
+        return onKey(
+                        key,
+                        Operation.Kind.WRITE,
+                        header -> call().setDelete(Kv.DeleteRequest.newBuilder()
+                                .setHeader(header)
+                                .setKey(key.wire)))
+                .map(reply -> new Deleted(
+                        reply.getDelete().getCommitTimestamp(),
+                        reply.getDelete().getDeleted()));
+    }
+
+    /** Without a value it deletes. */
+    Job.Work<WriteResult> compareAndSet(Condition condition, Optional<Bytes> value, Expiry expiry) {
+        var request = Kv.CompareAndSetRequest.newBuilder().setCondition(condition.wire);
+        value.ifPresent(bytes -> request.setNewValue(bytes.wire));
+        expiry.into(request::setExpiry);
+        return onKey(
+                        new Bytes(condition.wire.getKey()),
+                        Operation.Kind.WRITE,
+                        header -> call().setCompareAndSet(request.setHeader(header)))
+                .map(Kv.PipelineReply::getCompareAndSet)
+                .map(done -> done.getSucceeded()
+                        ? WriteResult.appliedAt(done.getCommitTimestamp())
+                        : WriteResult.refused(0, Entry.of(done.hasCurrent(), done.getCurrent())));
+    }
+
+    Job.Work<WriteResult> write(Batch batch) {
+        Kv.BatchWriteRequest request = batch.build();
+        List<Bytes> keys = keysOf(request);
+        if (keys.isEmpty()) {
+            return job -> failedFuture(KvException.invalid("operations", "a batch holds at least one operation"));
+        }
+        return execute(
+                        Operation.Target.SPREAD,
+                        keys,
+                        Operation.Kind.WRITE,
+                        header -> call().setBatchWrite(request.toBuilder().setHeader(header)))
+                .map(answer -> answer.reply().getBatchWrite())
+                .map(done -> done.getSucceeded()
+                        ? WriteResult.appliedAt(done.getCommitTimestamp())
+                        : WriteResult.refused(
+                                done.getFailedCondition(), Entry.of(done.hasCurrent(), done.getCurrent())));
+    }
+
+    private static List<Bytes> keysOf(Kv.BatchWriteRequest request) {
+        List<Bytes> keys = new ArrayList<>();
+        for (Kv.Condition condition : request.getConditionsList()) {
+            keys.add(new Bytes(condition.getKey()));
+            if (condition.hasNoOthersBefore()) {
+                // About the last key of a range, which tells whether other shards take part.
+                ByteString end = condition.getNoOthersBefore();
+                keys.add(end.isEmpty() ? Bytes.of(new byte[] {-1}) : new Bytes(end));
+            }
+        }
+        for (Kv.WriteOperation write : request.getOperationsList()) {
+            keys.add(new Bytes(
+                    switch (write.getOperationCase()) {
+                        case PUT -> write.getPut().getKey();
+                        case DELETE -> write.getDelete().getKey();
+                        default -> write.getExpire().getKey();
+                    }));
+        }
+        return keys;
+    }
+
+    Job.Work<Boolean> expire(Bytes key, Expiry expiry) {
+        return write(new Batch().require(Condition.exists(key)).expire(key, expiry))
+                .map(WriteResult::applied);
+    }
+
+    /** Any node can lead it. */
+    Job.Work<Long> snapshot(Duration keep) {
+        var request = Kv.TakeSnapshotRequest.newBuilder()
+                .setKeepMs(Math.min(Durations.millis("keep", keep), SNAPSHOT_MS_MAX));
+        return onKey(Bytes.EMPTY, Operation.Kind.WRITE, header -> call().setTakeSnapshot(request.setHeader(header)))
+                .map(reply -> reply.getTakeSnapshot().getSnapshotTimestamp());
+    }
+
+    /** Waits for a transaction's turn at these keys; without keys, ends it. All ask the same node. */
+    Job.Work<Boolean> turn(Collection<Bytes> keys) {
+        var request = Kv.TakeTurnRequest.newBuilder();
+        keys.forEach(key -> request.addKeys(key.wire));
+        return onKey(Bytes.EMPTY, Operation.Kind.READ, header -> call().setTakeTurn(request.setHeader(header)))
+                .map(reply -> true);
+    }
+}

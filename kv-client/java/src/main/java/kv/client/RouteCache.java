@@ -1,0 +1,113 @@
+package kv.client;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Iterator;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * A keyspace by its name, with its routes: fetched when they are needed, and corrected by hints. There is one fetch at a
+ * time, for which all wait who need routes meanwhile. Of the loop alone.
+ */
+final class RouteCache {
+    static final String DEFAULT = "default";
+
+    /** Most time that one node gets before the next is asked. */
+    private static final Duration NODE_TIMEOUT = Duration.ofSeconds(1);
+
+    /** Most time for one fetch over all nodes; callers with a later deadline begin another. */
+    private static final Duration FETCH_TIMEOUT = Duration.ofSeconds(3);
+
+    final Core core;
+    final String name;
+
+    /** As requests name it: the common one needs no name. */
+    final String wireName;
+
+    @Nullable
+    Routes known;
+
+    private @Nullable CompletableFuture<Routes> fetch;
+
+    RouteCache(Core core, String name) {
+        this.core = core;
+        this.name = name;
+        this.wireName = name.equals(DEFAULT) ? "" : name;
+    }
+
+    /** What is known, or else fetched once. Fails with a {@link Miss}. */
+    CompletableFuture<Routes> get(Job job, Deadline deadline) {
+        return known == null ? refresh(job, deadline) : completedFuture(known);
+    }
+
+    /** The same, tried until the time is up. Fails with a {@link KvException}. */
+    CompletableFuture<Routes> await(Job job, Deadline deadline) {
+        AtomicInteger attempts = new AtomicInteger();
+        return job.repeat(() -> Futures.recover(
+                get(job, deadline.within(core.settings.attemptTimeout())).thenApply(Optional::of), Miss.class, miss -> {
+                    var decision = Retry.decide(
+                            miss, attempts.incrementAndGet(), Duration.ofNanos(deadline.remaining()), true);
+                    return switch (decision.step()) {
+                        case FAIL -> failedFuture(miss.told(Outcome.NOT_APPLIED));
+                        case TOO_LATE ->
+                            failedFuture(deadline.exceeded(attempts.get(), Outcome.NOT_APPLIED, miss.why()));
+                        default -> job.sleep(Math.min(decision.drawPause(), deadline.remaining()));
+                    };
+                }));
+    }
+
+    /** Fetches anew, or joins a fetch under way. */
+    CompletableFuture<Routes> refresh(Job job, Deadline deadline) {
+        if (fetch == null || fetch.isDone()) {
+            fetch = core.jobs.shared(this::fetch);
+        }
+        return job.share(fetch, deadline, () -> Meeting.nobody(core));
+    }
+
+    private CompletableFuture<Routes> fetch(Job job) {
+        Deadline deadline = Deadline.after(FETCH_TIMEOUT);
+        return Meeting.meet(job, this, deadline).thenCompose(met -> {
+            List<Node> nodes = core.nodes(known);
+            Iterator<Node> rest = nodes.iterator();
+            Troubles troubles = new Troubles();
+            List<Miss> strangers = new ArrayList<>();
+            return job.repeat(() -> {
+                if (!rest.hasNext() || (deadline.isOver() && !troubles.tell().isEmpty())) {
+                    // If all are of another cluster, this client was told the wrong one.
+                    throw strangers.size() == nodes.size() ? strangers.get(0) : troubles.cause();
+                }
+                Node node = rest.next();
+                var routes = list(job, node, deadline.within(NODE_TIMEOUT))
+                        .thenApply(answer -> Optional.of(take(node, answer)));
+                return Futures.recover(routes, Miss.class, miss -> {
+                    if (miss.is("CLUSTER_MISMATCH")) {
+                        strangers.add(miss);
+                    }
+                    troubles.note(node.address, node.withoutStrangers(miss));
+                    return completedFuture(Optional.empty());
+                });
+            });
+        });
+    }
+
+    CompletableFuture<Kv.ListRoutesResponse> list(Job job, Node node, Deadline deadline) {
+        var request = Kv.ListRoutesRequest.newBuilder()
+                .setHeader(Core.header(core.cluster, deadline).setKeyspace(name));
+        return node.unary(job, Rpc.LIST_ROUTES, request.build(), deadline);
+    }
+
+    private Routes take(Node node, Kv.ListRoutesResponse answer) {
+        core.checkCluster(answer.getClusterId());
+        known = new Routes(answer, known);
+        core.answered(node);
+        return known;
+    }
+}

@@ -1,0 +1,127 @@
+package kv.client;
+
+import com.google.protobuf.Empty;
+import com.google.protobuf.Message;
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.ManagedChannel;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import io.grpc.protobuf.ProtoUtils;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import kv.access.v1.Access;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/** The five methods of gRPC that the client calls, and how their failures are read. */
+final class Rpc {
+    /** Largest message either way. */
+    static final int MESSAGE_BYTES_MAX = 8 << 20;
+
+    static final MethodDescriptor<Kv.PipelineRequest, Kv.PipelineResponse> PIPELINE = method(
+            MethodDescriptor.MethodType.BIDI_STREAMING,
+            "kv.v1.KvService/Pipeline",
+            Kv.PipelineRequest.getDefaultInstance(),
+            Kv.PipelineResponse.getDefaultInstance());
+    static final MethodDescriptor<Kv.WatchRequest, Kv.WatchResponse> WATCH = method(
+            MethodDescriptor.MethodType.BIDI_STREAMING,
+            "kv.v1.KvService/Watch",
+            Kv.WatchRequest.getDefaultInstance(),
+            Kv.WatchResponse.getDefaultInstance());
+    static final MethodDescriptor<Kv.ListRoutesRequest, Kv.ListRoutesResponse> LIST_ROUTES = method(
+            MethodDescriptor.MethodType.UNARY,
+            "kv.v1.KvService/ListRoutes",
+            Kv.ListRoutesRequest.getDefaultInstance(),
+            Kv.ListRoutesResponse.getDefaultInstance());
+    static final MethodDescriptor<Access.LoginRequest, Access.LoginResponse> LOGIN = method(
+            MethodDescriptor.MethodType.UNARY,
+            "kv.access.v1.AccessService/Login",
+            Access.LoginRequest.getDefaultInstance(),
+            Access.LoginResponse.getDefaultInstance());
+
+    /** Only that it is answered counts, so its fields are left out. */
+    static final MethodDescriptor<Empty, Empty> HEALTH = method(
+            MethodDescriptor.MethodType.UNARY,
+            "grpc.health.v1.Health/Check",
+            Empty.getDefaultInstance(),
+            Empty.getDefaultInstance());
+
+    private Rpc() {}
+
+    private static <Q extends Message, R extends Message> MethodDescriptor<Q, R> method(
+            MethodDescriptor.MethodType type, String name, Q request, R response) {
+        return MethodDescriptor.newBuilder(ProtoUtils.marshaller(request), ProtoUtils.marshaller(response))
+                .setType(type)
+                .setFullMethodName(name)
+                .build();
+    }
+
+    /** Fails with a {@link Miss}. Whoever completes the future from outside ends the call. */
+    static <Q, R> CompletableFuture<R> unary(
+            ManagedChannel channel, MethodDescriptor<Q, R> method, Metadata headers, Q request, Deadline deadline) {
+        CompletableFuture<R> result = new CompletableFuture<>();
+        ClientCall<Q, R> call = channel.newCall(
+                method, CallOptions.DEFAULT.withDeadlineAfter(deadline.remaining(), TimeUnit.NANOSECONDS));
+        call.start(
+                new ClientCall.Listener<>() {
+                    private @Nullable R response;
+
+                    @Override
+                    public void onMessage(R message) {
+                        response = message;
+                    }
+
+                    @Override
+                    public void onClose(Status status, Metadata trailers) {
+                        if (status.isOk() && response != null) {
+                            result.complete(response);
+                        } else {
+                            result.completeExceptionally(miss(status, trailers));
+                        }
+                    }
+                },
+                headers);
+        call.request(1);
+        call.sendMessage(request);
+        call.halfClose();
+        Futures.then(result, response -> {}, error -> call.cancel("given up", null));
+        return result;
+    }
+
+    /** What a node answered, or else that the connection broke. */
+    static Miss miss(Status status, Metadata trailers) {
+        Refusal refusal = Refusal.of(status, trailers);
+        if (!refusal.reason().isEmpty()) {
+            return refusal;
+        }
+        return switch (status.getCode()) {
+            case DEADLINE_EXCEEDED -> Silence.timedOut(true);
+            case OK, UNKNOWN, UNAVAILABLE, INTERNAL, CANCELLED ->
+                new Silence(Silence.Kind.LOST, describe(status), true);
+            default -> refusal;
+        };
+    }
+
+    /** What the transport hides behind a status, or else the status. */
+    static String describe(Status status) {
+        Throwable cause = status.getCause();
+        if (cause == null) {
+            return Objects.requireNonNullElse(
+                    status.getDescription(), status.getCode().name());
+        }
+        StringBuilder text = new StringBuilder();
+        for (; cause != null; cause = cause.getCause()) {
+            String message = cause.getMessage();
+            if (message != null && text.indexOf(message) < 0) {
+                text.append(text.isEmpty() ? "" : ": ").append(message);
+            }
+        }
+        if (text.indexOf("First received frame was not SETTINGS") >= 0) {
+            return "what answers there does not speak gRPC in the clear: it wants TLS, or is a node's HTTP port";
+        }
+        return text.isEmpty() ? String.valueOf(status.getCause()) : text.toString();
+    }
+}

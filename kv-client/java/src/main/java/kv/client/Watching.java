@@ -1,0 +1,209 @@
+package kv.client;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import kv.v1.Kv;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * A watch that goes on at another node when one is lost, for as long as that takes. Each change of a key comes once and in
+ * order, or the watch ends with an error. Of the loop alone, but for {@link #unread}.
+ */
+final class Watching {
+    /** Between two rounds over all nodes. */
+    private static final long PAUSE_MIN = TimeUnit.MILLISECONDS.toNanos(20);
+
+    private static final long PAUSE_MAX = TimeUnit.SECONDS.toNanos(1);
+
+    final Unread unread;
+    final Core core;
+    private final RouteCache scope;
+    private final Watch watch;
+    private @Nullable WatchStream stream;
+    private @Nullable KvException failure;
+    private @Nullable Job reader;
+    private boolean isClosed;
+
+    /** The search for a node, which goes on when a caller stops waiting: its waits may all be shorter than the search. */
+    private @Nullable Job search;
+
+    private CompletableFuture<Boolean> news = new CompletableFuture<>();
+
+    private Watching(RouteCache scope, Watch watch) {
+        this.scope = scope;
+        this.core = scope.core;
+        this.watch = watch;
+        this.unread = new Unread(watch.after);
+    }
+
+    /** Done once all that is written from then on will be told. */
+    static Job.Work<Watching> start(Requests requests, Watch watch) {
+        Watching watching = new Watching(requests.scope(), watch);
+        Deadline deadline = requests.deadline();
+        return job -> watching.new Search(job, deadline).run().thenApply(found -> watching);
+    }
+
+    /** The first commit that is not taken; empty once the watch is closed. */
+    CompletableFuture<Optional<Commit>> peek(Job job) {
+        reader = job;
+        CompletableFuture<Optional<Commit>> first = job.repeat(() -> {
+            Optional<Commit> commit = isClosed ? Optional.empty() : unread.peek();
+            return isClosed || commit.isPresent()
+                    ? completedFuture(Optional.of(commit))
+                    : read(job).thenApply(any -> Optional.empty());
+        });
+        return Futures.recover(
+                first, KvException.class, error -> isClosed ? completedFuture(Optional.empty()) : failedFuture(error));
+    }
+
+    private CompletableFuture<Boolean> read(Job job) {
+        WatchStream current = stream;
+        if (failure != null) {
+            return failedFuture(failure);
+        }
+        if (current == null) {
+            news = new CompletableFuture<>();
+            if (search == null) {
+                search = core.jobs.background(this::reopen);
+            }
+            return job.own(news);
+        }
+        CompletableFuture<Boolean> taken = current.next(job::own).thenApply(message -> {
+            core.noteSeen(message.getChanges().getTimestamp());
+            unread.add(message.getChanges());
+            return true;
+        });
+        return Futures.recover(taken, Miss.class, miss -> {
+            current.close();
+            stream = null;
+            // Whoever refuses the token refuses it again at the start, unless a login helps.
+            if (miss instanceof Refusal refusal && isFinal(refusal) && !refusal.is("UNAUTHENTICATED")) {
+                failure = refusal.told(Outcome.NOT_APPLIED);
+            }
+            return completedFuture(false);
+        });
+    }
+
+    private CompletableFuture<Boolean> reopen(Job job) {
+        CompletableFuture<Boolean> found = new Search(job, null).run();
+        Futures.then(
+                found,
+                any -> {
+                    search = null;
+                    news.complete(true);
+                },
+                error -> {
+                    failure = error instanceof KvException known
+                            ? known
+                            : KvException.of("", Outcome.NOT_APPLIED, error.toString());
+                    news.complete(false);
+                });
+        return found;
+    }
+
+    void close() {
+        isClosed = true;
+        if (stream != null) {
+            stream.close();
+        }
+        if (search != null) {
+            search.stop(KvException.cancelled());
+        }
+        if (reader != null) {
+            reader.stop(KvException.cancelled());
+        }
+    }
+
+    private static boolean isFinal(Refusal refusal) {
+        return !refusal.passes() && !isBehind(refusal);
+    }
+
+    /** Other nodes may know better: one of an earlier version knows no watches, one that just started not the keyspace. */
+    private static boolean isBehind(Refusal refusal) {
+        return refusal.code == Status.Code.UNIMPLEMENTED || refusal.is("KEYSPACE_NOT_FOUND");
+    }
+
+    /** Finds a node that goes on where the watch is. */
+    private final class Search {
+        private final Job job;
+        private final @Nullable Deadline deadline;
+        private final Troubles troubles = new Troubles();
+        private final Deque<Node> nodes = new ArrayDeque<>(core.nodes(scope.known));
+        private boolean areAllBehind = true;
+        private long pause = PAUSE_MIN;
+        private int attempts;
+
+        Search(Job job, @Nullable Deadline deadline) {
+            this.job = job;
+            this.deadline = deadline;
+        }
+
+        CompletableFuture<Boolean> run() {
+            return job.repeat(this::step);
+        }
+
+        private CompletableFuture<Optional<Boolean>> step() {
+            if (deadline != null && deadline.isOver()) {
+                throw deadline.exceeded(attempts, Outcome.NOT_APPLIED, troubles.tell());
+            }
+            Node node = nodes.poll();
+            if (node == null) {
+                if (areAllBehind) {
+                    throw troubles.cause().told(Outcome.NOT_APPLIED);
+                }
+                nodes.addAll(core.nodes(scope.known));
+                areAllBehind = true;
+                long now = deadline == null ? pause : Math.min(pause, deadline.remaining());
+                pause = Math.min(pause * 2, PAUSE_MAX);
+                return job.sleep(now);
+            }
+            attempts++;
+            Duration most = core.settings.attemptTimeout();
+            Deadline until = deadline == null ? Deadline.after(most) : deadline.within(most);
+            return Futures.recover(
+                    node.pipeline(job, until).thenCompose(pipeline -> ask(node, pipeline, until)), Miss.class, told -> {
+                        Miss miss = node.withoutStrangers(told);
+                        if (miss instanceof Refusal refusal && isFinal(refusal)) {
+                            throw refusal.told(Outcome.NOT_APPLIED);
+                        }
+                        areAllBehind &= miss instanceof Refusal refusal && isBehind(refusal);
+                        troubles.note(node.address, miss);
+                        return completedFuture(Optional.empty());
+                    });
+        }
+
+        private CompletableFuture<Optional<Boolean>> ask(Node node, Pipeline pipeline, Deadline until) {
+            var header =
+                    Kv.RequestHeader.newBuilder().setClusterId(core.cluster).setKeyspace(scope.wireName);
+            WatchStream asked = WatchStream.open(
+                    pipeline,
+                    watch.wire.toBuilder()
+                            .setHeader(header)
+                            .addAllAfter(unread.received().parts)
+                            .build());
+            CompletableFuture<Optional<Boolean>> started = asked.next(
+                            wait -> job.own(wait, until, () -> Silence.timedOut(false)))
+                    .thenApply(first -> {
+                        if (!first.hasStarted()) {
+                            throw Silence.lost("the node did not say that the watch has started", false);
+                        }
+                        unread.started(Position.of(first.getStarted().getPositionsList()));
+                        stream = asked;
+                        core.answered(node);
+                        return Optional.of(true);
+                    });
+            return Futures.recover(started, Throwable.class, error -> {
+                asked.close();
+                return failedFuture(error instanceof Miss miss ? pipeline.refused(miss) : error);
+            });
+        }
+    }
+}

@@ -1,0 +1,147 @@
+package kv.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+
+import com.google.protobuf.Any;
+import com.google.rpc.ErrorInfo;
+import io.grpc.Metadata;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import kv.v1.Kv;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+
+/** A watch loses and repeats nothing, whatever its node and its reader do. */
+final class WatchesTest {
+    private final Puppet node = new Puppet();
+    private final KvClient kv = Fake.patient(node.address())
+            .credentials(Credentials.password("ann", "secret"))
+            .build();
+    private final AsyncWatcher watcher;
+    private final Puppet.Asked first;
+
+    WatchesTest() throws InterruptedException {
+        CompletableFuture<AsyncWatcher> starting = kv.async().watch(Watch.all());
+        first = node.watches.take();
+        start(first, 1);
+        watcher = starting.join();
+    }
+
+    @AfterEach
+    void close() {
+        kv.close();
+        node.close();
+    }
+
+    private static Kv.WatchPosition at(long place) {
+        return Kv.WatchPosition.newBuilder().setPlace(place).build();
+    }
+
+    private static void start(Puppet.Asked watch, long place) {
+        watch.send(Kv.WatchResponse.newBuilder()
+                .setStarted(Kv.WatchStarted.newBuilder().addPositions(at(place))));
+    }
+
+    /** Each key is a letter and its place. Without a place to reach, the next message goes on. */
+    private static void tell(Puppet.Asked watch, long reached, String... keys) {
+        var changes = reached == 0
+                ? Kv.WatchChanges.newBuilder().setGoesOn(true)
+                : Kv.WatchChanges.newBuilder().setPosition(at(reached));
+        for (String key : keys) {
+            changes.addChanges(Kv.KeyChange.newBuilder()
+                    .setPlace(Long.parseLong(key.substring(1)))
+                    .setEntry(Kv.KeyValue.newBuilder().setKey(Bytes.of(key).wire)));
+        }
+        watch.send(Kv.WatchResponse.newBuilder().setChanges(changes));
+    }
+
+    private static void end(Puppet.Asked watch, String reason) {
+        var info = ErrorInfo.newBuilder().setDomain("kv.v1").setReason(reason).build();
+        watch.send(
+                Kv.WatchResponse.newBuilder().setEnded(Kv.Failure.newBuilder().addDetails(Any.pack(info))));
+    }
+
+    private static List<String> keys(CompletableFuture<Optional<Commit>> next) {
+        return next.join().orElseThrow().events().stream()
+                .map(event -> event.key().text())
+                .toList();
+    }
+
+    @Test
+    void thePositionIsThatOfWhatTheCallerHasTaken() {
+        tell(first, 9, "a2", "b2", "c3");
+        assertEquals(List.of("a2", "b2"), keys(watcher.next()));
+        assertEquals(List.of(at(2)), watcher.position().parts);
+        assertEquals(List.of("c3"), keys(watcher.next()));
+        assertEquals(List.of(at(9)), watcher.position().parts);
+    }
+
+    @Test
+    void aCommitThatIsCutOffComesWholeAndOnceFromWhereTheWatchWas() throws InterruptedException {
+        tell(first, 2, "a2");
+        tell(first, 0, "b3");
+        first.call().close(Status.UNAVAILABLE, new Metadata());
+        assertEquals(List.of("a2"), keys(watcher.next()));
+        var next = watcher.next();
+        Puppet.Asked second = node.watches.take();
+        assertEquals(List.of(at(2)), second.start().getAfterList());
+        start(second, 2);
+        tell(second, 0, "b3");
+        tell(second, 3, "c3");
+        assertEquals(List.of("b3", "c3"), keys(next));
+    }
+
+    @Test
+    void futuresThatAreCancelledLoseNoCommit() {
+        for (int place = 2; place < 300; place++) {
+            var next = watcher.next();
+            tell(first, place, "a" + place);
+            assertEquals(List.of("a" + place), keys(next.cancel(false) ? watcher.next() : next));
+        }
+    }
+
+    @Test
+    void aNodeThatFallsSilentIsLeft() throws InterruptedException {
+        node.answersPings.set(false);
+        var next = watcher.next();
+        assertEquals(List.of(at(1)), node.watches.take().start().getAfterList());
+        assertFalse(next.isDone());
+    }
+
+    @Test
+    void aTokenThatIsRefusedIsRenewed() throws InterruptedException {
+        // One that was given a moment ago is not.
+        Deadline aged = Deadline.after(Duration.ofSeconds(1));
+        Fake.await(aged::isOver);
+        var next = watcher.next();
+        Puppet.Asked asked = first;
+        while (asked.authorization().equals("Bearer token1")) {
+            end(asked, "UNAUTHENTICATED");
+            asked = node.watches.take();
+        }
+        assertEquals("Bearer token2", asked.authorization());
+        start(asked, 1);
+        tell(asked, 2, "a2");
+        assertEquals(List.of("a2"), keys(next));
+    }
+
+    @Test
+    void aPositionThatIsCollectedEndsIt() {
+        end(first, "POSITION_COLLECTED");
+        assertInstanceOf(KvException.PositionCollected.class, Fake.failure(watcher.next()));
+        assertInstanceOf(KvException.PositionCollected.class, Fake.failure(watcher.next()));
+    }
+
+    @Test
+    void closingItEndsTheWaitAndTheStream() throws InterruptedException {
+        var next = watcher.next();
+        watcher.close();
+        assertEquals(Optional.empty(), next.join());
+        Fake.await(first.call()::isCancelled);
+    }
+}
