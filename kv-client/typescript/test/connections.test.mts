@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { createRequire } from "node:module";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { inspect, promisify } from "node:util";
 import { ClosedError, connect, KvError } from "kv-client";
@@ -33,6 +34,15 @@ test("a connect that is aborted takes its socket along, though the node never an
     caller.abort();
     await assert.rejects(connecting, { reason: "CANCELLED" });
     await until(() => sockets.every((socket) => socket.readableEnded || socket.destroyed));
+});
+
+test("a connect that has failed does not connect again later", async (t) => {
+    const { address, sockets } = await mute(t, (socket) => socket.resetAndDestroy());
+    await assert.rejects(connect(address, { ...PATIENT, tls: true }), { reason: "UNREACHABLE", message: /TLS/ });
+    const before = sockets.length;
+    // What must not happen cannot be waited for: grpc-js would do it within 1.2 s.
+    await setTimeout(1500);
+    assert.equal(sockets.length, before);
 });
 
 test("close fails what is under way by what may have become of it, and all that comes later", async (t) => {

@@ -63,10 +63,13 @@ export async function deadAddress(): Promise<string> {
 }
 
 /** Takes connections and never says a word, as a node that is paused. */
-export async function mute(t: TestContext): Promise<{ address: string; sockets: Socket[] }> {
+export async function mute(
+    t: TestContext,
+    onData?: (socket: Socket) => void,
+): Promise<{ address: string; sockets: Socket[] }> {
     const sockets: Socket[] = [];
     const server = createServer({ allowHalfOpen: true }, (socket) => {
-        sockets.push(socket.resume().on("error", () => socket.destroy()));
+        sockets.push(socket.on("data", () => onData?.(socket)).on("error", () => socket.destroy()));
     });
     t.after(() => {
         server.close();

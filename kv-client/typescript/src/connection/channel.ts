@@ -67,7 +67,16 @@ class EndableAddress implements grpc.experimental.Resolver {
         listener: grpc.experimental.ResolverListener,
         options: grpc.ChannelOptions,
     ) {
-        const address = { ...splitAddress(target.path), signal: options[SIGNAL_OPTION] };
+        const ending: AbortSignal = options[SIGNAL_OPTION];
+        const address = {
+            ...splitAddress(target.path),
+            // A channel that failed connects once more a second after it was closed, and Node overlooks a signal that
+            // has aborted before. So that attempt fails here, before it has a socket.
+            get signal(): AbortSignal {
+                ending.throwIfAborted();
+                return ending;
+            },
+        };
         this.#tell = () => listener(grpc.experimental.statusOrFromValue([{ addresses: [address] }]), {}, null, "");
     }
 
@@ -98,6 +107,7 @@ export interface ChannelSettings {
 export class Channel {
     readonly address: string;
     readonly #client: grpc.Client;
+    readonly #isSecure: boolean;
     readonly #ending = new AbortController();
     readonly #calls = new Set<{ cancel(): void }>();
 
@@ -117,6 +127,7 @@ export class Channel {
               })
             : grpc.credentials.createInsecure();
         this.address = address;
+        this.#isSecure = tls !== undefined;
         this.#client = new grpc.Client(`${SCHEME}:${address}`, security, { ...options, ...name });
     }
 
@@ -171,6 +182,21 @@ export class Channel {
         return isBroken ? lost(this.address, describe(status), true) : told;
     }
 
+    /** What to look at if something is there, but no stream could be opened; empty if the status says enough. */
+    advice({ details }: grpc.StatusObject): string {
+        if (details.includes("HTTP status code")) {
+            return " (a node's HTTP port is not the one for clients)";
+        }
+        if (
+            !/ECONNRESET|EPIPE|Protocol error|Failed to connect|Connection dropped|wrong version|before secure/.test(
+                details,
+            )
+        ) {
+            return "";
+        }
+        return this.#isSecure ? " (does it speak TLS?)" : " (does it want TLS?)";
+    }
+
     close(): void {
         if (!this.isClosed) {
             for (const call of this.#calls) {
@@ -186,9 +212,6 @@ export class Channel {
 export function describe({ details }: grpc.StatusObject): string {
     const cause = details.replace(/^No connection established\. Last error: (Error: )?/, "");
     const bare = cause.replace(/( \(\d{4}-[^)]*\))?\.?( Resolution note: .*)?$/s, "").trim();
-    if (bare === "Protocol error") {
-        return "what answers there does not speak gRPC: is it a node's HTTP port, or does it want TLS?";
-    }
     return bare || "the stream ended";
 }
 

@@ -48,7 +48,7 @@ export class Link {
         }
         const told = channel.explain(status);
         const isDenied = told instanceof Told && told.reason === "UNAUTHENTICATED" && !credentials.renew(pass);
-        return isDenied ? told : describe(status);
+        return isDenied ? told : describe(status) + channel.advice(status);
     }
 
     /** Makes a call beside the pipeline, which has to say who the client is by itself. */
