@@ -11,12 +11,18 @@ import threading
 from collections import deque
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
-from math import inf
+from math import ceil, inf
 from time import monotonic
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
 Waker: TypeAlias = "threading.Lock | asyncio.Future[None]"
+
+TICK = 0.01
+SHARED_FROM, SHARED_BELOW = 0.5, 5.0
+"""Waits of such a length, as that for an answer is, share one timer for each tick: timers are dear, and few run out."""
+_DUE: "WeakKeyDictionary[asyncio.AbstractEventLoop, dict[int, set[asyncio.Future[None]]]]" = WeakKeyDictionary()
 
 
 class Cell(Generic[T]):
@@ -79,10 +85,23 @@ async def _block(until: float, /, *cells: Cell[Any]) -> None:
             cell.wakers.discard(waker)
 
 
+def _due_at(loop: asyncio.AbstractEventLoop, until: float) -> "set[asyncio.Future[None]]":
+    """Those who are woken at the first tick from that moment on."""
+    ticks, tick = _DUE.get(loop) or _DUE.setdefault(loop, {}), ceil(until / TICK)
+    if tick not in ticks:
+        ticks[tick] = set()
+        loop.call_later(tick * TICK - monotonic(), lambda: _resolve(*ticks.pop(tick)))
+    return ticks[tick]
+
+
 async def _suspend(until: float, /, *cells: Cell[Any]) -> None:
     loop = asyncio.get_running_loop()
     waker: asyncio.Future[None] = loop.create_future()
-    timer = None if until == inf else loop.call_later(until - monotonic(), _resolve, waker)
+    left = until - monotonic()
+    is_shared = SHARED_FROM <= left < SHARED_BELOW
+    timer = None if is_shared or left == inf else loop.call_later(left, _resolve, waker)
+    due = _due_at(loop, until) if is_shared else set()
+    due.add(waker)
     try:
         for cell in cells:
             cell.wakers.add(waker)
@@ -90,6 +109,7 @@ async def _suspend(until: float, /, *cells: Cell[Any]) -> None:
                 return
         await waker
     finally:
+        due.discard(waker)
         if timer is not None:
             timer.cancel()
         for cell in cells:

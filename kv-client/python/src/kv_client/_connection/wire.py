@@ -208,7 +208,7 @@ class Wire:
 
 
 def _plainly(message: str) -> str:
-    if "http1.x server" in message:
+    if "http1.x server" in message or "http2 header with status" in message:
         return "what answers there does not speak gRPC; a node's HTTP port is not the one for clients"
     return message.rpartition("last error: ")[2].removeprefix("UNKNOWN: ").removeprefix("UNAVAILABLE: ")
 

@@ -77,7 +77,7 @@ async def acquire(
     await kept.begin(f"{_describe(mode)} {owner_or_process(owner)}", [], [first])
     try:
         # A lock that is free needs no watch, and is had however short the wait.
-        if await _holds(scope, name, kept, scope.core.deadline()) or await _await_turn(scope, name, kept, limit):
+        if await _holds_at_once(scope, name, kept, limit) or await _await_turn(scope, name, kept, limit):
             return kept
     except BaseException:
         kept.abandon()
@@ -91,6 +91,15 @@ async def _holds(scope: Scope, name: str, kept: Kept, deadline: Deadline) -> boo
         if claim.token == kept.version:
             return claim.holds
     raise KvError(f"the claim of lock {name!r} expired while it waited", reason="NOT_FOUND")
+
+
+async def _holds_at_once(scope: Scope, name: str, kept: Kept, limit: Deadline) -> bool:
+    try:
+        return await _holds(scope, name, kept, scope.core.deadline())
+    except DeadlineExceededError:
+        if not limit.remaining():
+            raise
+        return False
 
 
 async def _await_turn(scope: Scope, name: str, kept: Kept, limit: Deadline) -> bool:
