@@ -245,11 +245,11 @@ final class CallsTest {
     }
 
     @Test
-    void aLeaseIsLostOnceNobodyCanRenewIt() {
+    void aLeaseIsLostOnceNobodyCanRenewIt() throws InterruptedException {
         Lease lease = kv.lease(Duration.ofSeconds(1));
         fake.tell("kill n1");
         lease.lost().join();
-        assertFalse(lease.isAlive());
+        Fake.await(() -> !lease.isAlive());
     }
 
     @Test

@@ -13,7 +13,7 @@ import org.jspecify.annotations.Nullable;
 
 /**
  * The calls of a {@link Keyspace} as futures, which fail with a {@link KvException}. They are completed on the client's
- * executor, so what depends on them may block. Cancelling one, or completing it as {@code orTimeout} does, ends its call; a
+ * executor, so what depends on them never holds up a request. Cancelling one, or completing it as {@code orTimeout} does, ends its call; a
  * write that was sent may be applied all the same.
  */
 public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permits AsyncKvClient {

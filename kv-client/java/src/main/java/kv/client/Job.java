@@ -2,9 +2,11 @@ package kv.client;
 
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import java.util.ArrayList;
+import java.util.Collections;
+import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 import java.util.function.Supplier;
@@ -25,7 +27,7 @@ final class Job {
     }
 
     private final Loop loop;
-    private final List<CompletableFuture<?>> waits = new ArrayList<>(2);
+    private final Set<CompletableFuture<?>> waits = Collections.newSetFromMap(new IdentityHashMap<>(2));
     private @Nullable KvException stopped;
 
     Job(Loop loop) {

@@ -123,10 +123,11 @@ final class Jobs {
         }
     }
 
-    /** From any thread: does something that nobody waits for, and that may fail. */
+    /** From any thread: does something that nobody waits for, and that may fail. On the loop it begins at once. */
     <T> Job background(Job.Work<T> work) {
         Job job = new Job(loop);
-        loop.execute(() -> run(job, work, value -> {}, error -> {}));
+        Executor where = loop.isCurrent() ? Runnable::run : loop;
+        where.execute(() -> run(job, work, value -> {}, error -> {}));
         return job;
     }
 

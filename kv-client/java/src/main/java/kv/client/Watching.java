@@ -72,7 +72,7 @@ final class Watching {
         if (current == null) {
             news = new CompletableFuture<>();
             if (search == null) {
-                search = core.jobs.background(this::reopen);
+                core.jobs.background(this::reopen);
             }
             return job.own(news);
         }
@@ -93,6 +93,7 @@ final class Watching {
     }
 
     private CompletableFuture<Boolean> reopen(Job job) {
+        search = job;
         CompletableFuture<Boolean> found = new Search(job, null).run();
         Futures.then(
                 found,
