@@ -65,6 +65,36 @@ class Transactions(unittest.TestCase):
             self.assertEqual(keys.value("count" + begin), "2")
 
     @each
+    def test_it_runs_again_if_a_second_scan_finds_what_the_first_did_not(self, kv: Handle) -> None:
+        for writes in (True, False):
+            begin = fresh("{seats}")
+            txn = kv.make("begin")
+            self.assertEqual(txn.keys(prefix=begin), [])
+            kv.put(begin + "1", "v")
+            txn.keys(prefix=begin)
+            if writes:
+                txn.ask("put", key="none" + begin, value="v")
+            self.assertEqual([txn.ask("end")["state"], txn.ask("end")["state"]], ["running", "committed"])
+
+    @each
+    def test_a_key_that_came_and_went_hides_no_other_from_a_scan_with_a_limit(self, kv: Handle) -> None:
+        for first_look in ("get", "scan"):
+            begin = fresh("{seats}")
+            kv.put(begin + "2", "v")
+            txn = kv.make("begin")
+            txn.ask(
+                first_look, **({"key": begin + "1"} if first_look == "get" else {"start": begin, "end": begin + "2"})
+            )
+            kv.put(begin + "1", "v")
+            found = txn.keys(prefix=begin, limit=1)
+            kv.ask("delete", key=begin + "1")
+            txn.ask("put", key="first" + begin, value="".join(found))
+            if txn.ask("end")["state"] == "running":
+                txn.ask("put", key="first" + begin, value="".join(txn.keys(prefix=begin, limit=1)))
+                self.assertEqual(txn.ask("end")["state"], "committed")
+            self.assertEqual(kv.value("first" + begin), begin + "2")
+
+    @each
     def test_one_that_only_reads_is_not_told_two_moments_as_one(self, kv: Handle) -> None:
         kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
         kv.put_all({low: "1", high: "1"})

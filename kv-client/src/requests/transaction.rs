@@ -72,6 +72,8 @@ struct State {
     ranges: BTreeSet<Range>,
     /// How many requests read all this, each at one moment.
     requests: u32,
+    /// A key was found otherwise than before: whatever is there when it commits, this run has seen two states.
+    is_torn: bool,
     /// The last of each key; None for one that is deleted.
     writes: BTreeMap<Bytes, Option<Written>>,
 }
@@ -80,6 +82,21 @@ struct State {
 type Written = (Bytes, Option<pb::Expiry>);
 
 impl State {
+    /// What a key was when it was read, by itself or as one of a range.
+    fn read(&self, key: &Bytes) -> Option<Option<&Entry>> {
+        let is_absent = || self.ranges.iter().any(|range| range.contains(key));
+        self.reads.get(key).map(Option::as_ref).or_else(|| is_absent().then_some(None))
+    }
+
+    /// Keeps what was found of a key, unless it was read before; gives what counts.
+    fn note(&mut self, key: Bytes, found: Option<Entry>) -> Option<Entry> {
+        let Some(before) = self.read(&key).map(Option::<&Entry>::cloned) else {
+            return self.reads.entry(key).or_insert(found).clone();
+        };
+        self.is_torn |= before != found;
+        before
+    }
+
     /// What the next run is likely to need for itself. A range is named by its first key, whichever keys it holds by then.
     fn needed(&self) -> (BTreeSet<Bytes>, BTreeSet<Bytes>) {
         let is_alone = |key: &&Bytes| !self.ranges.iter().any(|range| range.contains(key));
@@ -174,7 +191,7 @@ impl Transaction {
         };
         let mut state = self.state.lock();
         state.requests += 1;
-        Ok(state.reads.entry(key).or_insert(found).clone())
+        Ok(state.note(key, found))
     }
 
     /// Reads a range of keys, and goes by all of it.
@@ -185,8 +202,7 @@ impl Transaction {
     fn known(&self, key: &Bytes) -> Option<Option<Entry>> {
         let state = self.state.lock();
         let written = state.writes.get(key).map(|written| own(key, written.as_ref()));
-        let is_known = || state.ranges.iter().any(|range| range.contains(key));
-        written.or_else(|| state.reads.get(key).cloned()).or_else(|| is_known().then_some(None))
+        written.or_else(|| state.read(key).map(Option::<&Entry>::cloned))
     }
 
     /// Where its keys lie.
@@ -213,6 +229,9 @@ impl Transaction {
     async fn commit(&self) -> Result<Option<Timestamp>> {
         let (conditions, operations) = {
             let state = self.state.lock();
+            if state.is_torn {
+                return Ok(None);
+            }
             let operation = |(key, written): (&Bytes, &Option<Written>)| {
                 let key = key.clone();
                 let operation = Some(match written.clone() {
@@ -236,6 +255,9 @@ impl Transaction {
     async fn holds(&self) -> Result<bool> {
         let (reads, requests, ranges) = {
             let state = self.state.lock();
+            if state.is_torn {
+                return Ok(false);
+            }
             (state.reads.clone(), state.requests, state.ranges.len())
         };
         if requests < 2 || self.at.is_some() {
@@ -384,9 +406,10 @@ impl<F> RunTransaction<F> {
                 }
                 Err(error) => {
                     // What it went by may never have been so.
-                    if transaction.holds().await.unwrap_or(true) {
+                    let held = transaction.holds().await;
+                    if held != Ok(false) {
                         transaction.end_turn();
-                        return Err(error);
+                        return Err(held.map_or_else(E::from, |_| error));
                     }
                 }
             }

@@ -112,7 +112,7 @@ impl TransactionScan {
         let mut state = state.lock();
         state.requests += pages;
         for entry in found {
-            state.reads.entry(entry.key.clone()).or_insert(Some(entry));
+            state.note(entry.key.clone(), Some(entry));
         }
         let mut entries = state.within(&read);
         entries.truncate(limit);
