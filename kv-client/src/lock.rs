@@ -96,7 +96,7 @@ impl LockRequest {
         self
     }
 
-    /// Waits for so long at most; None if others held the lock until then.
+    /// Waits for so long at most; None if others held the lock until then. One that is free is taken even without a wait.
     ///
     /// # Errors
     /// If the cluster cannot be asked.
@@ -107,6 +107,10 @@ impl LockRequest {
     /// Waits until the claim is given up; None if others held the lock until then.
     pub(crate) async fn unless(self, given_up: impl Future<Output = ()>) -> Result<Option<Lock>> {
         let claim = Arc::new(self).claim().await?;
+        // A lock that is free is taken, however short the wait may be.
+        if claim.holds().await == Ok(true) {
+            return Ok(Some(Lock { claim }));
+        }
         let turn = tokio::select! {
             biased;
             turn = claim.await_turn() => Some(turn?),
@@ -196,14 +200,7 @@ impl Claim {
             // From before the look, so that nothing is missed in between.
             let mut changes = Watch::new(&self.lock.scope).prefix(self.lock.prefix()).keys_only().await?;
             loop {
-                let claims = self.lock.claims().await?;
-                let Some(own) = claims.iter().find(|claim| claim.key == self.key) else {
-                    return Err(Error::foreseen(ServiceError::NotFound {
-                        what: "claim".to_owned(),
-                        name: format!("of lock {:?}, which expired while it waited", self.lock.name),
-                    }));
-                };
-                if own.holds {
+                if self.holds().await? {
                     return Ok(());
                 }
                 // Nothing but the end of others' claims brings the turn.
@@ -222,6 +219,16 @@ impl Claim {
                 }
             }
         }
+    }
+
+    async fn holds(&self) -> Result<bool> {
+        let claims = self.lock.claims().await?;
+        claims.iter().find(|claim| claim.key == self.key).map(|own| own.holds).ok_or_else(|| {
+            Error::foreseen(ServiceError::NotFound {
+                what: "claim".to_owned(),
+                name: format!("of lock {:?}, which expired while it waited", self.lock.name),
+            })
+        })
     }
 
     fn end(&self) -> Delete {

@@ -60,10 +60,10 @@ class Locks(unittest.TestCase):
         self.assertEqual(claims(first, name), [])
 
     @each
-    def test_whoever_gives_up_waiting_leaves_no_claim(self, kv: Handle) -> None:
+    def test_a_free_one_takes_no_wait_and_whoever_gives_up_leaves_no_claim(self, kv: Handle) -> None:
         for mode, holders in (("exclusive", 1), ("shared", 3), ("among:2", 2)):
             name = fresh()
-            held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=60_000) for _ in range(holders)]
+            held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=60_000, wait_ms=0) for _ in range(holders)]
             late = kv.make("lock", name=name, mode=mode.replace("shared", "exclusive"), wait_ms=200)
             self.assertEqual((late.made["token"], claims(kv, name)), (None, [("o", mode, True)] * holders))
             for lock in held:

@@ -3,7 +3,7 @@
 import unittest
 
 from containers import WITHIN_SECONDS, kvctl, until
-from drivers import ORDERED, Handle, clients, each, fresh, nodes
+from drivers import ORDERED, FailedError, Handle, clients, connect, each, fresh, nodes
 
 
 def told(watch: Handle) -> dict[str, str | None]:
@@ -43,6 +43,14 @@ class Watches(unittest.TestCase):
         kv.put_all(values)
         self.assertTrue(told(watch) == values)
         watch.ask("stop")
+
+    @each
+    def test_it_ends_with_its_client(self, kv: Handle) -> None:
+        client = connect(kv.language, nodes())
+        waiting = client.make("watch", prefix=fresh()).send("next")
+        client.ask("close")
+        error = waiting.exception(WITHIN_SECONDS)
+        self.assertTrue(error.reason == "CLOSED" if isinstance(error, FailedError) else not waiting.result()["events"])
 
     def test_each_client_goes_on_from_the_position_of_another(self) -> None:
         begin, all_kv = fresh("z"), [kv.within(ORDERED) for kv in clients()]

@@ -119,6 +119,11 @@ impl NodePool {
         self.0.owner.tasks.spawn(async move { stop.run_until_cancelled(work).await });
     }
 
+    /// None if the pool is closed first.
+    pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        self.0.owner.stop.run_until_cancelled(work).await
+    }
+
     /// Fails what is in flight and waits until all tasks of the pool have ended. The pool is of no use afterwards.
     pub async fn close(&self) {
         self.0.owner.stop.cancel();

@@ -298,7 +298,8 @@ impl Watching {
                 self.open(None).await?;
                 continue;
             };
-            match told.answers.message().await.ok().flatten().and_then(|told| told.response) {
+            let answer = self.watch.scope.core.pool.unless_closed(told.answers.message()).await;
+            match answer.and_then(|answer| answer.ok()).flatten().and_then(|told| told.response) {
                 Some(Response::Changes(changes)) => self.take_in(changes),
                 Some(Response::Started(_)) => {}
                 Some(Response::Ended(failure)) => {
@@ -356,6 +357,9 @@ impl Watching {
                     Err(CallFailure::Service(told)) => {
                         fail(told)?;
                         is_any_newer = true;
+                    }
+                    Err(closed @ CallFailure::Connection(ConnectionError::Closed)) => {
+                        return Err(Error::from_call(closed, Outcome::NotApplied, attempts));
                     }
                     Err(CallFailure::Connection(_)) => is_any_newer = true,
                 }
