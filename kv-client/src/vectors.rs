@@ -299,7 +299,8 @@ fn locks() {
 
 #[test]
 fn positions() {
-    let stories: [&[(&[u8], &[u8], u64)]; 6] = [
+    type Story = &'static [(&'static [u8], &'static [u8], u64)];
+    let stories: [Story; 6] = [
         &[(b"a", b"m", 1), (b"m", b"z", 2), (b"a", b"m", (1 << 56) + 1)],
         &[(b"m", b"", 2), (b"a", b"m", 1)],
         &[(b"a", b"z", 1), (b"f", b"m", 2)],
@@ -307,7 +308,7 @@ fn positions() {
         &[(b"", b"", 1), (b"m", b"", 2), (b"", b"f", 3)],
         &[(b"a", b"\x80", 1), (b"\x80", b"\xff", 2), (b"m", b"\xf0", 3)],
     ];
-    let case = |story: &[(&[u8], &[u8], u64)]| {
+    let case = |story: Story| {
         let mut positions = Positions::default();
         let reach = |(start, end, place): &(&[u8], &[u8], u64)| {
             let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end)).unwrap();

@@ -8,6 +8,11 @@ if ! command -v cargo >/dev/null && [[ -x "${CARGO_HOME:-$HOME/.cargo}/bin/cargo
     PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
 fi
 
+# Nor is Go where its own instructions put it, without a login.
+if ! command -v go >/dev/null && [[ -x /usr/local/go/bin/go ]]; then
+    PATH="$PATH:/usr/local/go/bin"
+fi
+
 # Outside of the clone in continuous integration, where every run has a clone of its own.
 if [[ -z "${CARGO_TARGET_DIR:-}" ]]; then
     if [[ "${CI:-}" == true ]]; then

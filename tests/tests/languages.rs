@@ -11,7 +11,6 @@ use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::workload::Workload;
 
-/// Five, which has no factor in common with the number of roles in a crew: each language has every role.
 const ALL: &str = "python,python-blocking,typescript,go,java";
 
 /// Far below what each does on a slow machine.

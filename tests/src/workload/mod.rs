@@ -107,12 +107,13 @@ impl Workload {
         let routes = routes(client).await?;
         let crews: Vec<Arc<Crew>> = (0..self.crews).map(|number| Arc::new(Crew::new(number))).collect();
         let mut processes = JoinSet::new();
-        let mut languages = self.languages.iter().cycle();
-        for crew in &crews {
+        for (place, crew) in crews.iter().enumerate() {
             // As many clients of one machine share their connections.
             let nodes = Arc::new(Nodes::new(endpoints.clone()));
             for number in 0..CREW {
-                let language = languages.next();
+                // One further with each round of the roles, so that every language has every role.
+                let turn = number % ROLES.len() + (place * CREW + number) / ROLES.len();
+                let language = self.languages.iter().cycle().nth(turn);
                 let caller = |keyspace: &str| match (language, number / ROLES.len()) {
                     (Some(language), _) => Caller::Language(Arc::clone(language), keyspace.to_owned()),
                     (None, 0) if self.client => Caller::client(client.keyspace(keyspace)),
