@@ -2,11 +2,9 @@ package kv.client;
 
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import java.util.Collections;
-import java.util.IdentityHashMap;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 import java.util.function.Supplier;
@@ -27,7 +25,7 @@ final class Job {
     }
 
     private final Loop loop;
-    private final Set<CompletableFuture<?>> waits = Collections.newSetFromMap(new IdentityHashMap<>(2));
+    private final List<CompletableFuture<?>> waits = new ArrayList<>(2);
     private @Nullable KvException stopped;
 
     Job(Loop loop) {
@@ -51,7 +49,7 @@ final class Job {
             wait.completeExceptionally(stopped);
         } else if (!wait.isDone()) {
             waits.add(wait);
-            Futures.whenEnded(wait, () -> waits.remove(wait));
+            Futures.whenEnded(wait, () -> waits.removeIf(CompletableFuture::isDone));
         }
         return wait;
     }

@@ -39,7 +39,11 @@ final class Meeting {
                         return completedFuture(Optional.empty());
                     }
                     if (miss instanceof Silence || miss.is("CLUSTER_MISMATCH") || miss.is("INVALID_REQUEST")) {
-                        throw miss.told(Outcome.NOT_APPLIED);
+                        // A node that speaks otherwise only closes the connection.
+                        String how = miss instanceof Silence
+                                ? (scope.core.settings.tls() == null ? " (without TLS)" : " (over TLS)")
+                                : "";
+                        throw KvException.of(miss.reason(), Outcome.NOT_APPLIED, miss.why() + how);
                     }
                     return completedFuture(Optional.of(true));
                 }));

@@ -109,13 +109,17 @@ final class Rpc {
     static String describe(Status status) {
         Throwable cause = status.getCause();
         if (cause == null) {
-            return Objects.requireNonNullElse(
+            String said = Objects.requireNonNullElse(
                     status.getDescription(), status.getCode().name());
+            return said.startsWith("HTTP status code")
+                    ? "what answers there does not speak gRPC; a node's HTTP port is not the one for clients"
+                    : said;
         }
         StringBuilder text = new StringBuilder();
         for (; cause != null; cause = cause.getCause()) {
             String message = cause.getMessage();
-            if (message != null && text.indexOf(message) < 0) {
+            // A wrapper without words of its own has the class and the message of its cause.
+            if (message != null && !message.equals(String.valueOf(cause.getCause())) && text.indexOf(message) < 0) {
                 text.append(text.isEmpty() ? "" : ": ").append(message);
             }
         }
