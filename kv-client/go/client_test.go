@@ -282,6 +282,32 @@ func TestALeaseIsLostOnceNobodyCanTellThatItLives(t *testing.T) {
 	await(t, lease.Lost())
 }
 
+func TestALockThatCouldNotBeLookedAtIsNotSaidToBeHeld(t *testing.T) {
+	f := startFake(t, "1")
+	client := must(kv.New(f.endpoints, kv.WithTimeout(500*time.Millisecond)))
+	defer client.Close()
+	f.tell("reply n1 serve")
+	f.tell("reply n1 hold")
+	equal(t, errors.Is(errorOf(client.Lock(t.Context(), "a", kv.WaitAtMost(0))), kv.ErrDeadlineExceeded), true)
+}
+
+func TestAClaimIsWithdrawnAlsoIfThatTakesLongerThanItsCallerWaits(t *testing.T) {
+	f := startFake(t, "1")
+	holder, late := connect(t, f.endpoints), connect(t, f.endpoints, kv.WithAttemptTimeout(1500*time.Millisecond))
+	must(holder.Lock(t.Context(), "a", kv.ClaimTTL(time.Hour)))
+	f.tell("sent 2")
+	f.tell("reply n1 serve")
+	f.tell("reply n1 hold")
+	f.tell("reply n1 hold")
+	ctx, cancel := context.WithCancel(t.Context())
+	ended := begin(func() error { return errorOf(late.Lock(ctx, "a", kv.ClaimTTL(time.Hour))) })
+	f.tell("sent 2")
+	cancel()
+	equal(t, errors.Is(await(t, ended), kv.ErrCancelled), true)
+	f.tell("sent 1")
+	eventually(t, func() bool { return len(must(holder.Claims(t.Context(), "a"))) == 1 })
+}
+
 func TestNoWayToPrintAClientShowsItsSecret(t *testing.T) {
 	for _, option := range []kv.Option{kv.WithBearer("secret"), kv.WithPassword("ann", "secret")} {
 		client := must(kv.New([]string{deadAddress(t)}, option))

@@ -108,24 +108,28 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	)
 	if err != nil {
 		if failure, ok := errors.AsType[*Error](err); ok && failure.Outcome == Unknown {
-			c.withdraw(ctx, key)
+			c.withdraw(key)
 		}
 		return nil, err
 	}
 	lock := &Lock{name, result.Version, c.keep(key, request.ttl, sent)}
 	if err := lock.await(ctx, request.wait); err != nil {
 		lock.kept.end()
-		c.withdraw(ctx, key)
+		c.withdraw(key)
 		return nil, err
 	}
 	return lock, nil
 }
 
-// withdraw deletes a claim, also if the context has ended. If that fails the claim expires.
-func (c *Client) withdraw(ctx context.Context, key string) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), withdrawal)
-	defer cancel()
-	_, _ = c.Delete(ctx, key)
+// withdraw deletes a claim, and goes on with that after its caller has left. If it fails the claim expires.
+func (c *Client) withdraw(key string) {
+	deleting, done := context.WithCancel(context.Background())
+	defer done()
+	c.scope.Pool.Go(func(ctx context.Context) {
+		defer done()
+		_, _ = c.Delete(ctx, key)
+	})
+	c.scope.Pool.Sleep(deleting, withdrawal)
 }
 
 func (l *Lock) await(ctx context.Context, wait time.Duration) error {
@@ -135,6 +139,10 @@ func (l *Lock) await(ctx context.Context, wait time.Duration) error {
 	defer time.AfterFunc(wait, cancel).Stop()
 	// A lock that is free needs no watch, and is had however short the wait.
 	holds, err := l.holds(ctx)
+	if err != nil && waiting.Err() != nil {
+		// Nobody was seen to hold it.
+		return err
+	}
 	for !holds {
 		passes := errors.Is(err, ErrDeadlineExceeded) || errors.Is(err, ErrCancelled) || errors.Is(err, ErrPositionCollected)
 		switch {

@@ -83,8 +83,9 @@ type Watcher struct {
 
 	// reading is a lock that a context can give up waiting for. It guards what follows.
 	reading chan struct{}
-	// stream is nil while no node tells.
-	stream *execute.Stream
+	// stream is nil while no node tells, and resuming unless one is looked for.
+	stream   *execute.Stream
+	resuming chan resumed
 	// ready came and was not taken yet; begun is of a commit whose rest is still to come.
 	ready []progress
 	begun []*pb.KeyChange
@@ -93,6 +94,12 @@ type Watcher struct {
 	mu sync.Mutex
 	// positions are as far as the caller has it.
 	positions keys.Positions
+}
+
+// resumed is a node that goes on, or why none does.
+type resumed struct {
+	stream  *execute.Stream
+	failure *execute.Failure
 }
 
 // progress is a commit, which may be empty, and where the watch is after it.
@@ -224,17 +231,39 @@ func (w *Watcher) take() Commit {
 	return next.Commit
 }
 
-// resume finds a node that goes on where the caller is.
+// resume waits for a node that goes on where the caller is.
 func (w *Watcher) resume(ctx context.Context) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(w.life, cancel)()
-	stream, failure := w.client.scope.ResumeWatch(ctx, w.message())
-	if failure != nil {
-		return failed(failure)
+	if w.resuming == nil {
+		w.resuming = w.search()
 	}
-	w.started(stream)
+	select {
+	case found := <-w.resuming:
+		w.resuming = nil
+		if found.failure != nil {
+			return failed(found.failure)
+		}
+		w.started(found.stream)
+	case <-ctx.Done():
+	case <-w.life.Done():
+	}
 	return nil
+}
+
+// search outlasts the context of a caller, since one that polls would never leave it the time to find a node.
+func (w *Watcher) search() chan resumed {
+	found, start := make(chan resumed), w.message()
+	// If the pool is closed, life ends as well.
+	w.client.scope.Pool.Go(func(context.Context) {
+		stream, failure := w.client.scope.ResumeWatch(w.life, start)
+		select {
+		case found <- resumed{stream, failure}:
+		case <-w.life.Done():
+			if stream != nil {
+				stream.Stop()
+			}
+		}
+	})
+	return found
 }
 
 func (w *Watcher) receive(ctx context.Context) {

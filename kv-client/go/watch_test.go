@@ -42,6 +42,20 @@ func TestAWatchGoesOnAfterItsLastWholeCommit(t *testing.T) {
 	equal(t, await(t, whole), "3 at 6")
 }
 
+func TestAWatchGoesOnHoweverBrieflyItsCallerWaits(t *testing.T) {
+	n := startNode(t, "ours")
+	watcher := must(connect(t, endpoints(n)).Watch(t.Context(), kv.All()))
+	close(await(t, n.watches).tell)
+	eventually(t, func() bool {
+		if len(n.watches) > 0 {
+			(<-n.watches).changes(false, 5)
+		}
+		brief, cancel := context.WithTimeout(t.Context(), 5*time.Millisecond)
+		defer cancel()
+		return errorOf(watcher.Next(brief)) == nil
+	})
+}
+
 func TestThePositionOfAWatchIsThatOfWhatItsCallerHasTaken(t *testing.T) {
 	n := startNode(t, "ours")
 	client := connect(t, endpoints(n))
