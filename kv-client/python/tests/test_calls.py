@@ -181,6 +181,24 @@ def test_a_key_that_a_transaction_found_missing_stays_so_when_it_scans_again(cli
     assert seen == [[pb.Condition(key=b"{a}", no_others_before=b"{a~")]]
 
 
+def test_a_transaction_that_scans_too_many_keys_is_told_the_limit(client: kv.Client) -> None:
+    client.batch(kv.Put(f"{{a}}{number}", "") for number in range(4001))
+    with pytest.raises(kv.InvalidRequestError, match="at most 4000 keys"):
+        client.transaction(lambda run: run.scan("{a}"))
+
+
+def test_an_error_of_the_caller_is_not_told_if_nobody_can_say_that_its_reads_held(client: kv.Client) -> None:
+    def audit(run: kv.Transaction) -> None:
+        before = run.get("a")
+        client.batch([kv.Put("a", ""), kv.Put("b", "")])
+        assert (before is None, run.get("b") is None) == (True, False)
+        client.close()
+        raise LookupError("there is one without the other")
+
+    with pytest.raises(kv.ClosedError):
+        client.transaction(audit)
+
+
 def test_a_lock_that_is_left_by_an_interrupt_is_released(client: kv.Client) -> None:
     with pytest.raises(KeyboardInterrupt), client.lock("a", wait=0):
         raise KeyboardInterrupt

@@ -4,6 +4,7 @@ import queue
 import shutil
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ import kv_client as kv
 from fakes import LIMITS, PATIENT, eventually
 from kv_client._connection import credentials
 from kv_client._generated import messages as pb
+from kv_client._route_cache import NODE_SECONDS
 
 Context: TypeAlias = grpc.ServicerContext
 
@@ -133,6 +135,16 @@ def test_a_watch_that_is_dropped_unread_leaves_no_thread() -> None:
     with serving(Node(many)) as node, kv.Client(node.address, **LIMITS) as client:
         client.watch()
         eventually(lambda: threads() == 0)
+
+
+def test_the_only_node_gets_more_time_for_its_routes_than_one_of_several() -> None:
+    class Slow(Node):
+        def _routes(self, _request: bytes, context: Context) -> bytes:
+            time.sleep(NODE_SECONDS * 1.2)
+            return super()._routes(_request, context)
+
+    with serving(Slow()) as node, kv.Client(node.address, **LIMITS) as client:
+        assert client.cluster_id == "c"
 
 
 def test_a_token_is_kept_and_renewed_before_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:

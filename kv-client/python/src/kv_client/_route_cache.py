@@ -19,8 +19,8 @@ from ._waiting import ASYNCIO, Wait
 
 NODE_SECONDS = 1.0
 """For one node to list routes before the next is asked."""
-FETCH_SECONDS = 3.0
-"""For one fetch over all nodes; callers with a later deadline begin another."""
+FETCH_SECONDS = 2.0
+"""For one fetch over all nodes, beside the time to connect; callers with a later deadline begin another."""
 GRACE = 0.2
 """Once one endpoint has answered, the others get so long to say that they are of the same cluster."""
 
@@ -58,12 +58,13 @@ class RouteCache:
                     self.known = self.known.merged(told)
 
     async def _fetch(self) -> Routes | Failure:
-        core, until = self._core, monotonic() + FETCH_SECONDS
+        core, until = self._core, monotonic() + self._core.options.connect_timeout + FETCH_SECONDS
         if not core.cluster and len(core.options.endpoints) > 1 and (failure := await self._meet(until)):
             return failure
         troubles, addresses, strangers = Troubles(), core.addresses(self.known), []
         for address in addresses:
-            answer = await self._ask(address, min(until, monotonic() + NODE_SECONDS))
+            is_last = address == addresses[-1]
+            answer = await self._ask(address, until if is_last else min(until, monotonic() + NODE_SECONDS))
             if not isinstance(answer, Failure):
                 if (mismatch := core.check_cluster(answer.cluster_id)) is None:
                     core.answered(address)

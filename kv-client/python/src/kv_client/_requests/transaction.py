@@ -103,14 +103,17 @@ class Run:
         scan = Scan(bounds, page_size=min(wanted, PAGE_SIZE), read=self._read)
         scan.asked.header.reserve = self.reserve
         found: list[Entry] = []
+        pages = 0
         while not scan.is_over and len(found) < wanted:
             found += await scan.page(self._scope, self.deadline)
-            self._requests += 1
+            pages += 1
             # A key that was found missing stays so for this run, which then does not commit.
             found = [entry for entry in found if self._reads.get(entry.key) or not self._was_read(entry.key)]
             if min(len(found), wanted) > SCANNED_MAX:
                 why = f"a transaction reads at most {SCANNED_MAX} keys of a range; a snapshot reads any number"
                 raise arguments.invalid("limit", why)
+        # Only now: a scan that failed has read nothing that the run goes by.
+        self._requests += pages
         if len(found) >= wanted:
             del found[wanted:]
             keys = KeyRange(keys.start, found[-1].key + b"\0")
@@ -243,11 +246,15 @@ async def _once(run: Run, function: Callable[[Run], Awaitable[T]]) -> tuple[T] |
             result = await function(run)
         finally:
             run.is_over = True
-    except Exception:
+    except Exception as own:
         # What it went by may never have been so.
-        with suppress(KvError):
+        try:
             if not await run.holds():
                 return None
+        except KvError:
+            # A request of its own that failed says more of the cause.
+            if not isinstance(own, KvError):
+                raise
         raise
     if not run.deadline.remaining():
         raise too_slow(run)
