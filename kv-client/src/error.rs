@@ -72,6 +72,17 @@ impl Error {
         Self::Service { error: error.into(), outcome: Outcome::NotApplied, attempts: 0 }
     }
 
+    /// The same of a batch that had nothing to apply.
+    pub(crate) fn of_no_write(mut self) -> Self {
+        match &mut self {
+            Self::Service { outcome, .. }
+            | Self::Connection { outcome, .. }
+            | Self::DeadlineExceeded { outcome, .. } => *outcome = Outcome::NotApplied,
+            Self::Usage { .. } => {}
+        }
+        self
+    }
+
     pub(crate) fn from_call(error: CallFailure, outcome: Outcome, attempts: u32) -> Self {
         match error {
             CallFailure::Service(told) => Self::Service { error: told.into(), outcome, attempts },

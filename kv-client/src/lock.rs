@@ -96,7 +96,8 @@ impl LockRequest {
         self
     }
 
-    /// Waits for so long at most; None if others held the lock until then. One that is free is taken even without a wait.
+    /// Waits for so long at most; None if others held the lock until then. The claim and one look at the queue take their own time, so a
+    /// lock that is free is taken even without a wait.
     ///
     /// # Errors
     /// If the cluster cannot be asked.

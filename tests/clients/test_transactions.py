@@ -119,6 +119,15 @@ class Transactions(unittest.TestCase):
             self.assertEqual(txn.ask("end", fail=True)["state"], state)
         self.assertEqual(kv.value(other), "1")
 
+    @each
+    def test_one_that_only_reads_may_read_more_than_one_answer_holds(self, kv: Handle) -> None:
+        keys = [fresh("{large}") for _ in range(5)]
+        for key in keys:
+            kv.put(key, "v" * 1_000_000)
+        txn = kv.make("begin")
+        self.assertEqual([len(txn.value(key) or "") for key in keys], [1_000_000] * len(keys))
+        self.assertEqual(txn.ask("end")["state"], "committed")
+
     def test_all_languages_at_once_lose_no_update(self) -> None:
         ann, bob, tellers = fresh(), fresh(), clients() * 20
         with ThreadPoolExecutor(2 * len(clients())) as pool:

@@ -95,7 +95,7 @@ enum Read {
 }
 
 /// What the node says of the keys together, not of one of them.
-fn is_too_much(error: &ServiceError) -> bool {
+pub(super) fn is_too_much(error: &ServiceError) -> bool {
     matches!(error, ServiceError::Invalid { violations } if violations.iter().all(|found| found.field == "keys"))
 }
 

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use self::scan::Range;
 pub use self::scan::TransactionScan;
 use super::batch::{self, BatchResult, Spans};
-use super::batch_get::BatchGet;
+use super::batch_get::{BatchGet, is_too_much};
 use super::expiry::after;
 use super::get::Get;
 use super::snapshot::TakeSnapshot;
@@ -275,7 +275,11 @@ impl Transaction {
         let kind = Kind::reading(Consistency::Linearizable);
         let operation = Operation { target: Target::Keys(&keys), kind, deadline: self.deadline, message: &message };
         let answer = match self.scope.execute(operation).await {
-            Err(Error::Service { error: ServiceError::CrossShard { .. }, .. }) => return self.holds_apart(reads).await,
+            Err(Error::Service { error, .. })
+                if matches!(error, ServiceError::CrossShard { .. }) || is_too_much(&error) =>
+            {
+                return self.holds_apart(reads).await;
+            }
             answer => answer?,
         };
         let found = super::response!(answer.response, BatchGet)?.entries;
@@ -285,7 +289,7 @@ impl Transaction {
             && now.next().is_none())
     }
 
-    /// The same of keys in several shards, which are read at different moments. One that has the same version twice had it all the
+    /// The same of keys in several shards or answers, which are read at different moments. One that has the same version twice had it all the
     /// while, so all had when the first was read again. One that was not there twice may have come and gone: the shards are asked
     /// to look at one moment, as for a write.
     async fn holds_apart(&self, reads: BTreeMap<Bytes, Option<Entry>>) -> Result<bool> {
@@ -308,7 +312,7 @@ impl Transaction {
             Err(Error::Service { error: ServiceError::Invalid { .. }, .. }) if self.state.lock().writes.is_empty() => {
                 Ok(false)
             }
-            held => Ok(held?.applied()),
+            held => Ok(held.map_err(Error::of_no_write)?.applied()),
         }
     }
 }
