@@ -31,6 +31,9 @@ final class Footprint {
     /** How many requests read all this, each at one moment. */
     private int requests;
 
+    /** A key was found otherwise than before: whatever is there at the commit, this run has seen two states. */
+    private boolean isTorn;
+
     synchronized void readAhead(Bytes key, Optional<Entry> found) {
         ahead.put(key, found);
     }
@@ -55,16 +58,23 @@ final class Footprint {
 
     synchronized Optional<Entry> read(Bytes key, Optional<Entry> found) {
         requests++;
-        return reads.computeIfAbsent(key, unread -> found);
+        return note(key, found);
+    }
+
+    /** Keeps what was found of a key unless it was read before, by itself or as one of a range; gives what counts. */
+    private Optional<Entry> note(Bytes key, Optional<Entry> found) {
+        if (!reads.containsKey(key) && !isInRange(key)) {
+            reads.put(key, found);
+        }
+        Optional<Entry> first = reads.getOrDefault(key, Optional.empty());
+        isTorn |= !first.equals(found);
+        return first;
     }
 
     /** Takes in all keys of a range; gives them as the transaction sees them. */
     synchronized List<Entry> read(KeyRange range, List<Entry> found, int pages) {
         requests += pages;
-        // A key that has come into a range since it was first read is not taken for known: the commit then fails.
-        found.stream()
-                .filter(entry -> !isInRange(entry.key()))
-                .forEach(entry -> reads.putIfAbsent(entry.key(), Optional.of(entry)));
+        found.forEach(entry -> note(entry.key(), Optional.of(entry)));
         KeyRange joined = ranges.stream().filter(range::touches).reduce(range, KeyRange::span);
         ranges.removeIf(range::touches);
         ranges.add(joined);
@@ -92,6 +102,10 @@ final class Footprint {
         return within(writes, range).values().stream()
                 .filter(written -> written.entry.isEmpty())
                 .count();
+    }
+
+    synchronized boolean isTorn() {
+        return isTorn;
     }
 
     synchronized boolean hasWrites() {

@@ -121,7 +121,7 @@ final class Run {
         if (requests.deadline().isOver()) {
             return failedFuture(late("its function took too long"));
         }
-        if (!footprint.hasWrites()) {
+        if (footprint.isTorn() || !footprint.hasWrites()) {
             return holds(job).thenApply(holds -> holds ? Optional.of(0L) : Optional.empty());
         }
         return requests.write(footprint.commit())
@@ -129,13 +129,11 @@ final class Run {
                 .thenApply(result -> result.applied() ? Optional.of(result.version()) : Optional.empty());
     }
 
-    /** Whether an error of the function is to be told: what it went by may never have been so. */
-    CompletableFuture<Boolean> stands(Job job) {
-        return Futures.recover(holds(job), KvException.class, unknown -> completedFuture(true));
-    }
-
-    /** Whether all that was read was so at one moment. */
-    private CompletableFuture<Boolean> holds(Job job) {
+    /** Whether all that was read was so at one moment. If not, an error of the function may be of what never was so. */
+    CompletableFuture<Boolean> holds(Job job) {
+        if (footprint.isTorn()) {
+            return completedFuture(false);
+        }
         if (footprint.isOfOneMoment() || !requests.read().equals(ReadMode.LINEARIZABLE)) {
             return completedFuture(true);
         }

@@ -66,7 +66,7 @@ public final class Transaction implements Puts<Transaction> {
                 try {
                     value = body.run(new Transaction(run));
                 } catch (Exception error) {
-                    if (stands(run)) {
+                    if (jobs.await(run::holds)) {
                         throw error;
                     }
                     run = jobs.await(run::again);
@@ -80,14 +80,6 @@ public final class Transaction implements Puts<Transaction> {
             }
         } finally {
             run.end();
-        }
-    }
-
-    private static boolean stands(Run run) {
-        try {
-            return run.requests.jobs().await(run::stands);
-        } catch (KvException.Closed | KvException.Interrupted unknown) {
-            return true;
         }
     }
 }
