@@ -57,7 +57,8 @@ export function checkList<T>(field: string, list: readonly T[]): readonly T[] {
     if (!Array.isArray(list)) {
         throw invalid(field, `must be an array, is ${kindOf(list)}`);
     }
-    return list;
+    // Holes become undefined: `map` would pass over them unchecked.
+    return [...list];
 }
 
 export function checkObject<T extends object>(field: string, object: T): T {

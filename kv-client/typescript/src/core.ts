@@ -30,6 +30,8 @@ export class Core {
     clusterId: string;
     /** The highest timestamp that a node told: what is written from then on gets a later one, in whatever shard. */
     seen = 0n;
+    /** Those fetched last, of whatever keyspace: they name nodes to ask about one whose own are not known. */
+    lastRoutes: Routes | undefined;
     #answeredLast = 0;
 
     constructor(pool: Pool, settings: Settings) {
@@ -41,9 +43,8 @@ export class Core {
     /** Whom to ask for what any node knows: live nodes first, beginning with the one that answered last. */
     addresses(routes: Routes | undefined): string[] {
         const { endpoints } = this.settings;
-        const all = [
-            ...new Set([...endpoints.slice(this.#answeredLast), ...endpoints, ...(routes?.addresses() ?? [])]),
-        ];
+        const learned = (routes ?? this.lastRoutes)?.addresses() ?? [];
+        const all = [...new Set([...endpoints.slice(this.#answeredLast), ...endpoints, ...learned])];
         return [...new Set([...all.filter((address) => this.pool.get(address).isAvailable()), ...all])];
     }
 

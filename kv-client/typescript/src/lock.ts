@@ -24,7 +24,7 @@ const TTL_MS = 10_000;
 /** Before another look, if one failed. */
 const PAUSE_MS = 100;
 
-/** A call that fails spends so long on taking its claim back, which otherwise expires. */
+/** A call that fails waits so long for its claim to be taken back. */
 const WITHDRAW_MS = 1000;
 
 /** `timeoutMs` is for each request, not for the wait; `signal` ends the wait. */
@@ -112,7 +112,7 @@ export class Queue {
                 return new Lock(this.#scope, token, renewal);
             }
         } catch (error) {
-            await renewal.end(new Deadline(WITHDRAW_MS)).catch(ignore);
+            await withdraw(renewal.end(this.#scope.deadline()));
             throw error;
         }
         await renewal.end(this.#scope.deadline({ timeoutMs: this.#call.timeoutMs }));
@@ -137,7 +137,7 @@ export class Queue {
             return written.version;
         } catch (error) {
             if (error instanceof KvError && error.outcome === "UNKNOWN") {
-                await remove(this.#scope, key, new Deadline(WITHDRAW_MS)).catch(ignore);
+                await withdraw(remove(this.#scope, key, this.#scope.deadline()));
             }
             throw error;
         }
@@ -196,4 +196,9 @@ export class Queue {
         }
         return own.holds;
     }
+}
+
+/** The removal of a claim goes on after its caller has left. If it fails, the claim expires. */
+async function withdraw(removal: Promise<unknown>): Promise<void> {
+    await race(removal.catch(ignore), performance.now() + WITHDRAW_MS, []);
 }

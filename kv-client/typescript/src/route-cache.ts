@@ -56,6 +56,7 @@ export class RouteCache {
         core.clusterId ||= listed.clusterId;
         const routes = Routes.from(listed, this.known);
         this.known = routes ?? this.known;
+        core.lastRoutes = routes ?? core.lastRoutes;
         return routes ?? new Told("", `the routes of keyspace "${this.#keyspace}" are damaged`);
     }
 
@@ -65,7 +66,10 @@ export class RouteCache {
         const troubles = new Troubles();
         let strangers = 0;
         for (const address of addresses) {
-            const listed = await this.#ask(address, deadline.within(NODE_MS));
+            const listed = await this.#ask(
+                address,
+                address === addresses.at(-1) ? deadline.at : deadline.within(NODE_MS),
+            );
             if (!(listed instanceof Failure)) {
                 core.answered(address);
                 return listed;

@@ -153,6 +153,7 @@ test("bad arguments are named, and break the stream of nobody", async (t) => {
         [() => kv.compareAndSet(untyped({ key: "a" }), "v"), /exactly one of/],
         [() => kv.compareAndSet({ key: "a", exists: true }, untyped(undefined)), /value/],
         [() => kv.batch({ operations: [] }), /at least one/],
+        [() => kv.batch({ conditions: new Array(1), operations: [{ delete: "a" }] }), /conditions\[0\]/],
         [() => kv.batch({ operations: [untyped({ key: "a" })] }), /operations\[0\]/],
         [() => kv.batch({ operations: nine.map((put) => ({ put, value: large })) }), /operations: hold/],
         [

@@ -93,3 +93,10 @@ test("a token that is refused is replaced by another login, and no secret shows"
     assert.equal(node.logins, 2);
     assert.doesNotMatch(inspect(kv, { depth: null, showHidden: true }), /secret|token/);
 });
+
+test("the only node gets more time for its routes than one of several", async (t) => {
+    const node = await Mock.start(t);
+    node.routesMs = 1200;
+    await using kv = await connect(node.address, PATIENT);
+    assert.equal(kv.clusterId, "mock");
+});

@@ -40,6 +40,10 @@ export class Mock {
     readonly watches: Watching[] = [];
     /** The Nth login gives the token `tokenN`. */
     logins = 0;
+    /** The addresses of further replicas. */
+    readonly followers: string[] = [];
+    /** How long it takes to list routes. */
+    routesMs = 0;
     answer: (request: Request, authorization: string) => Response = () => ({
         $case: "put",
         value: { header: { shardId: 1n, epoch: 1n, nodeId: 1n, timestamp: 77n }, commitTimestamp: 77n },
@@ -60,9 +64,17 @@ export class Mock {
         return mock;
     }
 
+    kill(): void {
+        this.#server.forceShutdown();
+    }
+
     #serve(clusterId: string): void {
         const routes: grpc.handleUnaryCall<pb.ListRoutesRequest, pb.ListRoutesResponse> = (_, done) => {
-            const replicas = [{ nodeId: 1n, address: this.address, voter: true }];
+            const replicas = [this.address, ...this.followers].map((address, index) => ({
+                nodeId: BigInt(index + 1),
+                address,
+                voter: true,
+            }));
             const shard = {
                 shardId: 1n,
                 epoch: 1n,
@@ -72,7 +84,7 @@ export class Mock {
                 replicas,
                 keyspaceId: 1,
             };
-            done(null, {
+            setTimeout(done, this.routesMs, null, {
                 clusterId,
                 catalogVersion: 1n,
                 keyspace: "default",

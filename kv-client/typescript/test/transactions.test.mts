@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { connect, InvalidRequestError, type Transaction } from "kv-client";
 import { failure, Mock, NO_BYTES, stored } from "./mock.mjs";
 import { fake, PATIENT, until } from "./support.mjs";
@@ -124,4 +125,27 @@ test("a lease counts as lost once nobody could renew it for its time", async (t)
     await tell("kill n1");
     await lease.lost();
     assert.equal(lease.isAlive, false);
+});
+
+test("a transaction whose time runs out in a read says who was asked", async (t) => {
+    const { kv, tell, endpoints } = await fake(t);
+    await tell("kill n1");
+    // It ends after its read has failed, and so after the time is up.
+    const reading = kv.transaction((tx) => tx.get("a").finally(() => setTimeout(100)), { timeoutMs: 300 });
+    await assert.rejects(reading, { reason: "DEADLINE_EXCEEDED", message: new RegExp(endpoints.join()) });
+});
+
+test("a claim is taken back also if that takes longer than its caller waits", async (t) => {
+    const node = await Mock.start(t);
+    const caller = new AbortController();
+    node.answer = () => {
+        caller.abort();
+        return { $case: "failure", value: failure("NO_LEADER") };
+    };
+    await using kv = await connect(node.address, PATIENT);
+    await assert.rejects(kv.lock("r", { signal: caller.signal }), { reason: "CANCELLED", outcome: "UNKNOWN" });
+    // One more may have been on its way.
+    const before = node.messages.length + 1;
+    await until(() => node.messages.length > before);
+    assert.equal(node.messages.at(-1)?.[0]?.$case, "delete");
 });

@@ -87,3 +87,14 @@ test("whoever waits is done when it is closed, and fails when its signal aborts 
     await kv.close();
     assert.deepEqual(await Promise.all(ends), [{ done: true, value: undefined }, undefined, undefined]);
 });
+
+test("a watch of a keyspace that was never read goes on at a node that is no endpoint", async (t) => {
+    const [first, second] = await Promise.all([Mock.start(t), Mock.start(t)]);
+    first.followers.push(second.address);
+    await using kv = await connect(first.address, PATIENT);
+    const next = nextKeys(await kv.keyspace("orders").watch());
+    first.kill();
+    await until(() => second.watches.length === 1);
+    tell(second, { a: 2n });
+    assert.equal(await next, "a");
+});

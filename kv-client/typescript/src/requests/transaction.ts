@@ -80,7 +80,8 @@ export async function transact<T>(
             }
             const ended = await race(run.perform(work), deadline.at, signals);
             if (!ended) {
-                throw late("the transaction's function did not end", runs);
+                scope.core.checkWanted(deadline.signal);
+                throw (await run.lateRead()) ?? late("the transaction's function did not end", runs);
             }
             const committed = await run.conclude(ended);
             if (committed) {
@@ -115,6 +116,9 @@ class Run {
     /** If not 0: the number under which the keys that it is likely to need are held for it. */
     #reserve = 0n;
     #isOver = false;
+    /** The reads under way, as promises that never reject. */
+    readonly #reading = new Set<Promise<unknown>>();
+    #lateRead: DeadlineError | undefined;
 
     constructor(scope: Scope, deadline: Deadline) {
         this.#scope = scope;
@@ -145,8 +149,8 @@ class Run {
 
     async perform<T>(work: TransactionFunction<T>): Promise<Ended<T>> {
         const transaction: Transaction = {
-            get: (key) => handled(this.#get(key)),
-            scan: (options = {}) => handled(this.#scan(options)),
+            get: (key) => this.#follow(this.#get(key)),
+            scan: (options = {}) => this.#follow(this.#scan(options)),
             put: (key, value, lifetime) => {
                 this.#open().writes.set(toBinary(toKey(key)), { value: toValue(value), expiry: toExpiry(lifetime) });
             },
@@ -191,12 +195,30 @@ class Run {
         return written.applied ? { result: ended.result, version: written.version } : undefined;
     }
 
+    /** Once the time is up, which ends all reads: the error of one that ran out of it, and says who was asked. */
+    async lateRead(): Promise<DeadlineError | undefined> {
+        this.#isOver = true;
+        await Promise.all(this.#reading);
+        return this.#lateRead;
+    }
+
     /** Others have their turn. Nobody waits for that: if it fails, the turn runs out. */
     end(): void {
         this.#isOver = true;
         if (this.hadTurn) {
             void this.#takeTurn([], new Deadline(ADVICE_MS));
         }
+    }
+
+    /** A function that throws while another of its reads is under way never awaits that one, which must not end the program. */
+    #follow<T>(read: Promise<T>): Promise<T> {
+        const ended: Promise<unknown> = read
+            .catch((error: unknown) => {
+                this.#lateRead ??= error instanceof DeadlineError ? error : undefined;
+            })
+            .then(() => this.#reading.delete(ended));
+        this.#reading.add(ended);
+        return read;
     }
 
     #open(): Footprint {
@@ -316,10 +338,4 @@ class Run {
     #advice(signal: AbortSignal | undefined): Deadline {
         return new Deadline(Math.min(this.#deadline.remainingMs, ADVICE_MS), signal);
     }
-}
-
-/** A function that throws while another of its reads is under way never awaits that one, which must not end the program. */
-function handled<T>(read: Promise<T>): Promise<T> {
-    read.catch(ignore);
-    return read;
 }
