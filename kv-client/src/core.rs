@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::pb::v1 as pb;
@@ -40,6 +41,8 @@ pub(crate) struct Core {
     endpoints: Vec<Arc<str>>,
     /// Position in `endpoints` of the one that answered last.
     answered: AtomicUsize,
+    /// Of whichever keyspace: one that has no routes yet asks their nodes too.
+    pub(crate) last_routes: ArcSwapOption<Routes>,
     cluster: OnceLock<Arc<str>>,
     /// The highest timestamp that a node told: what is written from then on gets a later one, in whatever shard.
     seen: AtomicU64,
@@ -49,7 +52,8 @@ impl Core {
     pub(crate) fn new(pool: NodePool, endpoints: Vec<Arc<str>>, timeouts: Timeouts, cluster: Option<Arc<str>>) -> Self {
         let cluster = cluster.map_or_else(OnceLock::new, OnceLock::from);
         let (budget, lane, answered) = (Budget::new(), Lane::new(), AtomicUsize::new(0));
-        Self { pool, timeouts, budget, lane, endpoints, answered, cluster, seen: AtomicU64::new(0) }
+        let last_routes = ArcSwapOption::empty();
+        Self { pool, timeouts, budget, lane, endpoints, answered, last_routes, cluster, seen: AtomicU64::new(0) }
     }
 
     /// Whom to ask for what any node knows: live nodes first, beginning with the one that answered last.

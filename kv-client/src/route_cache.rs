@@ -98,7 +98,7 @@ async fn fetch(
     let deadline = Instant::now() + FETCH_TIMEOUT;
     core.meet(deadline).await?;
     let known = routes.load_full();
-    let addresses = core.addresses(known.as_deref());
+    let addresses = core.addresses(known.clone().or_else(|| core.last_routes.load_full()).as_deref());
     let (mut troubles, mut strangers) = (Troubles::default(), Vec::new());
     for address in &addresses {
         if Instant::now() >= deadline {
@@ -109,6 +109,7 @@ async fn fetch(
                 let fetched = Arc::new(Routes::from_pb(&answer, known.as_deref())?);
                 core.answered(address);
                 routes.store(Some(fetched.clone()));
+                core.last_routes.store(Some(fetched.clone()));
                 return Ok(fetched);
             }
             Err(error) => {

@@ -69,7 +69,9 @@ class Watches(unittest.TestCase):
 
     def test_it_goes_on_by_itself_whichever_node_dies(self) -> None:
         begin, writer = fresh("z"), clients()[0].within(ORDERED)
-        watches = [kv.within(ORDERED).make("watch", prefix=begin) for kv in clients()]
+        # They were told of the first node alone, and have read nothing of this keyspace.
+        watchers = [connect(kv.language, nodes()[:1]) for kv in clients()]
+        watches = [kv.within(ORDERED).make("watch", prefix=begin) for kv in watchers]
         for node in nodes():
             node.kill()
             try:
@@ -81,6 +83,6 @@ class Watches(unittest.TestCase):
             finally:
                 node.start()
                 node.await_probes()
-        for watch in watches:
-            watch.ask("stop")
+        for kv in watchers:
+            kv.ask("close")
         until(lambda: kvctl(nodes(), "doctor"))

@@ -345,7 +345,7 @@ impl Watching {
         let core = Arc::clone(&self.watch.scope.core);
         let (mut pause, mut attempts) = (PAUSE_MIN, 0);
         loop {
-            let routes = self.watch.scope.routes.known();
+            let routes = self.watch.scope.routes.known().or_else(|| core.last_routes.load_full());
             let (mut older, mut is_any_newer) = (None, false);
             for address in core.addresses(routes.as_deref()) {
                 attempts += 1;
