@@ -84,7 +84,7 @@ impl Context {
                 let told = json!({ "key": made.key, "id": id, "user": user, "expires_ms": expires_ms });
                 self.output.show(told, |_| made.key.clone())?;
                 self.output.note(
-                    "It is not shown again. A program names it as KV_TOKEN_FILE, or in `authorization: Bearer KEY`.",
+                    "It is not shown again. kvctl reads it from KV_TOKEN_FILE; a program gives it to its client, or sends `authorization: Bearer KEY`.",
                 );
             }
             KeyCommand::Delete { id } => {

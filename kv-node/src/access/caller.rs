@@ -52,7 +52,8 @@ pub enum Reach<'a> {
     OfNodes,
 }
 
-const ASKED: &str = "this cluster asks callers who they are: `kvctl login`, or name a key (KV_TOKEN_FILE)";
+const ASKED: &str = "this cluster asks callers who they are: give the client a key or a password, and TLS; \
+                     for kvctl, `kvctl login` or a key in KV_TOKEN_FILE";
 
 impl Caller {
     /// Who it is, for the audit log.
