@@ -27,8 +27,15 @@ function keys({ client, keyspace }: Message): Keyspace {
 }
 
 function options(m: Message) {
-    const lease = m.lease === undefined ? undefined : leases.get(m.lease);
-    return { timeoutMs: m.timeout_ms, read: m.read && read(m.read), ttlMs: m.ttl_ms ?? undefined, lease };
+    return { timeoutMs: m.timeout_ms };
+}
+
+function reading(m: Message) {
+    return { ...options(m), read: m.read && read(m.read) };
+}
+
+function lifetime(m: Message) {
+    return { ttlMs: m.ttl_ms, lease: m.lease === undefined ? undefined : leases.get(m.lease) };
 }
 
 function entries(found: (Entry | undefined)[]): object {
@@ -38,7 +45,7 @@ function entries(found: (Entry | undefined)[]): object {
 const own: Record<string, (steered: Steered, m: Message) => Promise<object | undefined> | undefined> = {
     get: async ({ transaction }, m) => ({ entry: entry(await transaction.get(bytes(m.key))) }),
     scan: async ({ transaction }, m) => entries(await transaction.scan({ ...bounds(m), limit: m.limit })),
-    put: ({ transaction }, m) => void transaction.put(bytes(m.key), bytes(m.value), options(m)),
+    put: ({ transaction }, m) => void transaction.put(bytes(m.key), bytes(m.value), lifetime(m)),
     delete: ({ transaction }, m) => void transaction.delete(bytes(m.key)),
     end: async (steered, m) => {
         const state = await steered.end(m.fail === true);
@@ -64,21 +71,21 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
         return { cluster_id: client.clusterId ?? null };
     },
     close: (m) => clients.of(m.client).close(),
-    get: async (m) => ({ entry: entry(await keys(m).get(bytes(m.key), options(m))) }),
-    get_many: async (m) => entries(await keys(m).getMany(m.keys.map(bytes), options(m))),
+    get: async (m) => ({ entry: entry(await keys(m).get(bytes(m.key), reading(m))) }),
+    get_many: async (m) => entries(await keys(m).getMany(m.keys.map(bytes), reading(m))),
     async scan(m) {
         const found: Entry[] = [];
         const wanted = { ...bounds(m), limit: m.limit, pageSize: m.page_size, keysOnly: m.keys_only };
-        for await (const one of keys(m).scan({ ...wanted, ...options(m) })) {
+        for await (const one of keys(m).scan({ ...wanted, ...reading(m) })) {
             found.push(one);
         }
         return entries(found);
     },
-    put: async (m) => ({ version: await keys(m).put(bytes(m.key), bytes(m.value), options(m)) }),
+    put: async (m) => ({ version: await keys(m).put(bytes(m.key), bytes(m.value), { ...options(m), ...lifetime(m) }) }),
     delete: (m) => keys(m).delete(bytes(m.key), options(m)),
     async compare_and_set(m) {
         const value = m.value === undefined ? null : bytes(m.value);
-        const result = await keys(m).compareAndSet(condition(m.condition), value, options(m));
+        const result = await keys(m).compareAndSet(condition(m.condition), value, { ...options(m), ...lifetime(m) });
         return result.applied ? result : { applied: false, current: entry(result.current) };
     },
     async batch(m) {
@@ -95,7 +102,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
         exists: await keys(m).expire(bytes(m.key), m.ttl_ms ?? Number.POSITIVE_INFINITY, options(m)),
     }),
     async time_to_live(m) {
-        const ttlMs = await keys(m).timeToLive(bytes(m.key), options(m));
+        const ttlMs = await keys(m).timeToLive(bytes(m.key), reading(m));
         return { exists: ttlMs !== undefined, ttl_ms: Number.isFinite(ttlMs) ? ttlMs : null };
     },
     snapshot: async (m) => ({ at: (await keys(m).snapshot({ ...options(m), keepMs: m.keep_ms })).at }),
@@ -136,8 +143,10 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     },
     revoke: (m) => leases.of(m.lease ?? "").revoke(),
     async lock(m) {
-        const wanted = { ...options(m), mode: mode(m.mode), owner: m.owner, waitMs: m.wait_ms };
-        const lock = await (m.wait_ms === undefined ? keys(m).lock(m.name, wanted) : keys(m).tryLock(m.name, wanted));
+        const wanted = { ...options(m), mode: mode(m.mode), owner: m.owner, ttlMs: m.ttl_ms };
+        const lock = await (m.wait_ms === undefined
+            ? keys(m).lock(m.name, wanted)
+            : keys(m).tryLock(m.name, { ...wanted, waitMs: m.wait_ms }));
         if (lock) {
             locks.set(m.lock, lock);
         }

@@ -69,9 +69,10 @@ export function bounds({ prefix, start, end }: Message): Bounds {
 }
 
 export function read(words: NonNullable<Message["read"]>): Read {
-    return words.mode === "snapshot"
-        ? { mode: "snapshot", at: BigInt(words.at) }
-        : { mode: words.mode, maxMs: words.max_ms };
+    if (words.mode === "snapshot") {
+        return { mode: "snapshot", at: BigInt(words.at) };
+    }
+    return words.mode === "stale" ? { mode: "stale", maxMs: words.max_ms } : { mode: words.mode };
 }
 
 export function condition({ key, value, version, exists }: ConditionWords): Condition {

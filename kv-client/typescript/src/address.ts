@@ -12,7 +12,7 @@ export function readEndpoints(given: string | readonly string[]): string[] {
         throw invalid("endpoints", "must be host:port of any node, or a list of such");
     }
     const written = items.flatMap((item) => item.split(",")).map((item) => item.trim());
-    const endpoints = new Set(written.filter(Boolean).map((item) => item.replace(/^http:\/\/([^/]*)\/*$/, "$1")));
+    const endpoints = new Set(written.filter(Boolean));
     if (endpoints.size === 0) {
         throw invalid("endpoints", "at least one is needed: host:port of any node");
     }

@@ -6,6 +6,7 @@
 import { isUint8Array } from "node:util/types";
 import type { Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
 import { invalid } from "./errors.js";
+import { FIELDS } from "./fields.js";
 import * as pb from "./generated/kv/v1/kv.js";
 import { type KeyRange, prefixEnd, toBinary } from "./keys.js";
 import { KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX } from "./limits.js";
@@ -61,11 +62,26 @@ export function checkList<T>(field: string, list: readonly T[]): readonly T[] {
     return [...list];
 }
 
-export function checkObject<T extends object>(field: string, object: T): T {
-    if (typeof object !== "object" || object === null) {
-        throw invalid(field, `must be an object, is ${kindOf(object)}`);
+/** An object with no other fields than those known. An array, a Map, a Date or a promise has none, and is not one. */
+export function checkObject<T extends object>(field: string, object: T, known: readonly string[]): T {
+    const tag = Object.prototype.toString.call(object);
+    if (tag !== "[object Object]") {
+        const kind = typeof object === "object" && object !== null ? `of type ${tag.slice(8, -1)}` : kindOf(object);
+        throw invalid(field, `must be an object, is ${kind}; its fields are ${known.join(", ")}`);
+    }
+    for (const name in object) {
+        if (!known.includes(name)) {
+            throw invalid(`${field}.${name}`, `is unknown; the known fields are ${known.join(", ")}`);
+        }
     }
     return object;
+}
+
+/** The same for options, which may be left out. */
+export function checkOptions(options: object | undefined, known: readonly string[]): void {
+    if (options !== undefined) {
+        checkObject("options", options, known);
+    }
 }
 
 export function checkCount(
@@ -117,16 +133,20 @@ export function toRead(read: Read | undefined): pb.ReadOptions {
     const { CONSISTENCY_LEASE, CONSISTENCY_STALE, CONSISTENCY_SNAPSHOT } = pb.Consistency;
     switch (read?.mode) {
         case "linearizable":
+            checkObject("read", read, FIELDS.plainRead);
             return LINEARIZABLE;
         case "lease":
+            checkObject("read", read, FIELDS.plainRead);
             return { ...LINEARIZABLE, consistency: CONSISTENCY_LEASE };
         case "stale":
+            checkObject("read", read, FIELDS.staleRead);
             return {
                 ...LINEARIZABLE,
                 consistency: CONSISTENCY_STALE,
                 maxStalenessMs: BigInt(checkMs("read.maxMs", read.maxMs ?? 0, 0)),
             };
         case "snapshot":
+            checkObject("read", read, FIELDS.snapshotRead);
             return {
                 ...LINEARIZABLE,
                 consistency: CONSISTENCY_SNAPSHOT,
@@ -149,7 +169,7 @@ export function toExpiry({ ttlMs, lease }: Lifetime = {}): pb.Expiry | undefined
 
 export function toCondition(condition: Condition, field: string): pb.Condition {
     const { key, value, version, exists }: { key: Data; value?: Data; version?: bigint; exists?: boolean } =
-        checkObject(field, condition);
+        checkObject(field, condition, FIELDS.condition);
     const bytes = toKey(key, `${field}.key`);
     if ([value, version, exists].filter((expected) => expected !== undefined).length !== 1) {
         throw invalid(field, "needs exactly one of value, version and exists");
@@ -167,10 +187,11 @@ export function toCondition(condition: Condition, field: string): pb.Condition {
 }
 
 export function toOperation(operation: Operation, field: string): pb.WriteOperation {
-    if ("put" in checkObject(field, operation) === "delete" in operation) {
+    if ("put" in checkObject(field, operation, FIELDS.operation) === "delete" in operation) {
         throw invalid(field, "needs either put and value, or delete");
     }
     if ("delete" in operation) {
+        checkObject(field, operation, FIELDS.deletion);
         return deleting(toKey(operation.delete, `${field}.delete`));
     }
     return putting(
@@ -198,7 +219,7 @@ export interface CheckedBounds {
 
 export function toBounds(bounds: Bounds): CheckedBounds {
     const bound = (field: keyof Bounds): Buffer => {
-        const given = checkObject("options", bounds)[field];
+        const given = bounds[field];
         return given === undefined ? NO_BYTES : toBytes(field, given, KEY_BYTES_MAX);
     };
     const [prefix, start, end] = [bound("prefix"), bound("start"), bound("end")];

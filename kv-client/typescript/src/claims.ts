@@ -4,9 +4,10 @@
 //
 // Invariants: whoever came first is served first; nobody holds a lock beside an exclusive holder.
 
-import { checkCount } from "./arguments.js";
+import { checkCount, checkObject } from "./arguments.js";
 import type { Entry } from "./data.js";
 import { invalid } from "./errors.js";
+import { FIELDS } from "./fields.js";
 import { compare } from "./keys.js";
 
 const AMONG_MAX = 2 ** 32 - 1;
@@ -31,6 +32,7 @@ export function describeClaim(mode: LockMode, owner: string): string {
     if (typeof mode !== "object" || mode === null) {
         throw invalid("mode", 'must be "exclusive", "shared" or { among: N }');
     }
+    checkObject("mode", mode, FIELDS.lockMode);
     return `among:${checkCount("mode.among", mode.among, 1, AMONG_MAX)} ${owner}`;
 }
 

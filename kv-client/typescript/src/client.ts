@@ -12,6 +12,7 @@ import { Pool } from "./connection/pool.js";
 import { Core } from "./core.js";
 import { invalid, UNSENT, UnreachableError } from "./errors.js";
 import { Silence, Told } from "./failure.js";
+import { FIELDS } from "./fields.js";
 import { Keyspace } from "./keyspace.js";
 import { DEFAULT_KEYSPACE, Scope } from "./scope.js";
 import { type Deadline, sleepUntil } from "./waiting.js";
@@ -96,12 +97,13 @@ export class Client extends Keyspace implements AsyncDisposable {
  * the others are learned from it.
  */
 export async function connect(endpoints: string | readonly string[], options: ConnectOptions = {}): Promise<Client> {
-    const { timeoutMs = 5000, attemptTimeoutMs = 2000, connectTimeoutMs = 1000 } = checkObject("options", options);
-    const { pingTimeoutMs = 1000, clusterId, keyspace = DEFAULT_KEYSPACE, tls, signal } = options;
+    checkObject("options", options, FIELDS.connect);
+    const { timeoutMs = 5000, attemptTimeoutMs = 2000, connectTimeoutMs = 1000 } = options;
+    const { pingTimeoutMs = 1000, clusterId, keyspace = DEFAULT_KEYSPACE, tls = false, signal } = options;
     const pool = new Pool({
         connectTimeoutMs: checkTimeout("connectTimeoutMs", connectTimeoutMs),
         pingTimeoutMs: checkTimeout("pingTimeoutMs", pingTimeoutMs),
-        tls: tls ? toSecureContext(tls === true ? {} : checkObject("tls", tls)) : undefined,
+        tls: tls === false ? undefined : toSecureContext(tls === true ? {} : checkObject("tls", tls, FIELDS.tls)),
         credentials: new Credentials(options),
     });
     const core = new Core(pool, {

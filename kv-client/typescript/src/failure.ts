@@ -122,8 +122,12 @@ export class Silence extends Failure {
     }
 }
 
+/** In the cause of a connection that this client refused: there something does answer. */
+export const NOT_TRUSTED = "the node is not trusted";
+
 export function unreachable(address: string, why: string): Silence {
-    return new Silence("unreachable", `nothing answers at ${address}: ${why}`);
+    const what = why.includes(NOT_TRUSTED) ? "no secure connection to" : "nothing answers at";
+    return new Silence("unreachable", `${what} ${address}: ${why}`);
 }
 
 export function lost(address: string, why: string, isSent: boolean): Silence {

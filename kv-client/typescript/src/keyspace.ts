@@ -6,6 +6,7 @@ import {
     checkList,
     checkMs,
     checkObject,
+    checkOptions,
     toCondition,
     toEntry,
     toExpiry,
@@ -28,6 +29,7 @@ import type {
     ReadOptions,
     ScanOptions,
 } from "./data.js";
+import { FIELDS } from "./fields.js";
 import { toBinary } from "./keys.js";
 import { Lease, type LeaseOptions } from "./lease.js";
 import { SNAPSHOT_MS_MAX } from "./limits.js";
@@ -76,22 +78,26 @@ export class Keyspace {
 
     /** Reads a range: in a range keyspace by key, in a hash keyspace by slot, and in order among keys of one hash tag. */
     scan(options: ScanOptions = {}): Scan {
+        checkOptions(options, FIELDS.scan);
         return new Scan(this.#scope, options);
     }
 
     /** Writes a key, and gives its new version. */
     async put(key: Data, value: Data, options?: PutOptions): Promise<bigint> {
+        checkOptions(options, FIELDS.put);
         const deadline = this.#scope.deadline(options);
         return await put(this.#scope, { key: toKey(key), value: toValue(value), expiry: toExpiry(options) }, deadline);
     }
 
     /** Deletes a key, which need not exist. */
     async delete(key: Data, options?: CallOptions): Promise<Deleted> {
+        checkOptions(options, FIELDS.call);
         return await remove(this.#scope, toKey(key), this.#scope.deadline(options));
     }
 
     /** Writes the key of the condition if that holds; a value of null deletes it. */
     async compareAndSet(condition: Condition, value: Data | null, options?: PutOptions): Promise<CompareAndSetResult> {
+        checkOptions(options, FIELDS.put);
         const deadline = this.#scope.deadline(options);
         const [newValue, expiry] = value === null ? [] : [toValue(value), toExpiry(options)];
         return await compareAndSet(
@@ -103,7 +109,8 @@ export class Keyspace {
 
     /** Applies all operations at one moment if all conditions hold. Keys may lie in any shards; within one it costs least. */
     async batch(writes: Batch, options?: CallOptions): Promise<BatchResult> {
-        const { conditions = [], operations } = checkObject("batch", writes);
+        checkOptions(options, FIELDS.call);
+        const { conditions = [], operations } = checkObject("batch", writes, FIELDS.batch);
         const checked = {
             conditions: checkList("conditions", conditions).map((item, index) =>
                 toCondition(item, `conditions[${index}]`),
@@ -117,6 +124,7 @@ export class Keyspace {
 
     /** Has a key cease to exist after this time, or never if it is `Infinity`. Tells whether there is such a key. */
     async expire(key: Data, ttlMs: number, options?: CallOptions): Promise<boolean> {
+        checkOptions(options, FIELDS.call);
         const expiry = ttlMs === Number.POSITIVE_INFINITY ? undefined : toExpiry({ ttlMs: checkMs("ttlMs", ttlMs) });
         return await expire(this.#scope, toKey(key), expiry, this.#scope.deadline(options));
     }
@@ -129,6 +137,7 @@ export class Keyspace {
 
     /** Takes a snapshot. Writes wait for it for about two commits. */
     async snapshot(options?: SnapshotOptions): Promise<Snapshot> {
+        checkOptions(options, FIELDS.snapshot);
         const keepMs = checkMs("keepMs", options?.keepMs ?? 60_000, 1, SNAPSHOT_MS_MAX);
         return { mode: "snapshot", at: await takeSnapshot(this.#scope, keepMs, this.#scope.deadline(options)) };
     }
@@ -144,21 +153,25 @@ export class Keyspace {
 
     /** The same, and tells the version of what was written. */
     async transactionWithVersion<T>(work: TransactionFunction<T>, options?: CallOptions): Promise<Committed<T>> {
+        checkOptions(options, FIELDS.call);
         return await transact(this.#scope, work, this.#scope.deadline(options));
     }
 
     /** Starts a watch. Once it is there, whatever is written will be told. */
-    watch(options: WatchOptions = {}): Promise<Watch> {
-        return Watch.start(this.#scope, options);
+    async watch(options: WatchOptions = {}): Promise<Watch> {
+        checkOptions(options, FIELDS.watch);
+        return await Watch.start(this.#scope, options);
     }
 
     /** Begins a lease that ends once the cluster has not heard of this process for `ttlMs`, a second at least. */
-    lease(ttlMs: number, options: LeaseOptions = {}): Promise<Lease> {
-        return Lease.grant(this.#scope, ttlMs, options);
+    async lease(ttlMs: number, options: LeaseOptions = {}): Promise<Lease> {
+        checkOptions(options, FIELDS.lease);
+        return await Lease.grant(this.#scope, ttlMs, options);
     }
 
     /** Waits for a lock for as long as it takes. */
     async lock(name: string, options: LockOptions = {}): Promise<Lock> {
+        checkOptions(options, FIELDS.lock);
         const lock = await new Queue(this.#scope, name, options).acquire(options, Number.POSITIVE_INFINITY);
         // A wait without end is never over.
         return lock as Lock;
@@ -166,15 +179,18 @@ export class Keyspace {
 
     /** Takes a lock if it is free, or becomes so within `waitMs`; otherwise undefined. */
     async tryLock(name: string, options: TryLockOptions = {}): Promise<Lock | undefined> {
+        checkOptions(options, FIELDS.tryLock);
         return await new Queue(this.#scope, name, options).acquire(options, checkMs("waitMs", options.waitMs ?? 0, 0));
     }
 
     /** Who holds a lock and who waits for it, the first first. */
     async claims(name: string, options: CallOptions = {}): Promise<Claim[]> {
+        checkOptions(options, FIELDS.call);
         return await new Queue(this.#scope, name, options).claims();
     }
 
     #reading(options: ReadOptions | undefined): Reading {
+        checkOptions(options, FIELDS.read);
         return { deadline: this.#scope.deadline(options), read: toRead(options?.read) };
     }
 }

@@ -3,9 +3,10 @@
 // Not here: renewing it (renewal).
 
 import { randomBytes } from "node:crypto";
-import { putting, toCondition, toValue } from "./arguments.js";
+import { checkOptions, putting, toCondition, toValue } from "./arguments.js";
 import type { CallOptions, Condition } from "./data.js";
 import { ServiceError } from "./errors.js";
+import { FIELDS } from "./fields.js";
 import { leased, Renewal, toTtl } from "./renewal.js";
 import { batch } from "./requests/write.js";
 import type { Scope } from "./scope.js";
@@ -54,12 +55,14 @@ export class Lease implements AsyncDisposable {
     }
 
     /** Resolves once it has ended in whatever way, or nobody can tell any more that it has not. */
-    lost(options?: Pick<CallOptions, "signal">): Promise<void> {
-        return this.#renewal.lost(options?.signal);
+    async lost(options?: Pick<CallOptions, "signal">): Promise<void> {
+        checkOptions(options, FIELDS.lost);
+        return await this.#renewal.lost(options?.signal);
     }
 
     /** Ends it; its keys are deleted within about a second. If the cluster cannot be told, it ends by itself. */
     async revoke(options?: CallOptions): Promise<void> {
+        checkOptions(options, FIELDS.call);
         await this.#renewal.end(this.#scope.deadline(options));
     }
 

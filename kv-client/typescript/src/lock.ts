@@ -8,10 +8,11 @@
 // Not here: who holds a lock (claims).
 
 import { randomBytes } from "node:crypto";
-import { checkText, NO_BYTES, putting, toExpiry, toKey, toValue } from "./arguments.js";
+import { checkOptions, checkText, NO_BYTES, putting, toExpiry, toKey, toValue } from "./arguments.js";
 import { type Claim, describeClaim, type LockMode, readClaims } from "./claims.js";
 import type { CallOptions, Condition } from "./data.js";
 import { DeadlineError, hasReason, KvError, ServiceError } from "./errors.js";
+import { FIELDS } from "./fields.js";
 import { leased, Renewal, toTtl } from "./renewal.js";
 import { Scan } from "./requests/scan.js";
 import { Watch } from "./requests/watch.js";
@@ -65,12 +66,14 @@ export class Lock implements AsyncDisposable {
     }
 
     /** Resolves once it is not held any more for whatever reason, or nobody can tell any more that it is. */
-    lost(options?: Pick<CallOptions, "signal">): Promise<void> {
-        return this.#renewal.lost(options?.signal);
+    async lost(options?: Pick<CallOptions, "signal">): Promise<void> {
+        checkOptions(options, FIELDS.lost);
+        return await this.#renewal.lost(options?.signal);
     }
 
     /** Gives it to the next. If the cluster cannot be told, it goes there once it has expired. */
     async release(options?: CallOptions): Promise<void> {
+        checkOptions(options, FIELDS.call);
         await this.#renewal.end(this.#scope.deadline(options));
     }
 

@@ -179,6 +179,7 @@ test("bad endpoints and options say what to write instead, and repeat no secret"
         [[], {}, /at least one/],
         [" , ", {}, /at least one/],
         [untyped(undefined), {}, /host:port/],
+        [`http://${dead}`, {}, /is a URL: write 127.0.0.1:\d+$/],
         [`https://${dead}/v1`, {}, /is a URL: write 127.0.0.1:\d+, and set the option tls/],
         ["localhost", {}, /has no port: write localhost:7001/],
         ["127.0.0.1:70000", {}, /no port from 1 to 65535/],

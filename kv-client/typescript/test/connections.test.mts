@@ -7,7 +7,10 @@ import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { inspect, promisify } from "node:util";
+import { Metadata, status } from "@grpc/grpc-js";
 import { ClosedError, connect, KvError } from "kv-client";
+import { Channel } from "#internal/connection/channel";
+import { unreachable } from "#internal/failure";
 import { failure, Mock } from "./mock.mjs";
 import { deadAddress, fake, mute, PATIENT, until } from "./support.mjs";
 
@@ -99,4 +102,21 @@ test("the only node gets more time for its routes than one of several", async (t
     node.routesMs = 1200;
     await using kv = await connect(node.address, PATIENT);
     assert.equal(kv.clusterId, "mock");
+});
+
+test("a port that speaks another protocol is suspected of that", async (t) => {
+    const { address } = await mute(t, (socket) => socket.end("-ERR Protocol error: expected '*'\r\n"));
+    await assert.rejects(connect(address, PATIENT), { reason: "UNREACHABLE", message: /TLS.*no gRPC port/ });
+});
+
+test("a certificate of another authority is told as a node that is not trusted", async (t) => {
+    const address = await deadAddress();
+    const channel = new Channel(address, { tls: undefined, pingTimeoutMs: 1000 });
+    t.after(() => channel.close());
+    for (const details of ["self-signed certificate in certificate chain", "unable to verify the first certificate"]) {
+        const advice = channel.advice({ code: status.UNAVAILABLE, details, metadata: new Metadata() });
+        const { message } = unreachable(address, details + advice);
+        assert.match(message, /not trusted: give the cluster's CA/);
+        assert.doesNotMatch(message, /nothing answers/);
+    }
 });

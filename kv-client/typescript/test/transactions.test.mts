@@ -149,3 +149,11 @@ test("a claim is taken back also if that takes longer than its caller waits", as
     await until(() => node.messages.length > before);
     assert.equal(node.messages.at(-1)?.[0]?.$case, "delete");
 });
+
+test("a function that returns before its read has ended is refused, and nothing is written", async (t) => {
+    const { kv } = await fake(t);
+    const hasty = kv.transaction((tx) => tx.put("a", String(tx.get("b"))));
+    await assert.rejects(hasty, { reason: "INVALID_REQUEST", outcome: "NOT_APPLIED", message: /await each get/ });
+    assert.equal(await kv.get("a"), undefined);
+    assert.equal(await kv.transaction((tx) => tx.get("a")), undefined);
+});

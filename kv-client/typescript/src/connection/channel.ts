@@ -8,7 +8,7 @@ import { isIP } from "node:net";
 import { checkServerIdentity, type SecureContext } from "node:tls";
 import * as grpc from "@grpc/grpc-js";
 import { splitAddress } from "../address.js";
-import { type Failure, lost, Told, timedOut } from "../failure.js";
+import { type Failure, lost, NOT_TRUSTED, Told, timedOut } from "../failure.js";
 import { LoginRequest, LoginResponse } from "../generated/kv/access/v1/access.js";
 import * as pb from "../generated/kv/v1/kv.js";
 import { MESSAGE_BYTES_MAX } from "../limits.js";
@@ -188,13 +188,18 @@ export class Channel {
             return " (a node's HTTP port is not the one for clients)";
         }
         if (
+            /self.signed certificate|unable to (verify|get).* certificate|certificate signature failure/.test(details)
+        ) {
+            return ` (${NOT_TRUSTED}: give the cluster's CA as tls.ca)`;
+        }
+        if (
             !/ECONNRESET|EPIPE|Protocol error|Failed to connect|Connection dropped|wrong version|before secure/.test(
                 details,
             )
         ) {
             return "";
         }
-        return this.#isSecure ? " (does it speak TLS?)" : " (does it want TLS?)";
+        return ` (does it ${this.#isSecure ? "speak" : "want"} TLS? Or it is no gRPC port, such as a node's Redis port)`;
     }
 
     close(): void {

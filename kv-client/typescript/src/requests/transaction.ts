@@ -9,10 +9,21 @@
 // Not here: what a run has read and written (footprint).
 
 import { randomBytes } from "node:crypto";
-import { LINEARIZABLE, NO_BYTES, toBounds, toEntry, toExpiry, toKey, toRead, toValue } from "../arguments.js";
+import {
+    checkOptions,
+    LINEARIZABLE,
+    NO_BYTES,
+    toBounds,
+    toEntry,
+    toExpiry,
+    toKey,
+    toRead,
+    toValue,
+} from "../arguments.js";
 import type { Bounds, Data, Entry, Lifetime } from "../data.js";
 import { DeadlineError, hasReason, invalid, KvError } from "../errors.js";
 import { execute, knownRoutes } from "../execute.js";
+import { FIELDS } from "../fields.js";
 import { type Binary, compare, encodeRange, fromBinary, isEmpty, toBinary } from "../keys.js";
 import type { Scope } from "../scope.js";
 import { Deadline, ignore, race, sleepUntil } from "../waiting.js";
@@ -152,6 +163,7 @@ class Run {
             get: (key) => this.#follow(this.#get(key)),
             scan: (options = {}) => this.#follow(this.#scan(options)),
             put: (key, value, lifetime) => {
+                checkOptions(lifetime, FIELDS.transactionPut);
                 this.#open().writes.set(toBinary(toKey(key)), { value: toValue(value), expiry: toExpiry(lifetime) });
             },
             delete: (key) => {
@@ -159,7 +171,14 @@ class Run {
             },
         };
         try {
-            return { result: await work(transaction) };
+            const result = await work(transaction);
+            if (this.#reading.size > 0) {
+                throw invalid(
+                    "transaction",
+                    "its function returned while a read was under way: await each get and scan",
+                );
+            }
+            return { result };
         } catch (error) {
             return { error };
         } finally {
@@ -212,11 +231,14 @@ class Run {
 
     /** A function that throws while another of its reads is under way never awaits that one, which must not end the program. */
     #follow<T>(read: Promise<T>): Promise<T> {
-        const ended: Promise<unknown> = read
-            .catch((error: unknown) => {
+        // In one step, so that the read counts as ended before whoever awaits it goes on.
+        const ended: Promise<unknown> = read.then(
+            () => this.#reading.delete(ended),
+            (error: unknown) => {
                 this.#lateRead ??= error instanceof DeadlineError ? error : undefined;
-            })
-            .then(() => this.#reading.delete(ended));
+                this.#reading.delete(ended);
+            },
+        );
         this.#reading.add(ended);
         return read;
     }
@@ -248,6 +270,7 @@ class Run {
     }
 
     async #scan(options: Bounds & { readonly limit?: number | undefined }): Promise<Entry[]> {
+        checkOptions(options, FIELDS.transactionScan);
         const bounds = toBounds(options);
         const limit = toLimit(options.limit);
         const range = bounds.keys;
