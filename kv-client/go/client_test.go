@@ -56,12 +56,16 @@ func TestNothingIsSentUnderAContextThatHasEnded(t *testing.T) {
 }
 
 func TestTheDeadlineOfAContextTakesThePlaceOfTheClients(t *testing.T) {
-	client := must(kv.New(startFake(t, "1").endpoints, kv.WithTimeout(time.Nanosecond)))
+	f := startFake(t, "1")
+	client := must(kv.New(f.endpoints, kv.WithTimeout(time.Millisecond)))
 	defer client.Close()
-	fails(t, errorOf(client.Get(t.Context(), "a")), kv.ErrDeadlineExceeded, kv.NotApplied)
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
+	// Connecting and the pause before a retry outlast the client's own time.
+	f.tell("reply n1 overloaded")
 	succeeds(t, errorOf(client.Get(ctx, "a")))
+	f.tell("reply n1 hold")
+	fails(t, errorOf(client.Get(t.Context(), "a")), kv.ErrDeadlineExceeded, kv.NotApplied)
 }
 
 func TestCloseFailsWhatIsInFlightAndLeavesNoGoroutine(t *testing.T) {
@@ -158,6 +162,38 @@ func TestBadArgumentsAreRefusedAndBreakNoCallOfOthers(t *testing.T) {
 	must(client.Get(ctx, "a"))
 	equal(t, strings.Join(f.tell("sent 1").Sent, "\n"), "send n1 get shard=10 epoch=1")
 	equal(t, len(held), 0)
+}
+
+func TestADurationWithoutAUnitIsRefusedWhereverOneIsTaken(t *testing.T) {
+	f, ctx := startFake(t, "1"), t.Context()
+	client := connect(t, f.endpoints)
+	var scanned error
+	for _, scanned = range client.Scan(ctx, kv.All(), kv.Stale(60)) {
+		continue
+	}
+	for i, err := range []error{
+		errorOf(kv.New(f.endpoints, kv.WithTimeout(60))),
+		errorOf(kv.New(f.endpoints, kv.WithAttemptTimeout(60))),
+		errorOf(kv.New(f.endpoints, kv.WithConnectTimeout(60))),
+		errorOf(kv.New(f.endpoints, kv.WithKeepalive(60, time.Second))),
+		errorOf(kv.New(f.endpoints, kv.WithKeepalive(time.Second, 60))),
+		errorOf(client.Put(ctx, "a", nil, kv.TTL(60))),
+		errorOf(client.Batch(ctx, kv.Put("a", nil, kv.TTL(60)))),
+		errorOf(client.Expire(ctx, "a", 60)),
+		errorOf(client.Get(ctx, "a", kv.Stale(60))),
+		scanned,
+		errorOf(client.Snapshot(ctx, 60)),
+		errorOf(client.Lease(ctx, 60)),
+		errorOf(client.Lock(ctx, "a", kv.ClaimTTL(60))),
+		errorOf(client.Lock(ctx, "a", kv.WaitAtMost(60))),
+	} {
+		fails(t, err, kv.ErrInvalidRequest, kv.NotApplied)
+		if !strings.Contains(err.Error(), "is 60ns, less than a millisecond: multiply by a unit") {
+			t.Errorf("call %d says %q", i, err)
+		}
+	}
+	must(client.Put(ctx, "a", nil, kv.TTL(time.Millisecond)))
+	must(client.Get(ctx, "a", kv.Stale(0)))
 }
 
 func TestEachCallerGetsItsOwnAnswerInWhateverOrderTheyCome(t *testing.T) {

@@ -76,7 +76,7 @@ func ClaimTTL(ttl time.Duration) LockOption {
 func WaitAtMost(wait time.Duration) LockOption {
 	return lockOption(func(r *lockRequest) error {
 		r.wait = max(wait, 0)
-		return nil
+		return withUnit("wait", wait)
 	})
 }
 

@@ -58,6 +58,14 @@ func positive(field string, duration time.Duration) error {
 	if duration <= 0 {
 		return invalid(field, "must be more than zero, is %v", duration)
 	}
+	return withUnit(field, duration)
+}
+
+// withUnit refuses what is most likely a bare number, which Go takes for nanoseconds.
+func withUnit(field string, duration time.Duration) error {
+	if duration > 0 && duration < time.Millisecond {
+		return invalid(field, "is %v, less than a millisecond: multiply by a unit, as in %d*time.Second", duration, int64(duration))
+	}
 	return nil
 }
 

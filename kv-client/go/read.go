@@ -65,7 +65,7 @@ func (m ReadMode) check() error {
 	if m.staleness < 0 {
 		return invalid("staleness", "must not be negative, is %v", m.staleness)
 	}
-	return nil
+	return withUnit("staleness", m.staleness)
 }
 
 func (m ReadMode) kind() execute.Kind {
