@@ -48,7 +48,7 @@ with Client(os.environ.get("KV_ENDPOINTS", "127.0.0.1:7001")) as client:
             print(f"first worker took {taken.job.text}, and died")
     # The keys of a lease go within about a second after it.
     if taken:
-        with client.watch(taken.claim.key) as changes:
+        with client.watch(key=taken.claim.key) as changes:
             if client.get(taken.claim.key):
                 next(changes)
 

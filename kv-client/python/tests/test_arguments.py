@@ -52,12 +52,19 @@ def test_only_loopback_counts_as_this_machine() -> None:
         ({"user": "ann"}, "password"),
         ({"token": "top\nsecret"}, "^(?!.*secret).*token"),
         ({"tls": kv.Tls("ca.pem")}, "not its name"),
+        ({"tls": kv.Tls("sha256:" + "ab" * 32)}, "fingerprint.*--show SECRET_FILE --certificate > ca.pem"),
         ({"tls": kv.Tls(key="secret")}, "go together"),
     ],
 )
 def test_options_that_cannot_work_are_refused(options: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
         kv.AsyncClient(dead_address(), **options)
+
+
+@pytest.mark.parametrize("kind", [kv.Client, kv.AsyncClient])
+def test_a_watch_has_to_be_told_whether_it_is_of_a_key_or_a_prefix(kind: Callable[[str], Any]) -> None:
+    with pytest.raises(TypeError, match="positional"):
+        kind(dead_address()).watch("stock:")
 
 
 def test_no_repr_shows_a_secret() -> None:

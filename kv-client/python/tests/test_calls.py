@@ -101,6 +101,18 @@ def test_the_outcome_stays_unknown_after_an_attempt_that_was_not_applied(fake: F
     assert (copy.reason, copy.outcome, str(copy)) == ("INVALID_REQUEST", kv.Outcome.UNKNOWN, str(raised.value))
 
 
+def test_a_release_that_failed_is_tried_again_and_one_that_succeeded_is_not(fake: Fake, client: kv.Client) -> None:
+    lock = client.lock("a", ttl=3600)
+    fake.tell("reply n1 invalid")
+    with pytest.raises(kv.InvalidRequestError):
+        lock.release()
+    assert len(client.claims("a")) == 1
+    lock.release()
+    assert client.claims("a") == []
+    client.close()
+    lock.release()
+
+
 def test_closing_fails_a_write_in_flight_with_an_unknown_outcome(fake: Fake, client: kv.Client) -> None:
     fake.tell("reply n1 hold")
     with ThreadPoolExecutor(1) as other:

@@ -2,12 +2,13 @@
 
 import queue
 import shutil
+import socket
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -156,14 +157,48 @@ def test_a_token_is_kept_and_renewed_before_it_expires(monkeypatch: pytest.Monke
         assert node.said[-1] == "Bearer t2"
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl makes the certificate")
+def test_a_port_that_answers_404_is_said_not_to_be_the_one_for_clients() -> None:
+    def answer() -> None:
+        # Frames of HTTP/2: empty settings, their acknowledgement, and ":status: 404" to end stream 1.
+        with listener.accept()[0] as peer, suppress(ConnectionError):
+            peer.sendall(bytes.fromhex("000000 04 00 00000000"))
+            heard = b""
+            while b"/kv.v1." not in heard and (more := peer.recv(4096)):
+                heard += more
+            peer.sendall(bytes.fromhex("000000 04 01 00000000  000001 01 05 00000001 8d"))
+            while peer.recv(4096):
+                pass
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
+        listener.settimeout(PATIENT)
+        other.submit(answer).add_done_callback(lambda _: listener.close())
+        with pytest.raises(kv.UnreachableError, match="HTTP port is not the one for clients"):
+            kv.Client(f"127.0.0.1:{listener.getsockname()[1]}", **LIMITS).connect()
+
+
+def self_signed(folder: Path) -> tuple[bytes, bytes]:
+    """A certificate and its key."""
+    if not shutil.which("openssl"):
+        pytest.skip("openssl makes the certificate")
+    make = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -keyout key -out certificate"
+    name = "-subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run(f"{make} {name}".split(), cwd=folder, check=True, capture_output=True)
+    return (folder / "certificate").read_bytes(), (folder / "key").read_bytes()
+
+
+def test_a_client_with_another_ca_is_told_where_to_get_the_right_one(tmp_path: Path) -> None:
+    (other, _), (certificate, key) = self_signed(tmp_path), self_signed(tmp_path)
+    with (
+        serving(Node(), grpc.ssl_server_credentials([(key, certificate)])) as node,
+        pytest.raises(kv.UnreachableError, match=r"not trusted.*the cluster's CA.*kvctl cluster-secret"),
+    ):
+        kv.Client(node.address, tls=kv.Tls(other), **LIMITS).connect()
+
+
 def test_a_client_shows_its_certificate_and_can_trust_the_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -keyout key -out certificate"
-    name = "-subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-    subprocess.run(f"{make} {name}".split(), cwd=tmp_path, check=True, capture_output=True)
-    certificate, key = (tmp_path / "certificate").read_bytes(), (tmp_path / "key").read_bytes()
+    certificate, key = self_signed(tmp_path)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "certificate"))
     with serving(Node(), grpc.ssl_server_credentials([(key, certificate)], certificate, True)) as node:
         with kv.Client(node.address, tls=kv.Tls(certificate=certificate, key=key), **LIMITS) as client:

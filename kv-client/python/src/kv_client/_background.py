@@ -33,6 +33,9 @@ class Job(Generic[T]):
     def cancel(self) -> None:
         self.future.cancel()
 
+    def has_failed(self) -> bool:
+        return self.future.done() and (self.future.cancelled() or self.future.exception() is not None)
+
     async def result(self, wait: Wait, outcome: Outcome = Outcome.NOT_APPLIED) -> T:
         """The outcome is what is told if the client was closed before it ended."""
         await wait(inf, self.ended)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from ._arguments import invalid, several, typed
 
+MAKE_CA = "kvctl cluster-secret --show SECRET_FILE --certificate > ca.pem"
+
 
 @dataclass(frozen=True)
 class Tls:
@@ -41,6 +43,8 @@ def _pem(given: str | bytes | None, name: str, kind: str) -> bytes | None:
     if given is None:
         return None
     pem: object = given.encode() if isinstance(given, str) else given
+    if name == "ca" and isinstance(pem, bytes) and pem.lstrip().lower().startswith(b"sha256:"):
+        raise invalid("tls.ca", f"is a fingerprint, but the certificate is needed; make it with `{MAKE_CA}`")
     if not isinstance(pem, bytes) or f"{kind}-----".encode() not in pem:
         raise invalid(f"tls.{name}", f"holds no {kind} as PEM: give what the file holds, not its name")
     return pem

@@ -89,7 +89,7 @@ class AsyncLease(LeaseBase):
         return await self._kept.wait_lost(timeout)
 
     async def revoke(self) -> None:
-        """Ends it; its keys are deleted within about a second. If this fails, it ends by itself."""
+        """Ends it; its keys are deleted within about a second. If this fails, call it again or let it expire."""
         await self._kept.end()
 
     async def __aenter__(self) -> "AsyncLease":
@@ -107,7 +107,7 @@ class AsyncLock(LockBase):
         return await self._kept.wait_lost(timeout)
 
     async def release(self) -> None:
-        """Gives it to the next. If this fails, the next has it once it has expired."""
+        """Gives it to the next. If this fails, call it again, or the next has it once it has expired."""
         await self._kept.end()
 
     async def __aenter__(self) -> "AsyncLock":
@@ -247,8 +247,8 @@ class AsyncKeyspace(KeyspaceBase):
 
     def watch(
         self,
-        key: Data | None = None,
         *,
+        key: Data | None = None,
         prefix: Data = b"",
         start: Data = b"",
         end: Data = b"",

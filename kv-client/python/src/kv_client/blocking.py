@@ -84,7 +84,7 @@ class Lease(LeaseBase):
         return run(self._kept.wait_lost(timeout))
 
     def revoke(self) -> None:
-        """Ends it; its keys are deleted within about a second. If this fails, it ends by itself."""
+        """Ends it; its keys are deleted within about a second. If this fails, call it again or let it expire."""
         run(self._kept.end())
 
     def __enter__(self) -> "Lease":
@@ -102,7 +102,7 @@ class Lock(LockBase):
         return run(self._kept.wait_lost(timeout))
 
     def release(self) -> None:
-        """Gives it to the next. If this fails, the next has it once it has expired."""
+        """Gives it to the next. If this fails, call it again, or the next has it once it has expired."""
         run(self._kept.end())
 
     def __enter__(self) -> "Lock":
@@ -229,8 +229,8 @@ class Keyspace(KeyspaceBase):
 
     def watch(
         self,
-        key: Data | None = None,
         *,
+        key: Data | None = None,
         prefix: Data = b"",
         start: Data = b"",
         end: Data = b"",

@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 
 from .._failure import Failure, Silence, decode, silent
 from .._generated import messages as pb
-from .._options import Pems
+from .._options import MAKE_CA, Pems
 from .._waiting import Cell
 
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
@@ -204,13 +204,17 @@ class Wire:
             return silent(Silence.TIMED_OUT, "no answer in time")
         if code in _BREAKS:
             return silent(Silence.LOST, _plainly(message or code.name))
-        return decode(pb.Failure(code=code.value[0], message=message))
+        return decode(pb.Failure(code=code.value[0], message=_plainly(message)))
 
 
 def _plainly(message: str) -> str:
     if "http1.x server" in message or "http2 header with status" in message:
         return "what answers there does not speak gRPC; a node's HTTP port is not the one for clients"
-    return message.rpartition("last error: ")[2].removeprefix("UNKNOWN: ").removeprefix("UNAVAILABLE: ")
+    message = message.rpartition("last error: ")[2].removeprefix("UNKNOWN: ").removeprefix("UNAVAILABLE: ")
+    if "CERTIFICATE_VERIFY_FAILED" in message:
+        why = message.partition("CERTIFICATE_VERIFY_FAILED")[2].removesuffix(": OK").strip(":. ") or "not verified"
+        return f"its certificate is not trusted ({why}): give Tls the cluster's CA, from `{MAKE_CA}`"
+    return message
 
 
 class _Process:

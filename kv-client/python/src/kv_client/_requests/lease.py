@@ -35,7 +35,7 @@ class Kept:
         self._until = 0.0
         """It surely lasts until then."""
         self._gone: Cell[bool] = Cell()
-        self._is_ended = False
+        self._deleting: Job[Deleted] | None = None
 
     async def begin(self, value: str, when: Sequence[pb.Condition], before: Sequence[pb.WriteOperation]) -> None:
         put = pb.PutOperation(key=self.key, value=value.encode(), expiry=pb.Expiry(lease_ms=self.ttl_ms))
@@ -81,14 +81,17 @@ class Kept:
         core = self._scope.core
         if core.closed.value:
             return None
-        self._is_ended = True
         self._gone.set(True)
-        return core.background.spawn(writes.delete(self._scope.behind(), self.key, core.deadline()), is_errand=True)
+        delete = writes.delete(self._scope.behind(), self.key, core.deadline())
+        self._deleting = core.background.spawn(delete, is_errand=True)
+        return self._deleting
 
     async def end(self) -> None:
-        if self._is_ended:
-            return
-        if (deleting := self.abandon()) is None:
+        """Returns only once the key is deleted: after a failure it tries again."""
+        deleting = self._deleting
+        if deleting is None or deleting.has_failed():
+            deleting = self.abandon()
+        if deleting is None:
             raise self._scope.core.closed_error()
         await deleting.result(self._scope.wait, Outcome.UNKNOWN)
 
@@ -97,8 +100,9 @@ class Kept:
 
         If the cluster cannot be told, the key ends by itself, and the work is done all the same.
         """
-        with suppress(KvError):
-            await self.end()
+        if self._deleting is None:
+            with suppress(KvError):
+                await self.end()
 
 
 def owner_or_process(owner: str | None) -> str:
