@@ -236,6 +236,38 @@ final class CallsTest {
     }
 
     @Test
+    void anAssertionOfATransactionWhoseReadsHaveChangedIsNotTold() {
+        AtomicInteger runs = new AtomicInteger();
+        kv.transaction(tx -> {
+            Optional<Entry> first = tx.put("c", "1").get("a");
+            if (runs.incrementAndGet() == 1) {
+                kv.write(new Batch().put("a", "1").put("b", "1"));
+            }
+            assertEquals(first.isPresent(), tx.get("b").isPresent());
+            return tx;
+        });
+        assertEquals(2, runs.get());
+    }
+
+    @Test
+    void aRequestThatFailsInATransactionIsToldAlsoIfNobodyCanSayThatItsReadsHeld() {
+        KvException own = KvException.of("OVERLOADED", Outcome.UNKNOWN, "the true cause");
+        Transaction.Body<String, RuntimeException> body = tx -> {
+            tx.get("a");
+            tx.get("b");
+            fake.tell("reply n1 invalid");
+            throw own;
+        };
+        assertSame(own, assertThrows(KvException.class, () -> kv.transaction(body)));
+        var failing = kv.async()
+                .transaction(tx -> tx.get("a").thenCompose(any -> tx.get("b")).thenRun(() -> {
+                    fake.tell("reply n1 invalid");
+                    throw own;
+                }));
+        assertSame(own, Fake.failure(failing));
+    }
+
+    @Test
     void aTransactionWhoseStageNeverCompletesEndsByItsDeadline() {
         var never = kv.async().withTimeout(Duration.ofMillis(50)).transaction(tx -> new CompletableFuture<String>());
         assertEquals(
@@ -250,6 +282,29 @@ final class CallsTest {
         fake.tell("kill n1");
         lease.lost().join();
         Fake.await(() -> !lease.isAlive());
+    }
+
+    @Test
+    void aLockThatCouldNotBeLookedAtIsNotSaidToBeHeld() {
+        fake.tell("reply n1 serve");
+        fake.tell("reply n1 hold");
+        assertThrows(
+                KvException.DeadlineExceeded.class,
+                () -> kv.withTimeout(Duration.ofSeconds(1)).tryLock("a", Duration.ZERO));
+    }
+
+    @Test
+    void aClaimIsWithdrawnAlsoIfItsCallerLeavesMeanwhile() throws InterruptedException {
+        LockRequest request = LockRequest.named("a").ttl(Duration.ofHours(1));
+        kv.lock(request);
+        fake.sent(2);
+        fake.tell("reply n1 serve");
+        fake.tell("reply n1 serve");
+        fake.tell("reply n1 hold");
+        var late = kv.async().tryLock(request, Duration.ZERO);
+        fake.sent(3);
+        assertTrue(late.cancel(false));
+        Fake.await(() -> kv.claims("a").size() == 1);
     }
 
     @Test

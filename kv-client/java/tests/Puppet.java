@@ -11,7 +11,10 @@ import java.io.UncheckedIOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
@@ -33,8 +36,19 @@ final class Puppet implements AutoCloseable {
     private final Server server;
 
     Puppet() {
+        // Its routes take longer than one of several nodes gets for them.
+        Executor slowly = CompletableFuture.delayedExecutor(1200, TimeUnit.MILLISECONDS);
         var data = ServerServiceDefinition.builder("kv.v1.KvService")
                 .addMethod(Rpc.PIPELINE, (call, headers) -> listen(call, request -> {}))
+                .addMethod(
+                        Rpc.LIST_ROUTES,
+                        (call, headers) -> listen(
+                                call,
+                                request -> slowly.execute(() -> answer(
+                                        call,
+                                        Kv.ListRoutesResponse.newBuilder()
+                                                .setClusterId("slow")
+                                                .build()))))
                 .addMethod(
                         Rpc.WATCH,
                         (call, headers) -> listen(

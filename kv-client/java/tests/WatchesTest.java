@@ -3,6 +3,7 @@ package kv.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.google.protobuf.Any;
 import com.google.rpc.ErrorInfo;
@@ -12,6 +13,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import kv.v1.Kv;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -103,6 +105,33 @@ final class WatchesTest {
             tell(first, place, "a" + place);
             assertEquals(List.of("a" + place), keys(next.cancel(false) ? watcher.next() : next));
         }
+    }
+
+    @Test
+    void aWaitThatWasGivenUpDoesNotHangTheOneThatItsCallbackBegins() throws InterruptedException {
+        Jobs jobs = kv.requests.jobs();
+        var old = watcher.next();
+        CompletableFuture<Boolean> busy = new CompletableFuture<>();
+        jobs.loop.execute(busy::join);
+        tell(first, 2);
+        // That nothing has changed comes to the loop first, then the new wait, and last that the old one is given up.
+        Fake.await(Deadline.after(Duration.ofMillis(300))::isOver);
+        var next = old.exceptionallyCompose(cancelled -> {
+            var again = watcher.next();
+            busy.complete(true);
+            jobs.await(job -> job.sleep(0));
+            return again;
+        });
+        assertTrue(old.cancel(false));
+        jobs.await(job -> job.sleep(0));
+        tell(first, 3, "a3");
+        assertEquals(List.of("a3"), keys(next.orTimeout(Fake.PATIENT.toSeconds(), TimeUnit.SECONDS)));
+    }
+
+    @Test
+    void aClientThatOnlyWatchesAsksForTheOtherNodes() throws InterruptedException {
+        // Only the routes tell which cluster it is.
+        Fake.await(() -> kv.clusterId().isPresent());
     }
 
     @Test

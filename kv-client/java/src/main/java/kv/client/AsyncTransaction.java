@@ -81,8 +81,8 @@ public final class AsyncTransaction implements Puts<AsyncTransaction> {
                 ran,
                 value -> goOn.accept(own ->
                         run.commit(own).thenApply(version -> version.map(at -> new Committed<>(value, at)))),
-                error -> goOn.accept(own -> run.holds(own)
-                        .thenCompose(holds -> holds ? failedFuture(error) : completedFuture(Optional.empty()))));
+                error -> goOn.accept(own -> run.tells(own, error)
+                        .thenCompose(tells -> tells ? failedFuture(error) : completedFuture(Optional.empty()))));
         return job.own(rest, run.requests.deadline(), () -> run.late("its function took too long"))
                 .thenCompose(work -> work.run(job));
     }

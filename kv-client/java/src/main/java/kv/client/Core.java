@@ -42,6 +42,10 @@ final class Core {
     /** The highest timestamp that a node told: what is written from then on gets a later one, in whatever shard. */
     long seen;
 
+    /** Of whatever keyspace was fetched last: they name nodes to one that has no routes yet. */
+    @Nullable
+    Routes lastRoutes;
+
     private final Map<String, RouteCache> scopes = new ConcurrentHashMap<>();
     private final AtomicBoolean isClosed = new AtomicBoolean();
 
@@ -66,7 +70,8 @@ final class Core {
     }
 
     /** Whom to ask for what any node knows: live nodes first, beginning with the one that answered last. */
-    List<Node> nodes(@Nullable Routes routes) {
+    List<Node> nodes(@Nullable Routes known) {
+        Routes routes = known == null ? lastRoutes : known;
         List<String> endpoints = new ArrayList<>(settings.endpoints());
         Collections.rotate(endpoints, -answered);
         List<Node> live = new ArrayList<>();

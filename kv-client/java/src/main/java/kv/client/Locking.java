@@ -63,14 +63,18 @@ final class Locking {
     }
 
     private CompletableFuture<Optional<Lock>> await(Job job, Deadline patience) {
-        CompletableFuture<Boolean> first =
-                Futures.recover(look(job), KvException.DeadlineExceeded.class, late -> completedFuture(false));
+        // Who could not look, and has no time to look again, has seen nobody else hold it.
+        CompletableFuture<Boolean> first = Futures.recover(
+                look(job),
+                KvException.DeadlineExceeded.class,
+                late -> patience.isOver() ? failedFuture(late) : completedFuture(false));
         CompletableFuture<Boolean> turn = first.thenCompose(
                 holds -> holds || patience.isOver() ? completedFuture(holds) : awaitTurn(job, patience));
-        Futures.then(turn, holds -> {}, error -> lock.kept.abandon());
-        return turn.thenCompose(holds -> holds
+        CompletableFuture<Optional<Lock>> held = turn.thenCompose(holds -> holds
                 ? completedFuture(Optional.of(lock))
                 : lock.kept.ending().run(job).thenApply(ended -> Optional.empty()));
+        Futures.then(held, any -> {}, error -> lock.kept.abandon());
+        return held;
     }
 
     /** False if the patience ends first. The claim keeps its place while the cluster cannot be asked. */

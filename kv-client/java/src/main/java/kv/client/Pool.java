@@ -2,7 +2,6 @@ package kv.client;
 
 import static java.util.Objects.requireNonNull;
 
-import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
 import io.grpc.ManagedChannelRegistry;
@@ -55,9 +54,7 @@ final class Pool {
         if (settings.credentials() != null && tls == null && !Addresses.isLoopback(address)) {
             throw Silence.unreachable("whoever is between could read the password or key: say whom to trust over TLS");
         }
-        ManagedChannel channel = Grpc.newChannelBuilder(
-                        "dns:///" + address.replace("[", "%5B").replace("]", "%5D"),
-                        tls == null ? InsecureChannelCredentials.create() : tls.wire)
+        ManagedChannel channel = Names.channel(address, tls == null ? InsecureChannelCredentials.create() : tls.wire)
                 .executor(loop)
                 .disableRetry()
                 .disableServiceConfigLookUp()

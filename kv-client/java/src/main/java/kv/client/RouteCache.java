@@ -85,7 +85,7 @@ final class RouteCache {
                     throw strangers.size() == nodes.size() ? strangers.get(0) : troubles.cause();
                 }
                 Node node = rest.next();
-                var routes = list(job, node, deadline.within(NODE_TIMEOUT))
+                var routes = list(job, node, rest.hasNext() ? deadline.within(NODE_TIMEOUT) : deadline)
                         .thenApply(answer -> Optional.of(take(node, answer)));
                 return Futures.recover(routes, Miss.class, miss -> {
                     if (miss.is("CLUSTER_MISMATCH")) {
@@ -107,6 +107,7 @@ final class RouteCache {
     private Routes take(Node node, Kv.ListRoutesResponse answer) {
         core.checkCluster(answer.getClusterId());
         known = new Routes(answer, known);
+        core.lastRoutes = known;
         core.answered(node);
         return known;
     }

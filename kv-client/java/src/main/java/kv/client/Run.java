@@ -129,8 +129,16 @@ final class Run {
                 .thenApply(result -> result.applied() ? Optional.of(result.version()) : Optional.empty());
     }
 
+    /** Whether what the function threw is to be told. If nobody can say, a request of its own that failed says more of the cause. */
+    CompletableFuture<Boolean> tells(Job job, Throwable thrown) {
+        return Futures.recover(
+                holds(job),
+                KvException.class,
+                error -> thrown instanceof KvException ? completedFuture(true) : failedFuture(error));
+    }
+
     /** Whether all that was read was so at one moment. If not, an error of the function may be of what never was so. */
-    CompletableFuture<Boolean> holds(Job job) {
+    private CompletableFuture<Boolean> holds(Job job) {
         if (footprint.isTorn()) {
             return completedFuture(false);
         }

@@ -65,8 +65,9 @@ public final class Transaction implements Puts<Transaction> {
                 T value;
                 try {
                     value = body.run(new Transaction(run));
-                } catch (Exception error) {
-                    if (jobs.await(run::holds)) {
+                } catch (Exception | AssertionError error) {
+                    Run failed = run;
+                    if (jobs.await(job -> failed.tells(job, error))) {
                         throw error;
                     }
                     run = jobs.await(run::again);

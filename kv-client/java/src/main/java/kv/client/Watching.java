@@ -48,11 +48,21 @@ final class Watching {
     static Job.Work<Watching> start(Requests requests, Watch watch) {
         Watching watching = new Watching(requests.scope(), watch);
         Deadline deadline = requests.deadline();
-        return job -> watching.new Search(job, deadline).run().thenApply(found -> watching);
+        return job -> watching.new Search(job, deadline).run().thenApply(found -> {
+            if (watching.core.lastRoutes == null) {
+                // A client that only watches would know no node but its endpoints to go on at.
+                watching.core.jobs.background(own -> watching.scope.await(own, Deadline.after(requests.timeout())));
+            }
+            return watching;
+        });
     }
 
     /** The first commit that is not taken; empty once the watch is closed. */
     CompletableFuture<Optional<Commit>> peek(Job job) {
+        if (reader != null && !reader.equals(job)) {
+            // It was given up, which the loop may not have heard yet, and would be woken in the place of this one.
+            reader.stop(KvException.cancelled());
+        }
         reader = job;
         CompletableFuture<Optional<Commit>> first = job.repeat(() -> {
             Optional<Commit> commit = isClosed ? Optional.empty() : unread.peek();
