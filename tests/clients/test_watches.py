@@ -67,6 +67,24 @@ class Watches(unittest.TestCase):
             position = answer["position"]
             watch.ask("stop")
 
+    def test_what_was_not_read_before_all_nodes_died_comes_afterwards(self) -> None:
+        key, writer = fresh("z"), clients()[0].within(ORDERED)
+        watches = [kv.within(ORDERED).make("watch", key=key) for kv in clients()]
+        for value in ("first", "second"):
+            writer.put(key, value)
+        self.assertEqual([told(watch) for watch in watches], [{key: "first"}] * len(watches))
+        for node in nodes():
+            node.kill()
+        # For so long that libraries give up what they keep for connections.
+        self.assertEqual(writer.refusal("get", key=key, timeout_ms=2500).reason, "DEADLINE_EXCEEDED")
+        for node in nodes():
+            node.start()
+        until(lambda: kvctl(nodes(), "doctor"))
+        writer.put(key, "third")
+        for watch in watches:
+            self.assertEqual([told(watch), told(watch)], [{key: "second"}, {key: "third"}], watch.language)
+            watch.ask("stop")
+
     def test_it_goes_on_by_itself_whichever_node_dies(self) -> None:
         begin, writer = fresh("z"), clients()[0].within(ORDERED)
         # They were told of the first node alone, and have read nothing of this keyspace.

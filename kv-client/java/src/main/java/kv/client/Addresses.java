@@ -8,7 +8,8 @@ import java.util.regex.Pattern;
 /** Where a node is reached, as people write it, and what is wrong with what is not {@code host:port}. */
 final class Addresses {
     private static final Pattern ADDRESS = Pattern.compile("([\\w.-]+|\\[[0-9a-fA-F:.]+\\]):(\\d{1,5})");
-    private static final Pattern LOOPBACK = Pattern.compile("(localhost|127(\\.\\d{1,3}){3}|\\[::1\\]):\\d+");
+    private static final Pattern LOOPBACK =
+            Pattern.compile("(localhost|127(\\.(25[0-5]|2[0-4]\\d|1?\\d?\\d)){3}|\\[::1\\]):\\d+");
 
     private Addresses() {}
 

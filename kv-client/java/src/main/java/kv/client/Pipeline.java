@@ -140,6 +140,11 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         return token.headers();
     }
 
+    /** Calls on its channel must be left alone then: gRPC may have ended the threads that would serve them. */
+    boolean hasEnded() {
+        return ended != null;
+    }
+
     private void check() {
         if (denied != null) {
             throw denied;

@@ -46,6 +46,9 @@ final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
         if (ended != null) {
             return failedFuture(ended);
         }
+        if (pipeline.hasEnded()) {
+            return failedFuture(Silence.lost("the connection has ended", false));
+        }
         if (!isRequested) {
             isRequested = true;
             call.request(1);
@@ -70,6 +73,8 @@ final class WatchStream extends ClientCall.Listener<Kv.WatchResponse> {
     }
 
     void close() {
-        call.cancel("the watch has ended", null);
+        if (!pipeline.hasEnded()) {
+            call.cancel("the watch has ended", null);
+        }
     }
 }
