@@ -185,7 +185,6 @@ func TestADurationWithoutAUnitIsRefusedWhereverOneIsTaken(t *testing.T) {
 		errorOf(client.Snapshot(ctx, 60)),
 		errorOf(client.Lease(ctx, 60)),
 		errorOf(client.Lock(ctx, "a", kv.ClaimTTL(60))),
-		errorOf(client.Lock(ctx, "a", kv.WaitAtMost(60))),
 	} {
 		fails(t, err, kv.ErrInvalidRequest, kv.NotApplied)
 		if !strings.Contains(err.Error(), "is 60ns, less than a millisecond: multiply by a unit") {

@@ -76,7 +76,8 @@ func ClaimTTL(ttl time.Duration) LockOption {
 func WaitAtMost(wait time.Duration) LockOption {
 	return lockOption(func(r *lockRequest) error {
 		r.wait = max(wait, 0)
-		return withUnit("wait", wait)
+		// What is left of a deadline may well be less than a millisecond.
+		return nil
 	})
 }
 
