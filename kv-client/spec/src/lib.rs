@@ -5,6 +5,6 @@
 
 pub mod scenario;
 pub mod stage;
-pub mod driver;
 pub mod drive;
+pub mod driver;
 pub mod fake;
