@@ -32,7 +32,7 @@ def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
 
 
 def get(url: str) -> str:
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=5) as answer:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=30) as answer:
         return str(answer.read().decode())
 
 
@@ -95,6 +95,21 @@ def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
     """With the variables that it would have in the first one's container."""
     endpoints = ",".join(f"{node.host}:7001" for node in nodes)
     return run(BINARIES / "kvctl", "--endpoints", endpoints, *arguments, env=nodes[0].env)
+
+
+def await_catalog(nodes: Sequence[Node]) -> None:
+    """Until all nodes know the changes that one of them knows now: a change waits only briefly for a slow node."""
+    newest = 0
+
+    def all_know_it() -> None:
+        nonlocal newest
+        listed = json.loads(kvctl(nodes, "-o", "json", "node", "list"))["nodes"]
+        assert all(one["answers"] for one in listed), listed
+        known = [int(one["status"]["catalog_version"]) for one in listed]
+        newest = newest or max(known)
+        assert min(known) >= newest, known
+
+    until(all_know_it)
 
 
 def load(nodes: Sequence[Node]) -> None:
@@ -170,4 +185,5 @@ def cluster_of(make: Callable[[Path], list[Node]]) -> Iterator[list[Node]]:
             node.await_probes()
         until(lambda: kvctl(nodes, "put", "greeting", "hello"))
         until(lambda: kvctl(nodes, "doctor"))
+        await_catalog(nodes)
         yield nodes

@@ -2,11 +2,12 @@
 
 import unittest
 from contextlib import closing
+from pathlib import Path
 
 from redis import AuthenticationError, Redis
 
 from compare import contents
-from containers import BINARIES, WITHIN_SECONDS, Node, run
+from containers import BINARIES, WITHIN_SECONDS, Node, await_catalog, run
 from doors import CLUSTER_PORT, OK, PORT, cluster, connect, control, empty, shards
 from wire import Connection, Reply, Word
 
@@ -22,7 +23,19 @@ def setUpModule() -> None:
     file.write_text(PASSWORD)
     arguments = [f"--endpoints={nodes[0].host}:7001", "--timeout=60s", "user", "create", "ann"]
     run(BINARIES / "kvctl", *arguments, "--admin", env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
-    keys["ann"] = control(nodes, "key", "create", "ann").strip()
+    keys["ann"] = change("key", "create", "ann").strip()
+    with connect(nodes[0]) as server:
+        assert server.ask("AUTH", keys["ann"]) == OK
+        empty(server)
+    # Any node may be asked for a role that names the database.
+    await_catalog(nodes)
+
+
+def change(*arguments: str | Path) -> str:
+    """Runs kvctl, and waits until every node knows what it has changed."""
+    printed = control(nodes, *arguments)
+    await_catalog(nodes)
+    return printed
 
 
 def bulk(text: str) -> Reply:
@@ -90,7 +103,7 @@ class Rights(Closed):
         self.addCleanup(control, nodes, "role", "delete", "app")
         control(nodes, "user", "create", "app", "--role=app", "--no-password")
         self.addCleanup(control, nodes, "user", "delete", "app")
-        keys["app"] = control(nodes, "key", "create", "app").strip()
+        keys["app"] = change("key", "create", "app").strip()
         self.app = self.logged_in("app", nodes[1])
         self.assertEqual(self.admin.ask("MSET", "app/own", "mine", "other", "secret"), OK)
         self.before = contents(self.admin)
@@ -130,10 +143,10 @@ class Rights(Closed):
 
     def test_a_right_that_is_taken_away_ends_on_an_open_connection(self) -> None:
         self.assertEqual(self.app.ask("SET", "app/own", "mine"), OK)
-        control(nodes, "role", "revoke", "app", "write:redis0:app/")
+        change("role", "revoke", "app", "write:redis0:app/")
         self.assert_error(self.app.ask("SET", "app/own", "x"), "NOPERM ")
         self.assertEqual(self.app.ask("GET", "app/own"), bulk("mine"))
-        control(nodes, "role", "revoke", "app", "read:redis0:app/")
+        change("role", "revoke", "app", "read:redis0:app/")
         self.assert_error(self.app.ask("GET", "app/own"), "NOPERM ")
 
 
@@ -164,6 +177,7 @@ class Keyspaces(Closed):
         other = self.logged_in("ann", nodes[1])
         self.assertEqual(self.admin.ask("SET", "key", "of 0"), OK)
         self.assertEqual(other.ask_all([("SELECT", 1), ("GET", "key"), ("SET", "key", "of 1")]), [OK, NULL, OK])
+        await_catalog(nodes)
         self.assertEqual(control(nodes, "-k", "redis1", "get", "key").strip(), "of 1")
         self.assertEqual(other.ask_all([("FLUSHDB",), ("GET", "key")]), [OK, NULL])
         self.assertEqual(self.admin.ask("GET", "key"), bulk("of 0"))
@@ -178,14 +192,14 @@ class Keyspaces(Closed):
         self.fill()
         target = nodes[0].folder / "backups"
         control(nodes, "backup", "create", target, "--only=redis0")
-        control(nodes, "keyspace", "delete", "redis0", "--yes")
-        control(nodes, "backup", "restore", target)
+        change("keyspace", "delete", "redis0", "--yes")
+        change("backup", "restore", target)
         self.assert_whole(self.logged_in("ann", nodes[2]))
 
     def test_large_values_survive_splits(self) -> None:
         self.fill()
         before = shards(nodes, "redis0")
         for shard in before:
-            control(nodes, "shard", "split", str(shard["shard"]))
+            change("shard", "split", str(shard["shard"]))
         self.assertEqual(len(shards(nodes, "redis0")), 2 * len(before))
         self.assert_whole(self.admin)
