@@ -21,7 +21,7 @@ Death = AbstractContextManager[None]
 
 
 @contextmanager
-def cluster(*, closed: bool = False) -> Iterator[list[Node]]:
+def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
     """Three nodes, whose shards are led where a test has them led."""
 
     def make(folder: Path) -> list[Node]:
@@ -32,7 +32,7 @@ def cluster(*, closed: bool = False) -> Iterator[list[Node]]:
         ports = {
             host: [f"--redis-listen={host}:{PORT}", f"--redis-cluster-listen={host}:{CLUSTER_PORT}"] for host in hosts
         }
-        return [plain(host, folder, [*common, *ports[host]], env) for host in hosts]
+        return [plain(host, folder, [*common, *ports[host], *arguments], env) for host in hosts]
 
     with cluster_of(make) as nodes:
         control(nodes, "balance", "pause")

@@ -14,7 +14,7 @@ SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", "15"))
 # The commands that take keys and are in no table, and why.
 NOT_COMPARED = {
     "move": "it is refused, since no transaction spans databases",
-    "watch": "only a second connection gives it an effect: test_applications.py",
+    "watch": "only a second connection gives it an effect: test_tools.py",
     "spublish": "its key is a channel, which nobody hears on one connection: the tests of kv-redis",
     "ssubscribe": "it is answered by more than one reply: the tests of kv-redis",
     "sunsubscribe": "the same",

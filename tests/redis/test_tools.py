@@ -1,0 +1,190 @@
+"""redis-py and the tools of Redis as their registries have them, on nodes that stay."""
+
+import csv
+import shutil
+import socket
+import subprocess
+import unittest
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from redis import Redis, WatchError
+from redis.client import PubSub
+from redis.exceptions import NoScriptError
+
+from containers import NET, WITHIN_SECONDS, Node, await_catalog, get, until
+from doors import CLUSTER_PORT, PORT, cluster, connect, empty, lead, url
+
+# A node that is silent for an election's timeout is sent no messages and loses its leaders, also on a busy machine.
+PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")
+nodes: list[Node] = []
+
+
+def setUpModule() -> None:
+    nodes[:] = unittest.enterModuleContext(cluster(*PATIENT))
+    # The first elections of the database may take longer than a command is held.
+    with connect(nodes[0]) as server:
+        until(lambda: empty(server))
+
+
+class Emptied(unittest.TestCase):
+    """Begins without keys."""
+
+    def setUp(self) -> None:
+        self.server = self.enterContext(connect(nodes[0]))
+        empty(self.server)
+
+
+def heard(subscriber: PubSub) -> tuple[str, Any]:
+    message = subscriber.get_message(timeout=WITHIN_SECONDS)
+    assert message, "nothing was heard"
+    return message["channel"], message["data"]
+
+
+class RedisPyInResp2(Emptied):
+    """What the library offers beside single commands."""
+
+    protocol = 2
+
+    def setUp(self) -> None:
+        super().setUp()
+        options: dict[str, Any] = {
+            "protocol": self.protocol,
+            "decode_responses": True,
+            "socket_timeout": WITHIN_SECONDS,
+        }
+        self.one, self.other, self.third = (self.enterContext(Redis(node.host, PORT, **options)) for node in nodes)
+
+    @contextmanager
+    def subscriber(self, client: Redis, command: str, name: str) -> Iterator[PubSub]:
+        with PubSub(client.connection_pool) as subscriber:
+            getattr(subscriber, command)(name)
+            self.assertEqual(heard(subscriber), (name, 1))
+            yield subscriber
+
+    def test_a_pipeline_over_all_shards_keeps_its_order(self) -> None:
+        pipeline = self.one.pipeline(transaction=False)
+        expected: list[object] = []
+        for number in range(40):
+            pipeline.set(f"key-{number}", number)
+            pipeline.rename(f"key-{number}", "last")
+            pipeline.get("last")
+            expected += [True, True, str(number)]
+        self.assertEqual(pipeline.execute(), expected)
+        self.assertEqual(list(self.other.scan_iter()), ["last"])
+
+    def test_a_transaction_is_not_run_after_a_change_by_way_of_another_node(self) -> None:
+        with self.one.pipeline() as pipeline:
+            pipeline.watch("balance")
+            self.other.set("balance", 1)
+            pipeline.multi()
+            pipeline.mset({"balance": 2, "paid": 1})
+            self.assertRaises(WatchError, pipeline.execute)
+        self.assertEqual(self.third.mget("balance", "paid"), ["1", None])
+
+    def test_a_script_is_known_in_all_shards_from_its_loading_until_it_is_flushed(self) -> None:
+        for number in range(6):
+            name = self.one.script_load(f"return {number}")
+            self.assertEqual([self.other.evalsha(name, 1, key) for key in "abc"], [number] * 3)
+            self.one.script_flush()
+            for key in "abc":
+                self.assertRaises(NoScriptError, self.other.evalsha, name, 1, key)
+
+    def test_a_lock_is_held_on_all_nodes(self) -> None:
+        with self.one.lock("lock", timeout=600) as held:
+            self.assertFalse(self.other.lock("lock").acquire(blocking=False))
+            self.assertTrue(held.extend(600))
+        self.assertTrue(self.other.lock("lock").acquire(blocking=False))
+
+    def test_subscribers_of_other_nodes_hear_all_messages_in_order(self) -> None:
+        channel = f"news.{self.protocol}"
+        with (
+            self.subscriber(self.other, "subscribe", channel) as by_name,
+            self.subscriber(self.third, "psubscribe", f"n*.{self.protocol}") as by_pattern,
+        ):
+            self.assertEqual([self.one.publish(channel, str(number)) for number in range(20)], [2] * 20)
+            for subscriber in (by_name, by_pattern):
+                self.assertEqual([heard(subscriber) for _ in range(20)], [(channel, str(at)) for at in range(20)])
+
+    def test_a_key_that_nobody_reads_is_told_of_when_it_expires(self) -> None:
+        self.one.config_set("notify-keyspace-events", "KEA")
+        self.addCleanup(self.one.config_set, "notify-keyspace-events", "")
+        lead(nodes, nodes[1])
+        await_catalog(nodes)
+        with (
+            self.subscriber(self.third, "subscribe", "__keyspace@0__:session") as of_key,
+            self.subscriber(self.one, "subscribe", "__keyevent@0__:expired") as of_event,
+        ):
+            self.one.set("session", "x", ex=3600)
+            self.assertEqual([heard(of_key)[1] for _ in range(2)], ["set", "expire"])
+            self.one.pexpire("session", 200)
+            # The writer's node tells of the one and the leader of the other, so either may come first.
+            self.assertCountEqual([heard(of_key)[1] for _ in range(2)], ["expire", "expired"])
+            self.assertEqual(heard(of_event)[1], "session")
+
+
+class RedisPyInResp3(RedisPyInResp2):
+    """The same after HELLO 3."""
+
+    protocol = 3
+
+
+@unittest.skipUnless(shutil.which("redis-cli"), "the tools of Redis are missing")
+class Tools(Emptied):
+    """Those that come with Redis."""
+
+    def cli(self, *arguments: str, port: int = PORT, given: str = "") -> str:
+        command = ["redis-cli", "-h", nodes[0].host, "-p", str(port), *arguments]
+        ran = subprocess.run(command, input=given, capture_output=True, text=True, timeout=300, check=False)
+        self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
+        return ran.stdout
+
+    def test_the_cli_prints_both_protocols(self) -> None:
+        self.assertEqual(self.cli(given="HSET user name ann\nHGETALL user\n"), "1\nname\nann\n")
+        self.assertEqual(self.cli("-3", "--no-raw", "HGETALL", "user"), '1# "name" => "ann"\n')
+
+    def test_the_cli_scans_what_it_has_piped_in(self) -> None:
+        keys = [f"key:{number}" for number in range(500)]
+        self.assertIn("errors: 0, replies: 500", self.cli("--pipe", given="".join(f"SET {key} x\r\n" for key in keys)))
+        self.assertCountEqual(self.cli("--scan").split(), keys)
+        self.assertCountEqual(self.cli("--scan", "--pattern", "key:1?").split(), keys[10:20])
+
+    def test_the_cli_finds_the_biggest_keys(self) -> None:
+        self.server.ask_all([("MSET", "short", "x", "long", "x" * 5000), ("RPUSH", "queue", *range(700))])
+        found = self.cli("--bigkeys")
+        self.assertRegex(found, r"Sampled 3 keys")
+        self.assertRegex(found, r"Biggest string found \W+long\W+ has 5000 bytes")
+        self.assertRegex(found, r"Biggest +list found \W+queue\W+ has 700 items")
+
+    def test_the_cli_follows_the_cluster_port_to_the_leader(self) -> None:
+        lead(nodes, nodes[1])
+        moved = f"MOVED 15495 {nodes[1].host}:{CLUSTER_PORT}"
+        until(lambda: self.assertEqual(self.cli("GET", "a", port=CLUSTER_PORT).strip(), moved))
+        self.assertEqual(self.cli("-c", "SET", "a", "1", port=CLUSTER_PORT), "OK\n")
+        self.assertEqual(self.cli("GET", "a"), "1\n")
+
+    def test_the_benchmark_runs_its_default_tests(self) -> None:
+        command = ["redis-benchmark", "-h", nodes[0].host, "-p", str(PORT), "-n", "200", "-c", "10", "--csv"]
+        ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+        self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
+        tests = {row["test"].split()[0] for row in csv.DictReader(ran.stdout.splitlines())}
+        self.assertLessEqual({"PING_INLINE", "SET", "INCR", "SPOP", "ZPOPMIN", "LRANGE_600", "MSET"}, tests)
+        self.assertEqual(self.cli("GET", "counter:__rand_int__"), "200\n")
+
+    @unittest.skipUnless(shutil.which("prometheus-redis-exporter"), "redis_exporter is missing")
+    def test_the_exporter_scrapes_without_an_error(self) -> None:
+        self.server.ask("RPUSH", "queue", "a", "b", "c")
+        with socket.create_server((f"{NET}.58", 0)) as free:
+            address = "{}:{}".format(*free.getsockname())
+        options = [f"--redis.addr={url(nodes[0])}", f"--web.listen-address={address}", "--check-keys=db0=que*"]
+        with subprocess.Popen(["prometheus-redis-exporter", *options], stderr=subprocess.PIPE, text=True) as exporter:
+            try:
+                until(lambda: get(f"http://{address}/metrics"))
+                metrics = get(f"http://{address}/metrics").splitlines()
+            finally:
+                exporter.kill()
+            self.assertNotIn("level=error", exporter.communicate()[1])
+        self.assertIn("redis_up 1", metrics)
+        self.assertIn('redis_exporter_last_scrape_error{err=""} 0', metrics)
+        self.assertIn('redis_key_size{db="db0",key="queue"} 3', metrics)
