@@ -1,5 +1,6 @@
 """RESP as it is sent, so that two servers' answers differ wherever their bytes do; and a Redis to compare with."""
 
+import os
 import socket
 import subprocess
 import tempfile
@@ -75,7 +76,9 @@ def redis_server(*arguments: str, host: str = "127.0.0.1") -> Iterator[Address]:
     with ExitStack() as ending:
         folder = ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
         command = ["redis-server", "--bind", host, "--port", str(address[1]), "--save", "", "--dir", folder, *arguments]
-        server = ending.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        # Redis sorts texts as its locale says.
+        env = {**os.environ, "LC_ALL": "C"}
+        server = ending.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
         ending.callback(server.kill)
         while server.poll() is None:
             with socket.socket() as probe:
