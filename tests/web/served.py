@@ -1,7 +1,7 @@
 """Clusters, and requests to their HTTP ports."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from containers import BINARIES, NET, Node, cluster_of, plain, run
+from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
 
 KEYS = "/v1/keyspaces/default/keys"
 Json = dict[str, Any]
@@ -59,6 +59,18 @@ def ok(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping
     answer = ask(node, line, body, headers)
     assert answer.status == 200, f"{line}: {answer.body!r}"
     return answer.json
+
+
+def gathered(nodes: Sequence[Node], *arguments: str) -> Json:
+    """What `kvctl slow` or `explain` tells once no node is missing from it: each has only a second to answer."""
+    told: Json = {}
+
+    def gather() -> None:
+        told.update(json.loads(kvctl(nodes, "-o", "json", *arguments)))
+        assert not told["unreached_nodes"], told
+
+    until(gather)
+    return told
 
 
 @contextmanager

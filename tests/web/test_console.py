@@ -1,5 +1,6 @@
 """The console in a headless Chromium. With PICTURES=FOLDER each page is kept there, light, dark and narrow."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -9,7 +10,7 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Locator, expect, sync_playwright
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, get, kvctl, until
+from containers import BINARIES, NET, WITHIN_SECONDS, Node, await_catalog, get, kvctl, until
 from served import KEYS, Json, ask, cluster, ok
 
 PAGES = [
@@ -28,6 +29,8 @@ PAGES = [
     "shards?shard=2",
 ]
 PASSWORD = "correct horse"
+# A heat map takes ten samples, and each of four nodes takes one in 127 requests at the least.
+HEAT_REQUESTS = 2000
 expect.set_options(timeout=WITHIN_SECONDS * 1000)
 
 
@@ -83,15 +86,17 @@ class Console(InBrowser):
     @classmethod
     def setUpClass(cls) -> None:
         super().setUpClass()
-        cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=5ms", closed=True))
+        cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=0s", closed=True))
         cls.origin = f"https://{cls.nodes[0].host}:7101"
         kvctl(cls.nodes, "balance", "pause")
         kvctl(cls.nodes, "user", "create", "deploy", "--admin", "--no-password")
         cls.key = {"Authorization": "Bearer " + kvctl(cls.nodes, "key", "create", "deploy").strip()}
+        await_catalog(cls.nodes)
         cls.rest("POST /v1/roles", {"name": "viewer", "grants": ["observe", "read:default"]})
         cls.rest("POST /v1/roles", {"name": "app", "grants": ["read,write:default:app/"]})
         for name, role in {"ann": "admin", "vic": "viewer", "app": "app"}.items():
             cls.rest("POST /v1/users", {"name": name, "password": PASSWORD, "roles": [role]})
+        await_catalog(cls.nodes)
 
     @classmethod
     def rest(cls, line: str, body: Json | bytes | None = None) -> Json:
@@ -197,6 +202,7 @@ class Console(InBrowser):
     def test_a_collection_of_redis_is_shown_by_its_type(self) -> None:
         kvctl(self.nodes, "keyspace", "create", "redis7")
         self.addCleanup(self.rest, "DELETE /v1/keyspaces/redis7?confirm=redis7")
+        await_catalog(self.nodes)
         self.log_in("ann", "keys?keyspace=redis7&prefix=")
         self.press("Watch")
         self.shows("#watching", "Watching")
@@ -224,7 +230,8 @@ class Console(InBrowser):
         self.look("diff")
         self.assertEqual(kvctl(self.nodes, "settings", "get", "merge_after"), "2h\n")
         self.apply()
-        self.assertEqual(kvctl(self.nodes[:1], "settings", "get", "merge_after"), "1h 30m\n")
+        await_catalog(self.nodes)
+        self.assertEqual(kvctl(self.nodes, "settings", "get", "merge_after"), "1h 30m\n")
 
     def test_a_user_without_rights_sees_no_button_and_is_refused(self) -> None:
         self.open("overview")
@@ -263,11 +270,15 @@ class Console(InBrowser):
             self.press("Preview")
             self.apply()
             self.shows("main", next(iter(fields.values())))
-        seconds = 40 if "PICTURES" in os.environ else 2
-        kvctl(
-            self.nodes,
-            *f"-k default bench mixed --keys 12 --warm-up 0s --duration {seconds}s --overwrite --keep".split(),
-        )
+        seconds, requests = 40 if "PICTURES" in os.environ else 1, 0
+        bench = f"-k default -o json bench mixed --keys 12 --warm-up 0s --duration {seconds}s --overwrite --keep"
+
+        def heat() -> None:
+            nonlocal requests
+            requests += json.loads(kvctl(self.nodes, *bench.split()))["total"]["count"]
+            self.assertGreaterEqual(requests, HEAT_REQUESTS)
+
+        until(heat)
         self.open("slow")
         self.shows(".heat", "slots")
         self.page.locator("#requests a").first.click()

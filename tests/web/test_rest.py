@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from containers import Node, kvctl, until
-from served import KEYS, Json, ask, cluster, ok, watch
+from containers import Node, await_catalog, kvctl, until
+from served import KEYS, Json, ask, cluster, gathered, ok, watch
 
 SPACE = "/v1/keyspaces/default"
 
@@ -29,6 +29,7 @@ class Rest(unittest.TestCase):
     def test_answers_are_what_kvctl_prints(self) -> None:
         ok(self.node, f"PUT {KEYS}/same", b"\xff")
         ok(self.node, "POST /v1/roles", {"name": "app", "grants": ["read,write:default:app/"]})
+        await_catalog(self.nodes)
         for path, command in {
             f"{KEYS}/same": "get same",
             f"{KEYS}?prefix=same": "scan --prefix same",
@@ -148,9 +149,8 @@ class Rest(unittest.TestCase):
     def test_a_forwarded_request_is_one_request(self) -> None:
         for node in self.nodes:
             name = ask(node, f"PUT {KEYS}/forwarded", b"").headers["X-Request-Id"]
-            said = json.loads(kvctl(self.nodes, "-o", "json", "explain", name))
-            self.assertRegex(said["summary"], "^This put took")
-            listed = json.loads(kvctl(self.nodes, "-o", "json", "slow", "--recent"))["requests"]
+            self.assertRegex(gathered(self.nodes, "explain", name)["summary"], "^This put took")
+            listed = gathered(self.nodes, "slow", "--recent")["requests"]
             self.assertEqual([one["outcome"] for one in listed if one["id"] == name].count("ok"), 1)
 
     def test_a_wait_for_an_election_is_one_slow_request(self) -> None:
@@ -173,10 +173,17 @@ class Rest(unittest.TestCase):
         until(wait_for_one)
 
     def test_counters_lose_and_double_nothing_while_leaders_die(self) -> None:
+        counted = [0] * 8
+
+        def await_counting() -> None:
+            before = counted.copy()
+            until(lambda: self.assertTrue(all(now > then for now, then in zip(counted, before, strict=True)), counted))
+
         def kill_in_turn() -> None:
             for node in self.nodes[1:]:
                 node.kill()
                 ok(self.node, f"POST {SPACE}/snapshots?timeout=60s")
+                await_counting()
                 node.start()
                 node.await_probes()
 
@@ -188,11 +195,11 @@ class Rest(unittest.TestCase):
                 value += 1
                 operations = [{"key": key, "value": str(value)} for key in keys]
                 ok(self.node, f"POST {SPACE}/batch?timeout=60s", {"conditions": conditions, "operations": operations})
-            self.assertGreater(value, 1)
+                counted[number] = value
 
         with ThreadPoolExecutor(9) as threads:
             killing = threads.submit(kill_in_turn)
-            list(threads.map(count, range(8)))
+            list(threads.map(count, range(len(counted))))
             killing.result()
 
 

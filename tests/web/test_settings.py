@@ -1,6 +1,5 @@
 """Settings that change while nodes run, and the traces and records that they switch on."""
 
-import json
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -8,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from containers import Node, kvctl, load, until
-from served import KEYS, ask, cluster, collector, ok
+from containers import Node, await_catalog, kvctl, load, until
+from served import KEYS, ask, cluster, collector, gathered, ok
 
 
 class Settings(unittest.TestCase):
@@ -20,6 +19,10 @@ class Settings(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=1m"))
+
+    def setUp(self) -> None:
+        """No node goes by a setting that an earlier test has taken back."""
+        await_catalog(self.nodes)
 
     def change(self, name: str, value: str) -> None:
         kvctl(self.nodes, "settings", "set", f"{name}={value}")
@@ -37,10 +40,11 @@ class Settings(unittest.TestCase):
         self.nodes[3].stop()
         until(lambda: self.change("slow_request", "0s"))
         self.nodes[3].start()
+        self.nodes[3].await_probes()
         until(lambda: self.assertEqual(values(), {"0s"}))
         self.assertEqual(kvctl(self.nodes, "settings", "set", "slow_request=0s"), "slow_request is 0s already\n")
         name = ask(self.nodes[3], f"GET {KEYS}/greeting").headers["X-Request-Id"]
-        self.assertIn(name, kvctl(self.nodes, "slow"))
+        until(lambda: self.assertIn(name, kvctl(self.nodes, "slow")))
         self.doCleanups()
         until(lambda: self.assertEqual(values(), {"1m"}))
 
@@ -97,7 +101,8 @@ class Settings(unittest.TestCase):
         self.assertEqual([span.name for span in stages], ["queue", "commit", "apply", "answer"])
         self.assertTrue(began < put.start_time_unix_nano < stages[-1].end_time_unix_nano == put.end_time_unix_nano)
         self.change("trace_one_in", "10")
+        await_catalog(self.nodes)
         load(self.nodes)
         until(lambda: self.assertGreater(len({span.trace_id for span in spans}), 10))
-        latest = json.loads(kvctl(self.nodes, "-o", "json", "slow", "--recent"))["requests"][0]
-        self.assertIn(f"This {latest['call']} took", kvctl(self.nodes, "explain", latest["id"]))
+        latest = gathered(self.nodes, "slow", "--recent")["requests"][0]
+        self.assertIn(f"This {latest['call']} took", gathered(self.nodes, "explain", latest["id"])["summary"])
