@@ -19,6 +19,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::caller::Caller;
 use crate::recorder::Recorder;
+use crate::stalls::Stalls;
 use crate::wait;
 
 /// What a client may notice of a leader's death: detection, election, its own retries.
@@ -65,6 +66,7 @@ pub struct Running {
     recorder: Arc<Recorder>,
     stop: Arc<AtomicBool>,
     writers: JoinSet<()>,
+    stalls: Stalls,
 }
 
 impl Load {
@@ -84,7 +86,9 @@ impl Load {
             };
             writers.spawn(writer.run(self.clone(), stop.clone()));
         }
-        Running { client: client.clone(), keyspace: self.keyspace, recorder, stop, writers }
+        let (stalls, stopped) = (Stalls::default(), stop.clone());
+        writers.spawn(stalls.clone().watch(recorder.clone(), move || stopped.load(Ordering::Relaxed)));
+        Running { client: client.clone(), keyspace: self.keyspace, recorder, stop, writers, stalls }
     }
 }
 
@@ -120,11 +124,15 @@ impl Running {
         self.stop().await?.verify(&client).await
     }
 
-    /// The same, and no request failed or took longer than [`NOTICED_MAX`].
+    /// The same, and no request failed or took longer than [`NOTICED_MAX`] while the machine ran.
     pub async fn verify_unnoticed(self) -> Result<()> {
-        let figures = self.verify().await?;
+        let (client, stalls) = (self.client.clone(), self.stalls.clone());
+        let stopped = self.stop().await?;
+        let took = |operation: &Operation| Some(stalls.ran(operation.invoke..operation.complete?));
+        let slowest = stopped.recorder.with(|history| history.operations.iter().filter_map(took).max());
+        let (slowest, figures) = (slowest.unwrap_or_default(), stopped.verify(&client).await?);
         ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
-        ensure!(figures.slowest <= NOTICED_MAX, "a request took {:?}", figures.slowest);
+        ensure!(slowest <= NOTICED_MAX, "a request took {slowest:?}");
         Ok(())
     }
 }
