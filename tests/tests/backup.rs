@@ -255,16 +255,14 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     let first = client.batch().put("{a}1", "moved").delete("k3").put("k4", "first").await?;
     let BatchResult::Applied { version: first, .. } = first else { anyhow::bail!("refused") };
     tokio::time::sleep(Duration::from_millis(20)).await;
-    client.put("k1", "second").await?;
+    let second = client.put("k1", "second").await?;
     client.put("k2", "second").await?;
     let at = humantime_of(first.millis() + 10);
-    wait::until("the archive to be there", Duration::from_secs(30), || async {
-        let ran =
-            kvctl::kvctl(&endpoints, &["backup", "restore", &target, "--at", &at, "--rename", "default=then"]).await?;
-        ensure!(ran.code == Some(0), "{ran:?}");
-        Ok(())
-    })
-    .await?;
+    let restore = ["backup", "restore", &target, "--rename", "default=then", "--at"];
+    let later = humantime_of(second.millis() + 1);
+    let dry = [&restore[..], &[&later, "--dry-run"]].concat();
+    wait::until("the archive to have both", Duration::from_secs(30), || kvctl::expect(&endpoints, &dry, 0)).await?;
+    kvctl::expect(&endpoints, &[&restore[..], &[&at]].concat(), 0).await?;
     let then = client.keyspace("then").batch_get(["k1", "k2", "k3", "k4", "k5", "{a}1"]).await?;
     let values: Vec<_> = then.into_iter().map(|entry| entry.map(|entry| entry.value)).collect();
     let text = |text: &'static str| Some(text.into());

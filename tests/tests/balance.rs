@@ -22,7 +22,13 @@ fn dry<T>(message: T, value: &'static str) -> Request<T> {
 async fn a_dry_run_answers_as_the_change_would_and_changes_nothing() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
-    let version = cluster.admin().await?.catalog().await?.version;
+    // What gave the shards their voters notes its end in the catalog, too.
+    let version = wait::until("the cluster to be done with its own changes", WITHIN, || async {
+        let catalog = cluster.admin().await?.catalog().await?;
+        ensure!(catalog.actions.iter().all(|action| action.state() != pb::ActionState::Running), "{catalog:?}");
+        Ok(catalog.version)
+    })
+    .await?;
     for number in 1..=3 {
         let mut admin = Admin::to(&cluster.node(number).address()).await?;
         let create = pb::CreateKeyspaceRequest { name: "planned".into(), ..Default::default() };

@@ -106,6 +106,8 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
     let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
     let (keys, mut workers) = (client.keyspace("default"), JoinSet::new());
     let (_first, first_has) = member(&keys, &mut workers).await?;
+    // A shard is cut between keys that it has.
+    (0..32).fold(client.batch(), |batch, key| batch.put(format!("other/{key}"), "")).await?;
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         writers.spawn(count(keys.clone(), writer, Arc::clone(&ended)));
@@ -250,7 +252,8 @@ async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_w
 
     // What acknowledges is no change, or there would be no end of them.
     let mut changes = 0;
-    while let Ok(delivery) = timeout(Duration::from_secs(2), everything.next()).await {
+    let patience = |changes| if changes > names.len() { Duration::from_secs(2) } else { SOON };
+    while let Ok(delivery) = timeout(patience(changes), everything.next()).await {
         let delivery = delivery?;
         ensure!(delivery.events().iter().all(|event| !event.key().starts_with(b"consumer:")), "{delivery:?}");
         changes += delivery.events().len();
@@ -270,8 +273,9 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
         std::fs::read_to_string(&log).unwrap_or_default().lines().map(str::to_owned).collect()
     };
     let note = |who: &str, then: &str| format!("echo {who} $KV_CHANGE $KV_KEY $(cat) >> {}; {then}", log.display());
-    let read = ["consumer", "read", "jobs", "--prefix", "job/", "--owner", "first", "--lease", "1s", "--", "sh", "-c"];
-    let slow = note("first", "sleep 3");
+    let read = ["consumer", "read", "jobs", "--prefix", "job/", "--owner", "first", "--lease", "5s", "--", "sh", "-c"];
+    // It is not done for as long as its reader lives.
+    let slow = note("first", "while kill -0 $PPID; do sleep 0.1; done");
     let mut first = kvctl::start(&endpoints, &[&read[..], &[slow.as_str()]].concat())?;
     let show = || async {
         let shown = kvctl::expect(&endpoints, &["-o", "json", "consumer", "show", "jobs"], 0).await?;
@@ -299,7 +303,7 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     client.put("job/2", "b").await?;
     client.put("other", "c").await?;
     let failing = note("failing", "exit 7");
-    let read = ["consumer", "read", "jobs", "--idle", "10s", "-n"];
+    let read = ["consumer", "read", "jobs", "--idle", "30s", "-n"];
     kvctl::expect(&endpoints, &[&read[..], &["1", "--", "sh", "-c", failing.as_str()]].concat(), 7).await?;
     let second = note("second", "true");
     kvctl::expect(&endpoints, &[&read[..], &["3", "--", "sh", "-c", second.as_str()]].concat(), 0).await?;

@@ -130,7 +130,8 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
     let found = wait::until("doctor to see what is wrong", WITHIN, || async {
         let found = doctor(&endpoints, 5).await?;
         ensure!(all.iter().all(|problem| found.contains_key(*problem)), "{found:#?}");
-        ensure!(!found.keys().any(|name| name.starts_with("no-leader")), "elections go on: {found:#?}");
+        // Elections and followers that catch up are named rightly, for as long as they last.
+        ensure!(found.len() == all.len(), "doctor names what is not wrong: {found:#?}");
         Ok(found)
     })
     .await?;
@@ -150,8 +151,6 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
     )?;
     helps(all[1], &format!("kvctl shard describe {shard}"))?;
     helps(all[2], &format!("df -h {}", cluster.node(4).data_dir().display()))?;
-    let others: Vec<&String> = found.keys().filter(|name| !all.contains(&name.as_str())).collect();
-    ensure!(others.is_empty(), "doctor names what is not wrong: {others:?}");
 
     // What was repaired is not named any more; the rest still is.
     cluster.node_mut(5).start().await?;

@@ -155,8 +155,11 @@ async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_it
     cluster.node(3).resume()?;
     cluster.settled(3).await?;
     cluster.write("late").await?;
-    // What the others know of it is as old as its last hello, of which there are ten a second.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // What the others know of it is as old as its last hello, of which there are ten a second. One long sleep
+    // would also pass while the machine stands still.
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     cluster.node(3).kill().await?;
     cluster.put_back(3, &copy)?;
     cluster.node(3).start().await?;

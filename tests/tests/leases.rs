@@ -8,10 +8,14 @@ use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use tokio::time::{Instant, sleep, timeout};
 
-const TTL: Duration = Duration::from_secs(3);
+/// Of a lease that is renewed: it outlasts a machine that stands still for seconds.
+const TTL: Duration = Duration::from_secs(6);
 
-/// What the cluster takes to notice, beside electing a leader.
-const NOTICED: Duration = Duration::from_secs(15);
+/// Of one that nobody renews.
+const BRIEF: Duration = Duration::from_secs(3);
+
+/// For the cluster to notice: each leader that is elected meanwhile waits for owners to come back.
+const NOTICED: Duration = Duration::from_secs(30);
 
 /// Keys that lie in several shards.
 const KEYS: usize = 12;
@@ -47,23 +51,27 @@ async fn keys_of_several_shards_live_as_long_as_their_lease() -> Result<()> {
     let kept = client.lease(TTL).owner("test").await?;
     write(kept.id()).await?;
     cluster.node_mut(1).kill().await?;
-    sleep(TTL * 2).await;
+    // Keys go within a second of their lease.
+    sleep(TTL + Duration::from_secs(2)).await;
     ensure!(present(&client).await? == KEYS && kept.is_alive(), "it is renewed, whoever leads");
     let listed = client.keyspace("default").leases().await?;
     ensure!(listed.len() == 1 && listed.iter().all(|one| one.id == kept.id() && one.left <= TTL), "{listed:?}");
     kept.revoke().await?;
     println!("gone {:?} after the lease was revoked", gone(&client).await?);
 
-    let left = client.lease(TTL).grant().await?;
+    let asked = Instant::now();
+    let left = client.lease(BRIEF).grant().await?;
     write(left).await?;
     client.put("service/0", "for good").await?;
-    sleep(TTL / 2).await;
-    ensure!(present(&client).await? == KEYS, "half of its time is over");
     let others = async {
-        while present(&client).await? > 1 {
+        loop {
+            let there = present(&client).await?;
+            ensure!(there == KEYS || asked.elapsed() >= BRIEF, "only {there} are there before its time is over");
+            if there <= 1 {
+                return Ok(());
+            }
             sleep(Duration::from_millis(50)).await;
         }
-        Ok::<_, anyhow::Error>(())
     };
     timeout(NOTICED, others).await.context("nobody renews it")??;
     sleep(Duration::from_secs(1)).await;
@@ -90,6 +98,8 @@ async fn an_outage_takes_no_more_than_seconds_from_a_lease() -> Result<()> {
     cluster.ready().await?;
     let client = cluster.client().await?;
     ensure!(present(&client).await? == 1, "it had no chance to be renewed");
+    let listed = client.keyspace("default").leases().await?;
+    ensure!(listed.iter().all(|one| one.left < LONG / 2), "its time began anew: {listed:?}");
     println!("gone {:?} after the outage", gone(&client).await?);
     ensure!(kept.is_alive() && client.get("kept").await?.is_some(), "its owner came back in time");
     cluster.finish().await

@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 const WORKERS: u64 = 8;
 const TURNS: u64 = 5;
 
-/// For whoever died to be missed.
-const LEASE: Duration = Duration::from_secs(1);
+/// For whoever died to be missed, and for others to see it hold the lock before that. A new leader ends no lease sooner.
+const LEASE: Duration = Duration::from_secs(5);
 
 /// Reads a number, takes its time, and writes the next one under the lock; the token it had.
 async fn count(client: &Client, lock: &Lock) -> Result<u64> {

@@ -7,9 +7,10 @@ use futures::TryStreamExt as _;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
 use kv_client::{Client, Commit, Event, WatchStream};
 use kv_tests::cluster::Cluster;
+use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
-use tokio::time::timeout;
+use kv_tests::{replicas, wait};
+use tokio::time::{Instant, sleep_until, timeout};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -46,15 +47,11 @@ async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
     client.put("a", "1").await?;
     let snapshot = client.snapshot().await?;
     client.put("a", "2").await?;
-    // Once each replica has come so far.
-    let whole = wait::until("all replicas have it", SOON, async || {
-        for _ in 0..6 {
-            ensure!(snapshot.get("a").await?.is_some_and(|entry| entry.value == "1"));
-        }
-        Ok(())
-    });
-    whole.await?;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // A replica that reports has applied all that came before.
+    replicas::check_all(&cluster, &Recorder::new(0)).await?;
+    for _ in 0..6 {
+        ensure!(snapshot.get("a").await?.is_some_and(|entry| entry.value == "1"));
+    }
     for node in 1..=2 {
         cluster.node_mut(node).kill().await?;
     }
@@ -110,15 +107,19 @@ async fn a_watch_goes_on_after_all_nodes_were_away_and_tells_what_was_there_befo
 async fn a_snapshot_can_be_read_for_as_long_as_it_is_prolonged() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(3)).await?;
     let client = cluster.client().await?;
-    let take = || client.snapshot().keep(Duration::from_secs(1)).timeout(Duration::from_secs(5));
+    // The second one has to be prolonged before its time is over, also if the machine stands still meanwhile.
+    let brief = Duration::from_secs(4);
+    let take = || client.snapshot().keep(brief);
     client.put("a", "1").await?;
     let first = take().await?;
     client.put("a", "2").await?;
     let second = take().await?;
+    let unprolonged = Instant::now() + brief;
     for number in 3..6 {
         client.put("a", number.to_string()).await?;
         take().keep(Duration::from_secs(60)).prolonging(&second).await?;
     }
+    sleep_until(unprolonged).await;
     wait::until("the first one to end", SOON * 2, async || {
         client.put("a", "later").await?;
         ensure!(first.get("a").await.is_err(), "it can be read");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -45,8 +45,7 @@ impl Sites {
     }
 
     async fn status(&self) -> Result<Value> {
-        let told = kvctl::expect(&self.target.endpoints(), &["-o", "json", "replicate", "status"], 0).await?;
-        Ok(serde_json::from_str(&told.stdout)?)
+        status(&self.target).await
     }
 
     /// Waits until the target shows all that the source had committed by now.
@@ -61,6 +60,11 @@ impl Sites {
         })
         .await
     }
+}
+
+async fn status(cluster: &Cluster) -> Result<Value> {
+    let told = kvctl::expect(&cluster.endpoints(), &["-o", "json", "replicate", "status"], 0).await?;
+    Ok(serde_json::from_str(&told.stdout)?)
 }
 
 fn keyspace(told: &Value) -> Result<&Value> {
@@ -85,8 +89,25 @@ async fn content(client: &Client) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     Ok(entries.into_iter().map(|entry| (entry.key.to_vec(), entry.value.to_vec())).collect())
 }
 
+/// What those share who write.
+#[derive(Default)]
+struct Writers {
+    stop: AtomicBool,
+    acknowledged: AtomicUsize,
+}
+
+/// Waits until some hundred more are counted.
+async fn more(count: &AtomicUsize, what: &str) -> Result<()> {
+    let goal = count.load(Ordering::Relaxed) + 200;
+    wait::until(&format!("{goal} {what}"), WITHIN, || async {
+        ensure!(count.load(Ordering::Relaxed) >= goal, "there are {count:?}");
+        Ok(())
+    })
+    .await
+}
+
 /// Writes new keys until it is told to stop, or refused; the versions of those that were acknowledged.
-async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> BTreeMap<String, Timestamp> {
+async fn write(client: Client, writer: usize, writers: Arc<Writers>) -> BTreeMap<String, Timestamp> {
     let mut acknowledged = BTreeMap::new();
     for number in 0.. {
         let key = format!("{writer}/{number}");
@@ -95,7 +116,8 @@ async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> BTreeMap
             Ok(version) => drop(acknowledged.insert(key, version)),
             Err(_) => break,
         }
-        if stop.load(Ordering::Relaxed) {
+        writers.acknowledged.fetch_add(1, Ordering::Relaxed);
+        if writers.stop.load(Ordering::Relaxed) {
             break;
         }
     }
@@ -115,14 +137,14 @@ async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_die
     let mut first = sites.run(&[])?;
     sites.caught_up(&client).await?;
     let _second = sites.run(&[])?;
+    let moments = AtomicUsize::new(0);
     let looking = async {
-        let mut moments = 0;
         while !ended.load(Ordering::Relaxed) {
             bank.check(&there.snapshot().await?.batch_get(bank.keys()).await?)
                 .context("half a transaction is there")?;
-            moments += 1;
+            moments.fetch_add(1, Ordering::Relaxed);
         }
-        Ok::<_, anyhow::Error>(moments)
+        Ok::<_, anyhow::Error>(())
     };
     let faults = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -131,12 +153,11 @@ async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_die
         first.kill().await?;
         sites.source.restart(2).await?;
         // Only the other process can bring this.
-        let done = sites.caught_up(&client).await;
+        let done = tokio::try_join!(sites.caught_up(&client), more(&moments, "moments"));
         ended.store(true, Ordering::Relaxed);
         done
     };
-    let (moments, ()) = tokio::try_join!(looking, faults)?;
-    ensure!(moments > 100, "only {moments} moments were looked at");
+    tokio::try_join!(looking, faults)?;
     while let Some(one) = running.join_next().await {
         one?;
     }
@@ -186,11 +207,12 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
     ensure!(refused.contains(&named), "{refused}");
     let batch = there.batch().put("a", "x").put("b", "x").put("c", "x").put("d", "x");
     ensure!(batch.await.is_err(), "a transaction over shards is a write as well");
-    let (stop, mut writing) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    let (writers, mut writing) = (Arc::new(Writers::default()), JoinSet::new());
     for writer in 0..8 {
-        writing.spawn(write(client.clone(), writer, Arc::clone(&stop)));
+        writing.spawn(write(client.clone(), writer, Arc::clone(&writers)));
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    more(&writers.acknowledged, "writes").await?;
+    sites.caught_up(&client).await?;
     kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from], 0).await?;
     let mut acknowledged = BTreeMap::new();
     // They end since they are refused.
@@ -213,6 +235,9 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
     let _back = kvctl::start(&sites.source.endpoints(), &back)?;
     wait::until("the first cluster to follow", WITHIN, || async {
         ensure!(client.get("mine").await?.is_some(), "it does not");
+        // Keys come before the copy is complete, and a switch is refused until then.
+        let status = status(&sites.source).await?;
+        ensure!(keyspace(&status)?["state"] == "following", "{status}");
         Ok(())
     })
     .await?;
@@ -230,13 +255,16 @@ async fn a_cluster_that_takes_over_alone_has_all_up_to_the_moment_that_it_names_
     let endpoints = sites.target.endpoints();
     let _running = sites.run(&[])?;
     sites.caught_up(&client).await?;
-    let (stop, mut writing) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    let (writers, mut writing) = (Arc::new(Writers::default()), JoinSet::new());
     for writer in 0..8 {
-        writing.spawn(write(client.clone(), writer, Arc::clone(&stop)));
+        writing.spawn(write(client.clone(), writer, Arc::clone(&writers)));
     }
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    more(&writers.acknowledged, "writes").await?;
+    // Those are in the copy, and the last of the next ones not yet.
+    sites.caught_up(&client).await?;
+    more(&writers.acknowledged, "writes").await?;
     sites.source.kill_all().await?;
-    stop.store(true, Ordering::Relaxed);
+    writers.stop.store(true, Ordering::Relaxed);
     let asked = kvctl::expect(&endpoints, &["replicate", "promote"], 2).await?;
     ensure!(asked.stderr.contains("--yes"), "{asked:?}");
     let told = kvctl::expect(&endpoints, &["-o", "json", "replicate", "promote", "--yes"], 0).await?;
@@ -321,8 +349,7 @@ async fn a_switch_that_fails_gives_back_what_it_closed_and_leaves_the_rest_as_it
     let failed = kvctl::expect(&endpoints, &switch, 1).await?;
     ensure!(failed.stderr.contains("follows the one of cluster elsewhere"), "{failed:?}");
     client.put("late", "x").await?;
-    let told = kvctl::expect(&here, &["-o", "json", "replicate", "status"], 0).await?;
-    let told: Value = serde_json::from_str(&told.stdout)?;
+    let told = status(&sites.source).await?;
     ensure!(keyspace(&told)?["state"] == "took over", "{told}");
     ensure!(client.keyspace("orders").put("mine", "x").await.is_err(), "it follows no more: {told}");
     tie(&sites.source, "orders", KeyspaceLink::default()).await?;

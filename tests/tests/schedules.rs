@@ -24,7 +24,8 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     let dir = tempfile::tempdir()?;
     let folder = dir.path().join("shared");
     std::fs::create_dir(&folder)?;
-    let settings = Settings::default().closed().line(format!("backup_folder = {folder:?}"));
+    // The leader of the catalog makes the backups, and a busy machine is not to replace it.
+    let settings = Settings::default().closed().rare_elections().line(format!("backup_folder = {folder:?}"));
     let mut cluster = Cluster::start(settings).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     kvctl::expect(&endpoints, &["keyspace", "update", "default", "--retention", "1h"], 0).await?;

@@ -11,6 +11,7 @@ use kv_client::{Client, Commit, Event, WatchStream};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -53,7 +54,7 @@ fn take_in(commit: &Commit, seen: &mut Numbers) -> Result<()> {
 }
 
 /// Takes in changes until each key has its last number.
-async fn follow(mut changes: WatchStream, mut seen: Numbers, last: &Numbers) -> Result<Numbers> {
+async fn follow(changes: &mut WatchStream, mut seen: Numbers, last: &Numbers) -> Result<Numbers> {
     let is_all = |seen: &Numbers| last.iter().all(|(key, number)| seen.get(key).is_some_and(|seen| seen >= number));
     while !is_all(&seen) {
         let next = timeout(SOON, changes.try_next()).await.context("nothing more is told")?;
@@ -67,21 +68,27 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
     let changes = client.watch().prefix("count/").await?;
+    // A shard is cut between keys that it has.
+    (0..32).fold(client.batch(), |batch, key| batch.put(format!("other/{key}"), "")).await?;
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         writers.spawn(count(client.clone(), writer, Arc::clone(&ended)));
     }
-    let mut follower = JoinSet::new();
+    let (mut follower, (tell, mut told)) = (JoinSet::new(), oneshot::channel::<Numbers>());
     follower.spawn(async move {
         let mut changes = changes;
-        let (mut seen, mut events) = (Numbers::new(), 0);
-        loop {
-            // Read all the time, so that memory is enough for what comes while a node is lost.
-            let Ok(next) = timeout(Duration::from_secs(5), changes.try_next()).await else { return Ok((seen, events)) };
-            let Some(commit) = next? else { bail!("the watch ended") };
-            events += commit.events.len();
-            take_in(&commit, &mut seen)?;
-        }
+        let mut seen = Numbers::new();
+        // Read all the time, so that memory is enough for what comes while a node is lost.
+        let last = loop {
+            tokio::select! {
+                next = changes.try_next() => take_in(&next?.context("the watch ended")?, &mut seen)?,
+                last = &mut told => break last?,
+            }
+        };
+        let seen = follow(&mut changes, seen, &last).await?;
+        let more = timeout(Duration::from_secs(1), changes.try_next()).await;
+        ensure!(more.is_err(), "after the last change {more:?} is told");
+        Ok(seen)
     });
     let mut admin = cluster.admin().await?;
     for round in 0..3 {
@@ -100,9 +107,11 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
     while let Some(written) = writers.join_next().await {
         last.extend(written??);
     }
-    let (seen, events) = follower.join_next().await.context("it follows")???;
+    // If it has failed, it says why next.
+    let _ = tell.send(last.clone());
+    let seen = follower.join_next().await.context("it follows")???;
     ensure!(seen == last, "told {seen:?}, written {last:?}");
-    println!("{events} changes");
+    println!("{} numbers", last.values().sum::<u64>());
     cluster.finish().await
 }
 
@@ -120,8 +129,9 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
     client.delete("a").await?;
     client.put("a", "2").await?;
     let numbers = Numbers::from([("a".to_owned(), 2)]);
-    let again = client.watch().key("a").after(position.clone()).await?;
-    follow(again, Numbers::from([("a".to_owned(), 1)]), &numbers).await?;
+    let mut again = client.watch().key("a").after(position.clone()).await?;
+    follow(&mut again, Numbers::from([("a".to_owned(), 1)]), &numbers).await?;
+    drop(again);
     let other = client.watch().key("b").after(position.clone()).await;
     ensure!(other.is_err_and(|error| error.to_string().contains("position of a watch of other keys")));
 
@@ -181,13 +191,17 @@ async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
         client.put(format!("set/{node}"), "3").await?;
     }
     timeout(SOON, async {
-        while cached.len() != 4 {
+        while !cached.with_prefix("").iter().map(|entry| &entry.key).eq(["set/1", "set/2", "set/3", "set/b"]) {
             cached.changed().await;
         }
     })
     .await
     .with_context(|| format!("it keeps {:?}", cached.with_prefix("")))?;
-    ensure!(cached.get("set/a").is_none() && cached.get("set/b").is_some_and(|entry| entry.value == "2"));
-    ensure!(cached.behind().is_none());
+    ensure!(cached.get("set/b").is_some_and(|entry| entry.value == "2"));
+    wait::until("it to follow again", SOON, || async {
+        ensure!(cached.behind().is_none(), "it is behind");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
