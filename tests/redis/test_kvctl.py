@@ -88,7 +88,7 @@ def changes(turn: int) -> list[Command]:
         SET brief:{turn} v PX 30
         SET moved v EX 3600
         RENAME moved moved:{turn % 5}
-        SET prolonged v NX
+        SET prolonged {turn} NX
         PEXPIRE prolonged 500
         MULTI
         RPUSH queue {turn} {turn}
@@ -109,14 +109,14 @@ def changes(turn: int) -> list[Command]:
 
 
 def write(source: Address, stop: threading.Event) -> None:
-    """Until it is told to stop, or its writes are paused."""
-    with closing(Connection(source, timeout=2)) as server:
+    """Until it is told to stop, or the server hangs up."""
+    with closing(Connection(source)) as server:
         for turn in range(10_000):
             if stop.wait(0.01):
                 return
             try:
                 server.ask_all(changes(turn))
-            except TimeoutError:
+            except ConnectionError:
                 return
 
 
@@ -253,18 +253,27 @@ class Import(Case):
         self.addCleanup(writer.join)
         self.addCleanup(stop.set)
 
-        def count_on(server: Connection, start: int, turns: int) -> None:
-            until(lambda: self.assertGreater(int(server.ask("GET", "counter").text or 0), start + turns))
+        def counter(server: Connection) -> int:
+            return int(server.ask("GET", "counter").text or 0)
+
+        def count_to(server: Connection, count: int) -> None:
+            until(lambda: self.assertGreater(counter(server), count))
 
         def fall_behind(importer: subprocess.Popen[str]) -> None:
             """For longer than a key lives that the source keeps prolonging; then the node that it asks dies."""
-            count_on(ours, 0, 200)
+            count_to(ours, 0)
+            # The snapshot is taken by now, so a higher count can only come as a change, after all of the snapshot.
+            born = theirs.ask("GET", "prolonged").text
+            count_to(ours, counter(theirs) + 100)
             importer.send_signal(signal.SIGSTOP)
-            count_on(theirs, int(theirs.ask("GET", "counter").text), 100)
-            self.assertEqual(ours.ask("EXISTS", "prolonged").text, b"1")
-            behind = int(theirs.ask("GET", "counter").text)
+            count_to(theirs, counter(theirs) + 100)
+            held = ours.ask("GET", "prolonged").text
+            # A writer that stands still lets the key expire at the source too, where it then gets another value.
+            if theirs.ask("GET", "prolonged").text == born:
+                self.assertEqual(held, born)
+            behind = counter(theirs)
             importer.send_signal(signal.SIGCONT)
-            count_on(ours, behind, -90)
+            count_to(ours, behind - 90)
             NODES[0].kill()
             NODES[0].start()
             NODES[0].await_probes()
@@ -273,9 +282,9 @@ class Import(Case):
         self.assertGreater(report["changes"], 0)
         self.assertGreater(report["paused_until_ms"], time.time() * 1000)
         self.assertEqual([one["database"] for one in report["counts"]], [0, 3, 5])
-        writer.join()
         until(lambda: self.assertEqual(ours.ask("EXISTS", "prolonged").text, b"0"))
         self.send(theirs, lines("CLIENT KILL TYPE normal\nCLIENT UNPAUSE"))
+        writer.join()
         for database in (0, 3, 5):
             self.assert_same(source, database)
         self.assertEqual(ours.ask("PFCOUNT", "visitors").text, b"3")
