@@ -13,7 +13,7 @@ use kv_proto::pb::v1::WrongNode;
 
 use crate::connection::{NodeConnection, Standing};
 use crate::data::Consistency;
-use crate::routes::{ReplicaRoute, Routes, ShardRoute};
+use crate::routes::{ReplicaRoute, ShardRoute};
 use crate::scope::Scope;
 
 /// What a request does there.
@@ -99,8 +99,7 @@ impl Scope {
 
     /// A connected node that sends on what it does not serve.
     fn detour(&self, before: Before<'_>) -> Option<Choice> {
-        let known = self.routes.known();
-        let addresses = self.core.addresses(known.as_deref().map(|routes: &Routes| routes));
+        let addresses = self.routes.addresses();
         let mut connections = addresses.iter().map(|address| self.core.pool.get(address));
         let is_up = |node: &NodeConnection| node.standing() == Standing::Up && Some(node.address()) != before.avoid;
         connections.find(is_up).map(|connection| Choice { connection, node: None, is_only: true })

@@ -108,16 +108,7 @@ impl LockRequest {
     /// Waits until the claim is given up; None if others held the lock until then.
     pub(crate) async fn unless(self, given_up: impl Future<Output = ()>) -> Result<Option<Lock>> {
         let claim = Arc::new(self).claim().await?;
-        // A lock that is free is taken, however short the wait may be.
-        if claim.holds().await == Ok(true) {
-            return Ok(Some(Lock { claim }));
-        }
-        let turn = tokio::select! {
-            biased;
-            turn = claim.await_turn() => Some(turn?),
-            () = given_up => None,
-        };
-        if turn.is_none() {
+        if !claim.await_turn(given_up).await? {
             claim.give_up().await?;
             return Ok(None);
         }
@@ -134,7 +125,7 @@ impl LockRequest {
 
     async fn run(self) -> Result<Lock> {
         let claim = Arc::new(self).claim().await?;
-        claim.await_turn().await?;
+        claim.await_turn(std::future::pending()).await?;
         Ok(Lock { claim })
     }
 
@@ -185,8 +176,22 @@ struct Claim {
 }
 
 impl Claim {
+    /// Whether the lock is held before the wait is given up. One that is free needs no watch, and is had however short the wait.
+    async fn await_turn(&self, given_up: impl Future<Output = ()>) -> Result<bool> {
+        let first = self.holds().await;
+        if first == Ok(true) {
+            return Ok(true);
+        }
+        tokio::select! {
+            biased;
+            turn = self.follow() => turn.map(|()| true),
+            // That others held it is said only if somebody was seen to.
+            () = given_up => first,
+        }
+    }
+
     /// Waits until the lock is held. The claim keeps its place while the cluster cannot be asked.
-    async fn await_turn(&self) -> Result<()> {
+    async fn follow(&self) -> Result<()> {
         loop {
             match self.turn().await {
                 Err(error) if error.passes() => sleep(PAUSE).await,

@@ -50,6 +50,11 @@ impl RouteCache {
         self.routes.load_full()
     }
 
+    /// Whom to ask for what any node knows.
+    pub(crate) fn addresses(&self) -> Vec<Arc<str>> {
+        addresses(&self.core, self.known())
+    }
+
     /// What is known, or else fetched.
     pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<Routes>, CallFailure> {
         match self.known() {
@@ -90,6 +95,11 @@ impl RouteCache {
     }
 }
 
+/// A keyspace that was never read goes by the nodes of another.
+fn addresses(core: &Core, known: Option<Arc<Routes>>) -> Vec<Arc<str>> {
+    core.addresses(known.or_else(|| core.last_routes.load_full()).as_deref())
+}
+
 async fn fetch(
     core: Arc<Core>,
     name: Arc<str>,
@@ -98,7 +108,7 @@ async fn fetch(
     let deadline = Instant::now() + FETCH_TIMEOUT;
     core.meet(deadline).await?;
     let known = routes.load_full();
-    let addresses = core.addresses(known.clone().or_else(|| core.last_routes.load_full()).as_deref());
+    let addresses = addresses(&core, known.clone());
     let (mut troubles, mut strangers) = (Troubles::default(), Vec::new());
     for address in &addresses {
         if Instant::now() >= deadline {

@@ -236,7 +236,8 @@ pub(super) async fn write(
     };
     let target = if spans == Spans::One { Target::Keys(&keys) } else { Target::Spread(&keys) };
     let operation = Operation { target, kind: Kind::Write, deadline, message: &message };
-    let answer = scope.execute(operation).await?;
+    let answer = scope.execute(operation).await;
+    let answer = if operations.is_empty() { answer.map_err(Error::of_no_write) } else { answer }?;
     let response = super::response!(answer.response, BatchWrite)?;
     Ok(if response.succeeded {
         BatchResult::Applied { version: Timestamp(response.commit_timestamp), deleted: response.deleted }

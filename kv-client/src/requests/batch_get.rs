@@ -86,7 +86,8 @@ impl BatchGet {
 
 super::request!(BatchGet -> Vec<Option<Entry>>);
 
-enum Read {
+/// What became of one request.
+pub(super) enum Read {
     Done(Vec<pb::KeyValue>),
     /// The shard was split meanwhile.
     Regroup(Vec<Bytes>),
@@ -95,11 +96,17 @@ enum Read {
 }
 
 /// What the node says of the keys together, not of one of them.
-pub(super) fn is_too_much(error: &ServiceError) -> bool {
+fn is_too_much(error: &ServiceError) -> bool {
     matches!(error, ServiceError::Invalid { violations } if violations.iter().all(|found| found.field == "keys"))
 }
 
-async fn read(scope: &Scope, keys: Vec<Bytes>, consistency: Consistency, deadline: Deadline) -> Result<Read> {
+/// Asks for keys in one request.
+pub(super) async fn read(
+    scope: &Scope,
+    keys: Vec<Bytes>,
+    consistency: Consistency,
+    deadline: Deadline,
+) -> Result<Read> {
     let read = consistency.to_pb();
     let message =
         |header| Request::BatchGet(pb::BatchGetRequest { header: Some(header), keys: keys.clone(), read: Some(read) });

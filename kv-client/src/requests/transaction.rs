@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use self::scan::Range;
 pub use self::scan::TransactionScan;
 use super::batch::{self, BatchResult, Spans};
-use super::batch_get::{BatchGet, is_too_much};
+use super::batch_get::{self, BatchGet, Read};
 use super::expiry::after;
 use super::get::Get;
 use super::snapshot::TakeSnapshot;
@@ -266,23 +266,11 @@ impl Transaction {
         if ranges > 0 {
             return self.holds_at_once().await;
         }
-        let keys: Vec<&Bytes> = reads.keys().collect();
-        let read = Some(Consistency::Linearizable.to_pb());
-        let message = |header| {
-            let keys = reads.keys().cloned().collect();
-            Request::BatchGet(pb::BatchGetRequest { header: Some(header), keys, read })
+        let keys = reads.keys().cloned().collect();
+        let found = match batch_get::read(&self.scope, keys, Consistency::Linearizable, self.deadline).await? {
+            Read::Done(found) => found,
+            Read::Regroup(_) | Read::Halve(_) => return self.holds_apart(reads).await,
         };
-        let kind = Kind::reading(Consistency::Linearizable);
-        let operation = Operation { target: Target::Keys(&keys), kind, deadline: self.deadline, message: &message };
-        let answer = match self.scope.execute(operation).await {
-            Err(Error::Service { error, .. })
-                if matches!(error, ServiceError::CrossShard { .. }) || is_too_much(&error) =>
-            {
-                return self.holds_apart(reads).await;
-            }
-            answer => answer?,
-        };
-        let found = super::response!(answer.response, BatchGet)?.entries;
         let mut now = found.into_iter().map(Entry::from).map(|entry| (entry.key, entry.version));
         // Both are in the order of the keys.
         Ok(reads.into_values().flatten().all(|then| now.next() == Some((then.key, then.version)))
@@ -312,7 +300,7 @@ impl Transaction {
             Err(Error::Service { error: ServiceError::Invalid { .. }, .. }) if self.state.lock().writes.is_empty() => {
                 Ok(false)
             }
-            held => Ok(held.map_err(Error::of_no_write)?.applied()),
+            held => Ok(held?.applied()),
         }
     }
 }

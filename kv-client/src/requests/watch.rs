@@ -345,9 +345,8 @@ impl Watching {
         let core = Arc::clone(&self.watch.scope.core);
         let (mut pause, mut attempts) = (PAUSE_MIN, 0);
         loop {
-            let routes = self.watch.scope.routes.known().or_else(|| core.last_routes.load_full());
             let (mut older, mut is_any_newer) = (None, false);
-            for address in core.addresses(routes.as_deref()) {
+            for address in self.watch.scope.routes.addresses() {
                 attempts += 1;
                 let until = Instant::now() + core.timeouts.attempt;
                 let until = deadline.map_or(until, |deadline| deadline.at.min(until));
