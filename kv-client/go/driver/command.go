@@ -50,6 +50,7 @@ type command struct {
 
 	Endpoints      []string
 	ConnectTimeout *millis `json:"connect_timeout_ms"`
+	AttemptTimeout *millis `json:"attempt_timeout_ms"`
 	ClusterID      string  `json:"cluster_id"`
 	CA, Bearer     *string
 	User           *string
@@ -151,6 +152,9 @@ func (c *command) options() []kv.Option {
 	}
 	if c.ConnectTimeout != nil {
 		options = append(options, kv.WithConnectTimeout(c.ConnectTimeout.duration()))
+	}
+	if c.AttemptTimeout != nil {
+		options = append(options, kv.WithAttemptTimeout(c.AttemptTimeout.duration()))
 	}
 	if c.CA != nil {
 		options = append(options, kv.WithCA([]byte(*c.CA)))

@@ -113,6 +113,7 @@ public final class Driver {
                 request.list("endpoints").map(JsonElement::getAsString).toArray(String[]::new));
         request.millis("timeout_ms").ifPresent(builder::timeout);
         request.millis("connect_timeout_ms").ifPresent(builder::connectTimeout);
+        request.millis("attempt_timeout_ms").ifPresent(builder::attemptTimeout);
         request.maybe("cluster_id").ifPresent(builder::clusterId);
         request.maybe("ca").map(Tls::trusting).ifPresent(builder::tls);
         request.maybe("bearer").map(Credentials::bearer).ifPresent(builder::credentials);

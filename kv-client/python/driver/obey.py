@@ -124,7 +124,8 @@ class Driver:
         return self.clients[request["client"]].keyspace(request.get("keyspace") or "default")
 
     async def connect(self, request: Json) -> Json:
-        given = options(request, "timeout_ms", "connect_timeout_ms", "cluster_id", "user", "password")
+        times = ("timeout_ms", "connect_timeout_ms", "attempt_timeout_ms")
+        given = options(request, *times, "cluster_id", "user", "password")
         tls = kv.Tls(request["ca"]) if request.get("ca") else None
         client = self._kind(request["endpoints"], tls=tls, token=request.get("bearer"), **given)
         self.clients[request["client"]] = client

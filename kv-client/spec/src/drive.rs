@@ -127,6 +127,9 @@ impl Made {
         if let Some(ms) = request.connect_timeout_ms {
             builder = builder.connect_timeout(Duration::from_millis(ms));
         }
+        if let Some(ms) = request.attempt_timeout_ms {
+            builder = builder.attempt_timeout(Duration::from_millis(ms));
+        }
         builder = request.cluster_id.iter().fold(builder, |builder, id| builder.cluster_id(id));
         if let Some(pem) = &request.ca {
             let tls = Trust::roots(pem.as_bytes()).and_then(|trust| Connector::new(trust, None));

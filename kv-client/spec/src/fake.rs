@@ -96,6 +96,8 @@ pub struct Inner {
     /// Answers within a message go out in reverse order.
     pub reverse: bool,
     pub routes_asked: usize,
+    /// The nodes that were asked for routes or for their cluster, which a client does only once it is connected.
+    pub met: BTreeSet<u64>,
 }
 
 pub struct State {
@@ -183,6 +185,7 @@ impl Fake {
             messages: vec![],
             reverse: false,
             routes_asked: 0,
+            met: BTreeSet::new(),
         };
         let state = Arc::new(State { inner: Mutex::new(inner), changed: watch::channel(0).0 });
         let mut fake = Self { state, runtimes: BTreeMap::new() };

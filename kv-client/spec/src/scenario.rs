@@ -24,6 +24,9 @@ pub const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 /// What no request takes unless it hangs.
 const PATIENCE_MS: u64 = 20_000;
 
+/// No machine stands still while each of so many clients connects.
+const CONNECTS_MAX: usize = 10;
+
 /// Plays a scenario or all of a folder, and prints how each went.
 ///
 /// # Errors
@@ -98,11 +101,7 @@ impl Player<'_> {
         let words = Words::of(line);
         Ok(match words.at(0)? {
             "connect" => {
-                let fake = self.stage.fake()?;
-                let endpoints =
-                    words.at(1).map_or(Ok(fake.addresses()), |one| node(one).map(|one| vec![fake.address(one)]))?;
-                let fields = json!({"client": self.name, "endpoints": endpoints, "timeout_ms": PATIENCE_MS});
-                self.driver.ask("connect", fields).await?;
+                self.connect(words.at(1).ok().map(node).transpose()?).await?;
                 String::new()
             }
             "put" | "get" | "add" | "scan" => {
@@ -128,6 +127,31 @@ impl Player<'_> {
             "seen" => format!("seen {}", self.stage.fake()?.sent().last().context("nothing was sent")?.seen),
             _ => self.stage.obey(line).await.map(|_| String::new())?,
         })
+    }
+
+    /// Scripts show a client that is connected to all of its endpoints, and whose attempts do not run out of time.
+    ///
+    /// A client waits only briefly for the other endpoints once one has answered, and then sends its calls around those that
+    /// are late. One that a busy machine has left so is replaced before it has made any request.
+    async fn connect(&mut self, only: Option<u64>) -> Result<()> {
+        let fake = self.stage.fake()?;
+        let endpoints = only.map_or(fake.addresses(), |only| vec![fake.address(only)]);
+        let fields = json!({
+            "client": self.name,
+            "endpoints": endpoints,
+            "timeout_ms": PATIENCE_MS,
+            "connect_timeout_ms": PATIENCE_MS,
+            "attempt_timeout_ms": PATIENCE_MS,
+        });
+        for _ in 0..CONNECTS_MAX {
+            fake.with(|inner| inner.met.clear());
+            self.driver.ask("connect", fields.clone()).await?;
+            if fake.with(|inner| inner.met.len()) == endpoints.len() {
+                return Ok(());
+            }
+            self.driver.ask("close", json!({"client": self.name})).await?;
+        }
+        bail!("the client does not ask all of its endpoints when it connects")
     }
 
     async fn request(&self, words: &Words<'_>) -> Result<Answer<String>> {

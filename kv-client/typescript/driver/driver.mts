@@ -61,6 +61,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
         const client = await connect(m.endpoints, {
             timeoutMs: m.timeout_ms,
             connectTimeoutMs: m.connect_timeout_ms,
+            attemptTimeoutMs: m.attempt_timeout_ms,
             clusterId: m.cluster_id,
             tls: m.ca === undefined ? undefined : { ca: m.ca },
             bearer: m.bearer,

@@ -18,6 +18,7 @@ export interface Message {
     timeout_ms?: number;
     endpoints: string[];
     connect_timeout_ms?: number;
+    attempt_timeout_ms?: number;
     cluster_id?: string;
     ca?: string;
     bearer?: string;

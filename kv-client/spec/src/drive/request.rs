@@ -30,6 +30,7 @@ pub(super) struct Request {
     pub(super) keyspace: Option<String>,
     timeout_ms: Option<u64>,
     pub(super) connect_timeout_ms: Option<u64>,
+    pub(super) attempt_timeout_ms: Option<u64>,
     ttl_ms: Option<u64>,
     pub(super) keep_ms: Option<u64>,
     pub(super) wait_ms: Option<u64>,

@@ -37,7 +37,9 @@ calls! {
     get_catalog(GetCatalogRequest) -> GetCatalogResponse;
     list_nodes(ListNodesRequest) -> ListNodesResponse;
     get_node_status(GetNodeStatusRequest) -> GetNodeStatusResponse => |node, _asked| {
-        pb::GetNodeStatusResponse { cluster_id: node.state.inner.lock().cluster.clone(), status: None }
+        let mut inner = node.state.inner.lock();
+        inner.met.insert(node.node);
+        pb::GetNodeStatusResponse { cluster_id: inner.cluster.clone(), status: None }
     };
     drain_node(DrainNodeRequest) -> DrainNodeResponse;
     undrain_node(UndrainNodeRequest) -> UndrainNodeResponse;

@@ -208,6 +208,7 @@ impl KvService for Node {
     async fn list_routes(&self, _: Request<pb::ListRoutesRequest>) -> Result<Response<pb::ListRoutesResponse>, Status> {
         let answer = self.state.change(|inner| {
             inner.routes_asked += 1;
+            inner.met.insert(self.node);
             pb::ListRoutesResponse {
                 cluster_id: inner.cluster.clone(),
                 catalog_version: 1,
