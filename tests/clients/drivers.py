@@ -37,8 +37,8 @@ PROGRAMS: dict[str, list[str | Path]] = {
 CHOSEN = os.environ.get("KV_CLIENTS", ",".join(PROGRAMS)).split(",")
 # A keyspace in the order of its keys, cut at "m", that keeps old versions.
 ORDERED = "ordered"
-# A busy machine is no reason for a request to fail.
-PATIENT_MS = 50_000
+# A busy machine is no reason for a request to fail, or for a connection with its TLS and login.
+PATIENT = {"timeout_ms": 50_000, "connect_timeout_ms": 50_000}
 
 ending = ExitStack()
 atexit.register(ending.close)
@@ -175,7 +175,7 @@ def endpoints(of: list[Node]) -> list[str]:
 
 
 def connect(language: str, to: list[Node], **fields: object) -> Handle:
-    return Handle(language).make("connect", endpoints=endpoints(to), timeout_ms=PATIENT_MS, **fields)
+    return Handle(language).make("connect", endpoints=endpoints(to), **PATIENT, **fields)
 
 
 @cache

@@ -3,7 +3,7 @@
 import unittest
 
 from containers import BINARIES, Node, kvctl, run
-from drivers import FailedError, Handle, cluster, connect, each, endpoints, fresh
+from drivers import PATIENT, FailedError, Handle, cluster, connect, each, endpoints, fresh
 
 PASSWORD = "a pässword of a test"
 nodes: list[Node] = []
@@ -61,6 +61,6 @@ class Closed(unittest.TestCase):
     @each
     def test_nodes_of_another_authority_are_not_trusted(self, kv: Handle) -> None:
         fields = {"client": fresh(), "endpoints": endpoints(nodes), "ca": given["other"], "bearer": given["key"]}
-        error = Handle(kv.language).refusal("connect", **fields)
+        error = Handle(kv.language).refusal("connect", **PATIENT, **fields)
         self.assertEqual(error.reason, "UNREACHABLE")
         self.assertRegex(error.message, "(?i)certif|trust|TLS")

@@ -5,7 +5,7 @@ import socket
 import unittest
 
 from containers import WITHIN_SECONDS, kvctl, until
-from drivers import ORDERED, Handle, clients, connect, each, endpoints, fresh, nodes, puts
+from drivers import ORDERED, PATIENT, Handle, clients, connect, each, endpoints, fresh, nodes, puts
 
 ALL_BYTES = "".join(map(chr, range(256)))
 MIB = 1 << 20
@@ -165,10 +165,10 @@ class BadInput(unittest.TestCase):
         with socket.socket() as deaf:
             deaf.bind(("127.0.0.1", 0))
             dead, driver = f"127.0.0.1:{deaf.getsockname()[1]}", Handle(kv.language)
-            error = driver.refusal("connect", client=fresh(), endpoints=[dead])
+            error = driver.refusal("connect", client=fresh(), endpoints=[dead], **PATIENT)
             self.assertEqual((error.reason, error.outcome), ("UNREACHABLE", "NOT_APPLIED"))
             self.assertIn(dead, error.message)
-            client = driver.make("connect", endpoints=[dead, endpoints(nodes())[0]], timeout_ms=50_000)
+            client = driver.make("connect", endpoints=[dead, endpoints(nodes())[0]], **PATIENT)
             self.assertEqual(client.made, kv.made)
             client.ask("close")
         error = client.refusal("put", key=fresh(), value="v")
@@ -176,5 +176,6 @@ class BadInput(unittest.TestCase):
 
     @each
     def test_another_cluster_than_was_meant_is_refused(self, kv: Handle) -> None:
-        error = Handle(kv.language).refusal("connect", client=fresh(), endpoints=endpoints(nodes()), cluster_id="mine")
+        fields = {"client": fresh(), "endpoints": endpoints(nodes()), "cluster_id": "mine"}
+        error = Handle(kv.language).refusal("connect", **PATIENT, **fields)
         self.assertEqual(error.reason, "CLUSTER_MISMATCH")

@@ -11,6 +11,10 @@ def claims(kv: Handle, name: str) -> list[tuple[str, str, bool]]:
     return [(one["owner"], one["mode"], one["holds"]) for one in kv.ask("claims", name=name)["claims"]]
 
 
+def await_claims(kv: Handle, name: str, expected: list[tuple[str, str, bool]]) -> None:
+    until(lambda: unittest.TestCase().assertEqual(claims(kv, name), expected))
+
+
 def guarded(kv: Handle, lock: Handle, key: str) -> bool:
     return bool(kv.ask("batch", guard=lock.fields["lock"], conditions=[], operations=puts({key: "v"}))["applied"])
 
@@ -20,10 +24,11 @@ class Leases(unittest.TestCase):
 
     @each
     def test_it_is_renewed_beyond_its_time_until_it_is_revoked(self, kv: Handle) -> None:
-        key, timer, lease = fresh(), fresh(), kv.make("lease", ttl_ms=4000)
+        # It is renewed when two thirds are left, which have to outlast a process that stands still for some seconds.
+        key, timer, lease = fresh(), fresh(), kv.make("lease", ttl_ms=6000)
         kv.ask("put", key=key, value="here", **lease.fields)
         # One that was not renewed would have ended by then, and its keys a second later.
-        kv.ask("put", key=timer, value="", ttl_ms=7000)
+        kv.ask("put", key=timer, value="", ttl_ms=9000)
         until(lambda: self.assertIsNone(kv.value(timer)))
         self.assertEqual(kv.value(key), "here")
         lease.ask("revoke")
@@ -31,7 +36,7 @@ class Leases(unittest.TestCase):
 
     @each
     def test_its_owner_is_told_when_it_is_lost(self, kv: Handle) -> None:
-        lease = kv.make("lease", ttl_ms=3000)
+        lease = kv.make("lease", ttl_ms=4500)
         lost = lease.send("lost")
         self.assertTrue(kv.ask("delete", key=f"lease:{lease.made['lease_id']}")["deleted"])
         lost.result(WITHIN_SECONDS)
@@ -48,7 +53,7 @@ class Locks(unittest.TestCase):
             lock = Handle(kv.language, {"lock": fresh()})
             waiting.append((lock, kv.send("lock", name=name, owner=kv.language, ttl_ms=60_000, **lock.fields)))
             expected.append((kv.language, "exclusive", False))
-            until(lambda: self.assertEqual(claims(first, name), expected))
+            await_claims(first, name, expected)
         self.assertEqual([claims(kv, name) for kv in clients()], [expected] * len(clients()))
         token = int(held.made["token"])
         for place, (lock, turn) in enumerate(waiting):
@@ -64,8 +69,10 @@ class Locks(unittest.TestCase):
         for mode, holders in (("exclusive", 1), ("shared", 3), ("among:2", 2)):
             name = fresh()
             held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=60_000, wait_ms=0) for _ in range(holders)]
-            late = kv.make("lock", name=name, mode=mode.replace("shared", "exclusive"), wait_ms=200)
-            self.assertEqual((late.made["token"], claims(kv, name)), (None, [("o", mode, True)] * holders))
+            # A client may give up before its claim is withdrawn. This one would not expire while the test waits.
+            late = kv.make("lock", name=name, mode=mode.replace("shared", "exclusive"), ttl_ms=600_000, wait_ms=200)
+            self.assertIsNone(late.made["token"])
+            await_claims(kv, name, [("o", mode, True)] * holders)
             for lock in held:
                 lock.ask("release")
 

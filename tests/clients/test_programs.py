@@ -29,7 +29,8 @@ class Programs(unittest.TestCase):
 
     def test_each_readme_leads_from_nothing_to_a_transaction(self) -> None:
         for language in LANGUAGES:
-            for key in ("ann", "bob"):
+            # What one README leaves, and the next expects to be missing.
+            for key in ("ann", "bob", "seat:7"):
                 clients()[0].ask("delete", key=key)
             with self.subTest(language):
                 if language == "rust":

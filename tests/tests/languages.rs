@@ -3,15 +3,20 @@
 //! `scripts/test clients` builds their drivers and runs this; `KV_CLIENTS=go,java` chooses some.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
 use kv_tests::language::Language;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
+use kv_tests::wait;
 use kv_tests::workload::Workload;
 
 const ALL: &str = "python,python-blocking,typescript,go,java";
+
+/// The clients keep their default timeouts for the storm, so a busy machine can make the first connection of a new process fail.
+const CONNECTS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Far below what each does on a slow machine.
 const LEAST: [(&str, u64); 9] = [
@@ -37,8 +42,9 @@ async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() ->
     for name in std::env::var("KV_CLIENTS").as_deref().unwrap_or(ALL).split(',').filter(|name| *name != "rust") {
         let driver =
             if name == "python-blocking" { "python/driver-blocking".to_owned() } else { format!("{name}/driver") };
-        let program = [built.join(driver).display().to_string()];
-        languages.push(Language::start(name, &program, &cluster.endpoints()).await.with_context(|| name.to_owned())?);
+        let (program, endpoints) = ([built.join(driver).display().to_string()], cluster.endpoints());
+        let start = || Language::start(name, &program, &endpoints);
+        languages.push(wait::until(&format!("the client for {name} to connect"), CONNECTS_WITHIN, start).await?);
     }
     let load = Workload::of_storm(u64::from(rand::random::<u32>()), schedule.length);
     let load = Workload { crews: 3, languages: languages.clone(), ..load };
