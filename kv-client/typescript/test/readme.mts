@@ -41,11 +41,19 @@ async function run(cwd: string, program: string, ...given: string[]): Promise<{ 
     return await promisify(execFile)(program, given, { cwd, env, timeout: 300_000 });
 }
 
+/** The versions of the lock file: a new project would get the newest of the day, and fail by no change of ours. */
+function locked(): Record<string, string> {
+    const text = readFileSync(join(CLONE, "kv-client/typescript/package-lock.json"), "utf8");
+    const packages: Record<string, { version: string }> = JSON.parse(text).packages;
+    const direct = Object.entries(packages).filter(([path]) => path.lastIndexOf("node_modules/") === 0);
+    return Object.fromEntries(direct.map(([path, { version }]) => [path.replace("node_modules/", ""), version]));
+}
+
 async function install(name: string, commands: string | undefined): Promise<string> {
     assert.ok(commands);
     const project = join(CLONE, "..", name);
     mkdirSync(project);
-    writeFileSync(join(project, "package.json"), "{}");
+    writeFileSync(join(project, "package.json"), JSON.stringify({ overrides: locked() }));
     await run(project, "bash", "-euc", commands);
     return project;
 }
