@@ -81,8 +81,7 @@ const ROUNDS: usize = 40;
 #[tokio::test(flavor = "multi_thread")]
 async fn an_effect_has_a_higher_version_than_its_cause_whichever_clocks_their_leaders_have() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    // An offset is measured give or take half a round trip, which on a busy machine is more than is left to the bound.
-    let mut cluster = Cluster::start(Settings::default().expect("this node refuses to lead")).await?;
+    let mut cluster = Cluster::of_three().await?;
     for (node, milliseconds) in [(1, OFF), (3, -OFF)] {
         cluster.node_mut(node).stop().await?;
         cluster.node_mut(node).preload(Some(clock::library(Wrong::By(milliseconds), folder.path())?));

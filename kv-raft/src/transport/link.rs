@@ -379,7 +379,7 @@ async fn exchange(
                         cell.measured_round_trip(round_trip);
                     }
                     let round_trip = round_trip.unwrap_or_else(|| hello_sent.elapsed());
-                    cell.measured_offset(offset_ms(hello.wall_ms, inner.clock.wall_millis(), round_trip));
+                    cell.measured_offset(hello.wall_ms, inner.clock.wall_millis(), round_trip);
                 }
                 for frame in answer.frames {
                     link.answer(frame);
@@ -432,14 +432,6 @@ fn cut(link: &Link, gathered: &mut VecDeque<Frame>) -> Vec<Frame> {
         frames.push(frame);
     }
     frames
-}
-
-/// How far the peer's clock is ahead, taking its word to be half a round trip old.
-fn offset_ms(peer_wall_ms: u64, own_wall_ms: u64, round_trip: Duration) -> i64 {
-    let half = i64::try_from(round_trip.as_millis() / 2).unwrap_or(0);
-    let peer = i64::try_from(peer_wall_ms).unwrap_or(i64::MAX);
-    let own = i64::try_from(own_wall_ms).unwrap_or(i64::MAX);
-    peer.saturating_sub(own).saturating_add(half)
 }
 
 #[cfg(test)]
@@ -498,11 +490,5 @@ mod tests {
         assert_eq!(cut(&link, &mut gathered).len(), 1);
         assert_eq!(cut(&link, &mut gathered).len(), 2);
         assert!(cut(&link, &mut gathered).is_empty());
-    }
-
-    #[test]
-    fn clock_offsets_allow_for_the_way() {
-        assert_eq!(offset_ms(1050, 1000, Duration::from_millis(20)), 60);
-        assert_eq!(offset_ms(900, 1000, Duration::ZERO), -100);
     }
 }

@@ -27,7 +27,7 @@ pub struct PeerState {
     pub connected: bool,
     /// How long ago anything came from it; None if nothing ever did.
     pub last_heard: Option<Duration>,
-    /// By how much its wall clock is ahead of ours, in milliseconds, give or take half a round trip.
+    /// By how much its wall clock is ahead of ours, in milliseconds, give or take a round trip.
     pub clock_offset_ms: i64,
     /// There and back, without what passes: it falls at once and rises slowly. None if it was not measured.
     pub round_trip: Option<Duration>,
@@ -128,8 +128,13 @@ impl PeerCell {
         self.heard.fetch_max(now + 1, Ordering::Relaxed);
     }
 
-    pub(super) fn measured_offset(&self, offset_ms: i64) {
-        self.offset_ms.store(offset_ms, Ordering::Relaxed);
+    /// The peer read its clock at some moment of the round trip, so the offset is changed only as far as the answer proves it
+    /// wrong: an end that stood still meanwhile does not look like a clock that is off.
+    pub(super) fn measured_offset(&self, peer_wall_ms: u64, own_wall_ms: u64, round_trip: Duration) {
+        let signed = |ms: u128| i64::try_from(ms).unwrap_or(i64::MAX);
+        let least = signed(peer_wall_ms.into()) - signed(own_wall_ms.into());
+        let most = least.saturating_add(signed(round_trip.as_millis()));
+        self.offset_ms.store(self.offset_ms.load(Ordering::Relaxed).clamp(least, most), Ordering::Relaxed);
     }
 
     pub(super) fn measured_round_trip(&self, round_trip: Duration) {
@@ -309,6 +314,20 @@ mod tests {
         peers.forget(NodeId(2));
         peers.sweep(Duration::from_secs(60));
         assert!(watch.borrow().is_empty());
+    }
+
+    #[test]
+    fn a_clock_is_off_only_by_what_an_answer_proves() {
+        let peers = Peers::new();
+        let measured = |peer_ms, own_ms, round_trip_ms| {
+            peers.cell(NodeId(2)).measured_offset(peer_ms, own_ms, Duration::from_millis(round_trip_ms));
+            peers.states()[0].clock_offset_ms
+        };
+        assert_eq!(measured(1000, 4000, 3001), 0, "this end stood still");
+        assert_eq!(measured(4000, 4000, 3001), 0, "the other one did");
+        assert_eq!(measured(1900, 1000, 20), 900);
+        assert_eq!(measured(1900, 4000, 3020), 900, "a slow answer does not acquit either");
+        assert_eq!(measured(300, 1000, 20), -680);
     }
 
     #[test]
