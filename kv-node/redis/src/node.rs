@@ -44,6 +44,9 @@ pub trait Node: Send + Sync {
     /// The other nodes that are heard of now.
     fn others(&self) -> Vec<u64>;
 
+    /// Those and the ones that fell silent seconds ago: they, or this one, may only have stood still.
+    fn heard_lately(&self) -> Vec<u64>;
+
     /// Asks the door of another node; None if it does not answer within two seconds.
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse>;
 

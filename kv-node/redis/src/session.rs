@@ -84,19 +84,16 @@ impl Shared {
     }
 
     pub(crate) fn publish(&self, messages: Vec<Publication>) {
-        if !messages.is_empty() {
-            let others = self.node.others();
-            for message in &messages {
-                self.channels.deliver(message);
-                self.relay.send(&others, message, None);
-            }
+        for message in &messages {
+            self.channels.deliver(message);
+            self.relay.send(message, None);
         }
     }
 
     /// Publishes at once; the result tells later how many got it.
     pub(crate) fn publish_counted(&self, message: &Publication) -> oneshot::Receiver<u64> {
         let (tally, sum) = Tally::new(self.channels.deliver(message));
-        self.relay.send(&self.node.others(), message, Some(&tally));
+        self.relay.send(message, Some(&tally));
         sum
     }
 

@@ -1,6 +1,7 @@
 //! The node as its door sees it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -30,6 +31,9 @@ use crate::config::live;
 use crate::peers::STATUS_TIMEOUT;
 use crate::version::VERSION;
 use crate::watch::stream::{UNSENT, run};
+
+/// For so long a node that is silent is still sent messages.
+const LATELY: Duration = Duration::from_secs(10);
 
 struct Behind {
     redis: Arc<Redis>,
@@ -110,6 +114,16 @@ impl Node for Behind {
         let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
         let is_heard = |node: &u64| *node != shared.node().0 && shared.host.context().transport().alive(NodeId(*node));
         view.members().map(|node| node.node_id).filter(is_heard).collect()
+    }
+
+    fn heard_lately(&self) -> Vec<u64> {
+        let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
+        let transport = shared.host.context().transport();
+        let was_heard = |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= LATELY);
+        view.members()
+            .map(|node| node.node_id)
+            .filter(|node| *node != shared.node().0 && was_heard(NodeId(*node)))
+            .collect()
     }
 
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {

@@ -31,6 +31,8 @@ pub(crate) struct World {
     pub(crate) is_closed: AtomicBool,
     /// Nobody's login holds.
     pub(crate) is_revoked: AtomicBool,
+    /// Neither node has heard of the other for a moment.
+    pub(crate) is_silent: AtomicBool,
     pub(crate) held: Arc<AtomicUsize>,
     doors: Mutex<BTreeMap<u64, Weak<Door>>>,
 }
@@ -124,6 +126,10 @@ impl Node for Fake {
     }
 
     fn others(&self) -> Vec<u64> {
+        if self.1.is_silent.load(SeqCst) { Vec::new() } else { self.heard_lately() }
+    }
+
+    fn heard_lately(&self) -> Vec<u64> {
         vec![3 - self.0]
     }
 

@@ -29,6 +29,16 @@ async fn messages_reach_all_nodes_in_order_and_are_counted() {
 }
 
 #[tokio::test]
+async fn a_node_that_is_silent_for_a_moment_gets_messages_but_is_not_waited_for() {
+    let cluster = Cluster::new();
+    let mut far = cluster.client(2);
+    far.check("SUBSCRIBE c", "[subscribe c 1]").await;
+    cluster.world.is_silent.store(true, SeqCst);
+    cluster.client(1).check("PUBLISH c x", "0").await;
+    far.expect("[message c x]").await;
+}
+
+#[tokio::test]
 async fn a_subscriber_of_resp3_gets_pushes_and_goes_on_working() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);
