@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
+use kv_checkers::verdict;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SplitShardRequest};
 use kv_tests::admin::Admin;
 use kv_tests::bank::{Bank, Place};
@@ -15,6 +16,7 @@ use kv_tests::load::Load;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tests::workload::{self, ORDERED, Workload};
 use tokio::task::JoinSet;
 
 async fn ordered(admin: &mut Admin) -> Result<()> {
@@ -55,6 +57,27 @@ async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices()
         load.progress(300).await?;
         load.verify_unnoticed().await?;
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_are_written_together_are_read_together_by_snapshots_after_a_cut_between_them() -> Result<()> {
+    let cluster = Cluster::of_three().await?;
+    let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
+    workload::prepare(admin.clone()).await?;
+    let recorder = Arc::new(Recorder::new(0));
+    let load = Workload { crews: 1, pace: Duration::from_millis(15), seed: 0, client: true, languages: Vec::new() };
+    let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
+    let first = *admin.shard_ids(ORDERED).await?.first().context("it has shards")?;
+    // In the middle of the second batch group, which the workload uses up before it begins the third.
+    admin.cut(first, "a/0/group/1/2").await?;
+    let ordered = client.keyspace(ORDERED);
+    wait::until("the third group to be written", Duration::from_secs(120), || async {
+        ordered.get("a/0/group/2/0").await?.context("it is not").map(drop)
+    })
+    .await?;
+    let verdict = verdict::judge(&load.stop(&client).await?);
+    ensure!(verdict.violations.is_empty(), "{verdict}");
     cluster.finish().await
 }
 

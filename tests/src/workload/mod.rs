@@ -13,13 +13,15 @@
 mod process;
 mod crew;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kv_checkers::history::{History, Operation};
+use kv_checkers::history::{Call, History, Mode, Operation};
 use kv_client::Client;
+use kv_proto::ids::Epoch;
 use kv_proto::keys;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::WrongNode;
@@ -84,6 +86,8 @@ pub struct Running {
     recorder: Arc<Recorder>,
     processes: JoinSet<()>,
     routes: Vec<Arc<kv_client::Routes>>,
+    /// The processes whose client divides a read of several keys by their shards; a node refuses such a read.
+    dividing: HashSet<u64>,
     bank: Option<Bank>,
 }
 
@@ -106,7 +110,7 @@ impl Workload {
         let stop = Arc::new(AtomicBool::new(false));
         let routes = routes(client).await?;
         let crews: Vec<Arc<Crew>> = (0..self.crews).map(|number| Arc::new(Crew::new(number))).collect();
-        let mut processes = JoinSet::new();
+        let (mut processes, mut dividing) = (JoinSet::new(), HashSet::new());
         for (place, crew) in crews.iter().enumerate() {
             // As many clients of one machine share their connections.
             let nodes = Arc::new(Nodes::new(endpoints.clone()));
@@ -132,6 +136,7 @@ impl Workload {
                     routes: routes.clone(),
                     seen: None,
                 };
+                dividing.extend((!matches!(process.ordered, Caller::Unary(_))).then_some(process.number));
                 processes.spawn(process.run(self.pace, stop.clone()));
             }
         }
@@ -147,7 +152,7 @@ impl Workload {
         } else {
             None
         };
-        Ok(Running { stop, crews, recorder, processes, routes, bank })
+        Ok(Running { stop, crews, recorder, processes, routes, dividing, bank })
     }
 }
 
@@ -173,6 +178,12 @@ impl Running {
             // Which shard a key was in when is not known any more: timestamps are judged by key alone.
             history.operations.iter_mut().for_each(|operation: &mut Operation| operation.shard = None);
         }
+        if after.last().map(epochs) != self.routes.last().map(epochs) {
+            // A split may have fallen into a batch group, whose parts are then read at one point only by a snapshot.
+            let is_of_now =
+                |call: &Call| matches!(call, Call::ReadMany { mode, .. } if !matches!(mode, Mode::Snapshot { .. }));
+            history.operations.retain(|one| !(self.dividing.contains(&one.process) && is_of_now(&one.call)));
+        }
         Ok(history)
     }
 
@@ -189,6 +200,11 @@ impl Running {
         }
         Ok(())
     }
+}
+
+/// They tell also of a split that was undone.
+fn epochs(routes: &Arc<kv_client::Routes>) -> Vec<Epoch> {
+    routes.shards().iter().map(|shard| shard.epoch()).collect()
 }
 
 fn same_shards(one: &kv_client::Routes, other: &kv_client::Routes) -> bool {
