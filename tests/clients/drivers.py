@@ -147,7 +147,7 @@ def driver(language: str) -> Driver:
 
 
 @contextmanager
-def cluster(*, closed: bool = False) -> Iterator[list[Node]]:
+def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
     """Three nodes, at loopback addresses that no other run has."""
 
     def make(folder: Path) -> list[Node]:
@@ -156,7 +156,7 @@ def cluster(*, closed: bool = False) -> Iterator[list[Node]]:
         run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
         common = ["--bootstrap", "--join=" + ",".join(f"{host}:7001" for host in hosts), "--default-shards=3"]
-        return [plain(host, folder, common, env) for host in hosts]
+        return [plain(host, folder, [*common, *arguments], env) for host in hosts]
 
     with cluster_of(make) as made:
         yield made

@@ -1,6 +1,8 @@
-"""Each client at a closed cluster: TLS, keys and passwords."""
+"""Each client at a closed cluster: TLS, keys, passwords and certificates."""
 
+import tempfile
 import unittest
+from pathlib import Path
 
 from containers import BINARIES, Node, kvctl, run
 from drivers import PATIENT, FailedError, Handle, cluster, connect, each, endpoints, fresh
@@ -18,8 +20,19 @@ def authority(secret: str) -> str:
     return run(BINARIES / "kvctl", "cluster-secret", "--show", nodes[0].folder / secret, "--certificate")
 
 
+def certify(file: Path, *arguments: str | Path) -> None:
+    """Makes a certificate that is named as its file, and its key beside it."""
+    make = ["req", "-x509", "-config", "/dev/null", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    run("openssl", *make, "-subj", f"/CN={file.name}", "-out", file, "-keyout", f"{file}.key", *arguments)
+
+
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(cluster(closed=True))
+    folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+    users, ann = folder / "users", folder / "ann"
+    certify(users, "-addext", "basicConstraints=critical,CA:TRUE")
+    certify(ann, "-addext", "extendedKeyUsage=clientAuth", "-CA", users, "-CAkey", f"{users}.key")
+    given.update(certificate=ann.read_text(), private_key=ann.with_suffix(".key").read_text())
+    nodes[:] = unittest.enterModuleContext(cluster(f"--tls-client-ca={users}", closed=True))
     file = nodes[0].folder / "password"
     file.write_text(PASSWORD)
     control("role", "create", "writer")
@@ -35,8 +48,9 @@ class Closed(unittest.TestCase):
     """Callers say who they are."""
 
     @each
-    def test_a_key_or_a_password_allows_what_its_user_may(self, kv: Handle) -> None:
-        for proof in ({"bearer": given["key"]}, {"user": "ann", "password": PASSWORD}):
+    def test_a_key_a_password_or_a_certificate_allows_what_its_user_may(self, kv: Handle) -> None:
+        certified = {"certificate": given["certificate"], "private_key": given["private_key"]}
+        for proof in ({"bearer": given["key"]}, {"user": "ann", "password": PASSWORD}, certified):
             ann, begin = connect(kv.language, nodes, ca=given["ca"], **proof), fresh("app/")
             watch = ann.make("watch", key=begin + "0")
             for number in range(6):

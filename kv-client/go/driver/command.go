@@ -53,6 +53,8 @@ type command struct {
 	AttemptTimeout *millis `json:"attempt_timeout_ms"`
 	ClusterID      string  `json:"cluster_id"`
 	CA, Bearer     *string
+	Certificate    *string
+	PrivateKey     string `json:"private_key"`
 	User           *string
 	Password       string
 
@@ -158,6 +160,9 @@ func (c *command) options() []kv.Option {
 	}
 	if c.CA != nil {
 		options = append(options, kv.WithCA([]byte(*c.CA)))
+	}
+	if c.Certificate != nil {
+		options = append(options, kv.WithClientCertificate([]byte(*c.Certificate), []byte(c.PrivateKey)))
 	}
 	if c.Bearer != nil {
 		options = append(options, kv.WithBearer(*c.Bearer))

@@ -115,7 +115,12 @@ public final class Driver {
         request.millis("connect_timeout_ms").ifPresent(builder::connectTimeout);
         request.millis("attempt_timeout_ms").ifPresent(builder::attemptTimeout);
         request.maybe("cluster_id").ifPresent(builder::clusterId);
-        request.maybe("ca").map(Tls::trusting).ifPresent(builder::tls);
+        request.maybe("ca")
+                .map(Tls::trusting)
+                .map(tls -> request.has("certificate")
+                        ? tls.withCertificate(request.text("certificate"), request.text("private_key"))
+                        : tls)
+                .ifPresent(builder::tls);
         request.maybe("bearer").map(Credentials::bearer).ifPresent(builder::credentials);
         request.maybe("user")
                 .map(user -> Credentials.password(user, request.text("password")))

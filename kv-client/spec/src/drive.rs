@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kv_client::connection::Credentials;
+use kv_client::tls::Certified;
 use kv_client::tls::connector::{Connector, Trust};
 use kv_client::{Client, Commit, Keyspace, Lease, Lock, LockMode, WatchPosition, WatchStream};
 use parking_lot::Mutex;
@@ -132,7 +133,9 @@ impl Made {
         }
         builder = request.cluster_id.iter().fold(builder, |builder, id| builder.cluster_id(id));
         if let Some(pem) = &request.ca {
-            let tls = Trust::roots(pem.as_bytes()).and_then(|trust| Connector::new(trust, None));
+            let shows = request.certificate.as_ref().zip(request.private_key.as_ref());
+            let shows = shows.map(|(chain, key)| Certified::from_pem(chain.as_bytes(), key.as_bytes())).transpose();
+            let tls = shows.and_then(|shows| Connector::new(Trust::roots(pem.as_bytes())?, shows));
             builder = builder.tls(tls.map_err(|error| Failure::broken(error.to_string()))?);
         }
         let password = request.user.as_ref().zip(request.password.as_ref());

@@ -63,7 +63,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
             connectTimeoutMs: m.connect_timeout_ms,
             attemptTimeoutMs: m.attempt_timeout_ms,
             clusterId: m.cluster_id,
-            tls: m.ca === undefined ? undefined : { ca: m.ca },
+            tls: m.ca === undefined ? undefined : { ca: m.ca, cert: m.certificate, key: m.private_key },
             bearer: m.bearer,
             user: m.user,
             password: m.password,

@@ -21,6 +21,8 @@ export interface Message {
     attempt_timeout_ms?: number;
     cluster_id?: string;
     ca?: string;
+    certificate?: string;
+    private_key?: string;
     bearer?: string;
     user?: string;
     password?: string;

@@ -24,6 +24,8 @@ pub(super) struct Request {
     pub(super) endpoints: Vec<String>,
     pub(super) cluster_id: Option<String>,
     pub(super) ca: Option<String>,
+    pub(super) certificate: Option<String>,
+    pub(super) private_key: Option<String>,
     pub(super) bearer: Option<String>,
     pub(super) user: Option<String>,
     pub(super) password: Option<String>,
