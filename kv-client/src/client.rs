@@ -29,6 +29,9 @@ use crate::requests::{
 use crate::routes::Routes;
 use crate::scope::DEFAULT;
 
+/// Between two rounds over endpoints that are slow; their circuits say when to connect again.
+const REACH_PAUSE: Duration = Duration::from_millis(50);
+
 /// Time a request gets unless it says otherwise: several elections of a shard fit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -145,7 +148,7 @@ impl ClientBuilder {
     /// A client that has reached the cluster.
     ///
     /// # Errors
-    /// As [`ClientBuilder::build_lazy`], or if no endpoint answers within the timeout.
+    /// As [`ClientBuilder::build_lazy`], or if all endpoints refuse, or none answers within the timeout.
     pub async fn build(self) -> Result<Client> {
         let client = self.build_lazy()?;
         client.reach().await?;
@@ -321,14 +324,17 @@ impl Client {
     /// Any node's answer will do: a cluster that is still starting has no keyspace yet.
     async fn reach(&self) -> Result<()> {
         let deadline = Deadline::after(self.core.timeouts.request);
-        match self.default.0.routes.refresh(deadline.at).await {
-            Ok(_) => Ok(()),
-            Err(error) => match error.service() {
+        // What is slow may be this process, so only a refusal by all is told before the time is up.
+        let all_refuse = || self.core.endpoints().iter().all(|address| self.core.pool.get(address).refuses());
+        loop {
+            let Err(error) = self.default.0.routes.refresh(deadline.at).await else { return Ok(()) };
+            match error.service() {
+                None if !all_refuse() && deadline.remaining() > REACH_PAUSE => tokio::time::sleep(REACH_PAUSE).await,
                 Some(ServiceError::ClusterMismatch { .. } | ServiceError::Invalid { .. }) | None => {
-                    Err(Error::from_call(error, Outcome::NotApplied, 1))
+                    return Err(Error::from_call(error, Outcome::NotApplied, 1));
                 }
-                Some(_) => Ok(()),
-            },
+                Some(_) => return Ok(()),
+            }
         }
     }
 }

@@ -114,7 +114,9 @@ async fn fetch(
         if Instant::now() >= deadline {
             break;
         }
-        match fetch_from(&core, address, &name, deadline.min(Instant::now() + NODE_TIMEOUT)).await {
+        let is_last = addresses.last() == Some(address);
+        let until = if is_last { deadline } else { deadline.min(Instant::now() + NODE_TIMEOUT) };
+        match fetch_from(&core, address, &name, until).await {
             Ok(answer) => {
                 let fetched = Arc::new(Routes::from_pb(&answer, known.as_deref())?);
                 core.answered(address);

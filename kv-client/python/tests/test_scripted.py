@@ -2,7 +2,7 @@
 
 import queue
 import shutil
-import socket
+import socketserver
 import subprocess
 import threading
 import time
@@ -158,22 +158,29 @@ def test_a_token_is_kept_and_renewed_before_it_expires(monkeypatch: pytest.Monke
 
 
 def test_a_port_that_answers_404_is_said_not_to_be_the_one_for_clients() -> None:
-    def answer() -> None:
-        # Frames of HTTP/2: empty settings, their acknowledgement, and ":status: 404" to end stream 1.
-        with listener.accept()[0] as peer, suppress(ConnectionError):
-            peer.sendall(bytes.fromhex("000000 04 00 00000000"))
-            heard = b""
-            while b"/kv.v1." not in heard and (more := peer.recv(4096)):
-                heard += more
-            peer.sendall(bytes.fromhex("000000 04 01 00000000  000001 01 05 00000001 8d"))
-            while peer.recv(4096):
-                pass
+    class Answer(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            # Frames of HTTP/2: empty settings, their acknowledgement, and ":status: 404" to end stream 1.
+            with suppress(ConnectionError):
+                self.request.sendall(bytes.fromhex("000000 04 00 00000000"))
+                heard = b""
+                while b"/kv.v1." not in heard and (more := self.request.recv(4096)):
+                    heard += more
+                self.request.sendall(bytes.fromhex("000000 04 01 00000000  000001 01 05 00000001 8d"))
+                while self.request.recv(4096):
+                    pass
 
-    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
-        listener.settimeout(PATIENT)
-        other.submit(answer).add_done_callback(lambda _: listener.close())
-        with pytest.raises(kv.UnreachableError, match="HTTP port is not the one for clients"):
-            kv.Client(f"127.0.0.1:{listener.getsockname()[1]}", **LIMITS).connect()
+    # It answers every connection, since a client whose first attempt was slow makes another.
+    with socketserver.TCPServer(("127.0.0.1", 0), Answer) as server, ThreadPoolExecutor(1) as other:
+        other.submit(server.serve_forever, 0.01)
+        try:
+            with (
+                pytest.raises(kv.UnreachableError, match="HTTP port is not the one for clients"),
+                kv.Client(f"127.0.0.1:{server.server_address[1]}", **LIMITS),
+            ):
+                pass
+        finally:
+            server.shutdown()
 
 
 def self_signed(folder: Path) -> tuple[bytes, bytes]:

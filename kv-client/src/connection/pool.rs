@@ -33,6 +33,9 @@ const PATIENCE: Duration = Duration::from_millis(200);
 /// A shard whose leader fails has another one before that.
 const TAKEOVER: Duration = Duration::from_secs(2);
 
+/// A refusal comes sooner. What fails later may have run out of time, as a ping does.
+const REFUSAL: Duration = Duration::from_secs(1);
+
 /// How nodes are connected to.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -156,6 +159,8 @@ struct NodeState {
     reached: Option<Instant>,
     /// Why it was not reached last.
     trouble: Option<String>,
+    /// Whether the last attempt to connect was turned down, rather than running out of time or succeeding.
+    refuses: bool,
 }
 
 /// How a node can be asked from here.
@@ -187,7 +192,8 @@ struct Connecting {
 
 impl NodeConnection {
     fn new(address: Arc<str>, options: Arc<ConnectionOptions>, owner: Owner) -> Self {
-        let state = NodeState { circuit: Circuit::new(), link: LinkState::Down, reached: None, trouble: None };
+        let state =
+            NodeState { circuit: Circuit::new(), link: LinkState::Down, reached: None, trouble: None, refuses: false };
         let state = Mutex::new(state);
         Self(Arc::new(Node { address, options, owner, state }))
     }
@@ -276,9 +282,16 @@ impl NodeConnection {
         self.0.state.lock().trouble.clone()
     }
 
+    /// Whether the last attempt to connect was turned down.
+    pub(crate) fn refuses(&self) -> bool {
+        self.0.state.lock().refuses
+    }
+
     /// Treats the node as one that cannot be reached, since what answers at its address is not it.
     pub(crate) fn reject(&self, why: String) {
-        self.0.state.lock().fail(Instant::now(), why);
+        let mut state = self.0.state.lock();
+        state.fail(Instant::now(), why);
+        state.refuses = true;
     }
 
     /// Calls that wait for their reply now.
@@ -375,7 +388,7 @@ impl Node {
         let stop = self.owner.stop.clone();
         self.owner.tasks.spawn(async move {
             let run = async {
-                let limit = options.connect_timeout;
+                let (began, limit) = (Instant::now(), options.connect_timeout);
                 let opened = match timeout(limit, open(&address, &options)).await {
                     Ok(opened) => opened,
                     Err(_) => Err(format!("no answer within {}", words::limit(limit))),
@@ -384,7 +397,7 @@ impl Node {
                     Ok((link, reader)) => (Ok(Arc::new(link)), Some(reader)),
                     Err(why) => (Err(why), None),
                 };
-                report(&node, &opened);
+                report(&node, &opened, began.elapsed());
                 let connected = opened.map_err(|why| ConnectionError::Unreachable { address, why });
                 // Nobody may wait any more.
                 let _ = sender.send(Some(connected));
@@ -399,9 +412,10 @@ impl Node {
     }
 }
 
-fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>) {
+fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>, took: Duration) {
     let Some(node) = node.upgrade() else { return };
     let mut state = node.state.lock();
+    state.refuses = opened.is_err() && took < REFUSAL.min(node.options.connect_timeout);
     match opened {
         Ok(link) => {
             state.circuit.succeeded();

@@ -135,9 +135,8 @@ async function reach({ core, routes }: Scope, deadline: Deadline): Promise<void>
             return;
         }
         // Where all refuse, that is told at once. What is slow may be this process, whose event loop is busy as it starts.
-        const isSlow =
-            answer.kind === "timed_out" || core.settings.endpoints.some((address) => core.pool.get(address).isSlow);
-        if (!isSlow || deadline.remainingMs <= PAUSE_MS) {
+        const allRefuse = core.settings.endpoints.every((address) => core.pool.get(address).refuses);
+        if (allRefuse || deadline.remainingMs <= PAUSE_MS) {
             throw new UnreachableError(answer.message);
         }
         await sleepUntil(deadline.within(PAUSE_MS), [deadline.signal]);

@@ -21,6 +21,8 @@ const (
 	Patience = 200 * time.Millisecond
 	// A shard whose leader fails has another one within takeover.
 	takeover = 2 * time.Second
+	// A refusal comes within refusal. What fails later may have run out of time.
+	refusal = time.Second
 )
 
 // Options are how nodes are connected to.
@@ -134,6 +136,7 @@ type Node struct {
 	// reached is when it was last known to answer, and trouble why it does not.
 	reached time.Time
 	trouble string
+	refuses bool
 }
 
 type connecting struct {
@@ -183,6 +186,13 @@ func (n *Node) Silence() *fault.Fault {
 	return fault.NotReached(n.Address, n.trouble)
 }
 
+// Refuses tells whether the last attempt to connect was turned down, rather than running out of time or succeeding.
+func (n *Node) Refuses() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.refuses
+}
+
 // WithoutStrangers makes a node of another cluster at this address as good as none.
 func (n *Node) WithoutStrangers(f *fault.Fault) *fault.Fault {
 	if f.Reason != fault.ClusterMismatch {
@@ -191,6 +201,7 @@ func (n *Node) WithoutStrangers(f *fault.Fault) *fault.Fault {
 	why := "a node of another cluster is there: " + f.Message
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	n.refuses = true
 	if n.link != nil {
 		n.link.end(true, why)
 	}
@@ -254,6 +265,7 @@ func (n *Node) connect() bool {
 	begun := n.pool.Go(func(ctx context.Context) {
 		link, err := open(ctx, n.Address, &n.pool.options)
 		n.mu.Lock()
+		n.refuses = err != nil && time.Since(attempt.since) < min(refusal, n.pool.options.ConnectTimeout)
 		if err == nil {
 			n.circuit.Succeeded()
 			n.link, n.reached, n.trouble = link, time.Now(), ""

@@ -256,18 +256,29 @@ func (s *Scope) Routes(ctx context.Context) (*routes.Routes, *Failure) {
 	}
 }
 
+// reachPause is between two rounds over endpoints that are slow; their circuits say when to connect again.
+const reachPause = 50 * time.Millisecond
+
 // Reach waits for the first word of the cluster. Any will do: one that is still starting has no keyspace yet.
 func (s *Scope) Reach(ctx context.Context) *Failure {
 	c := s.newCourse(ctx)
-	_, f := s.refresh(ctx, c.deadline)
-	if f == nil || f.Silence == fault.Answered && f.Reason != fault.ClusterMismatch && f.Reason != fault.InvalidRequest {
-		return nil
-	}
 	c.attempts = 1
-	if failure := s.Over(ctx); failure != nil && failure.Reason != fault.DeadlineExceeded {
-		return failure
+	mayAnswer := func(address string) bool { return !s.Pool.Get(address).Refuses() }
+	for {
+		_, f := s.refresh(ctx, c.deadline)
+		if f == nil || f.Silence == fault.Answered && f.Reason != fault.ClusterMismatch && f.Reason != fault.InvalidRequest {
+			return nil
+		}
+		if failure := s.Over(ctx); failure != nil && failure.Reason != fault.DeadlineExceeded {
+			return failure
+		}
+		// What is slow may be this process, so only a refusal by all is told before the time is up.
+		isSlow := f.Silence != fault.Answered && slices.ContainsFunc(s.options.Endpoints, mayAnswer)
+		if !isSlow || time.Until(c.deadline) <= reachPause {
+			return c.failed(f)
+		}
+		s.Pool.Sleep(ctx, reachPause)
 	}
-	return c.failed(f)
 }
 
 func headerOf(reply *pb.PipelineReply) *pb.ResponseHeader {

@@ -16,13 +16,16 @@ from time import monotonic
 from ._choice import Choice, choose
 from ._connection.pool import PATIENCE, Standing
 from ._core import Deadline, timeout_ms
-from ._failure import Failure, Troubles, not_ready
+from ._failure import Failure, Silence, Troubles, not_ready
 from ._generated import messages as pb
 from ._retry import Step, decide
 from ._routes import Route, Routes
 from ._scope import Scope
 from ._session import Lane, Write
 from .errors import KvError, Outcome
+
+REACH_PAUSE = 0.05
+"""Between two rounds over endpoints that are slow; their circuits say when to connect again."""
 
 
 class Kind(Enum):
@@ -214,6 +217,16 @@ async def known_routes(scope: Scope, deadline: Deadline) -> Routes:
 
 async def reach(scope: Scope) -> None:
     """Any node's answer will do: a cluster that is still starting has no keyspace yet."""
-    found = await scope.routes.refresh(scope.wait, scope.core.deadline().at)
-    if isinstance(found, Failure) and (found.silence or found.reason in ("CLUSTER_MISMATCH", "INVALID_REQUEST")):
-        raise found.error()
+    core, deadline = scope.core, scope.core.deadline()
+    while True:
+        found = await scope.routes.refresh(scope.wait, deadline.at)
+        if not (
+            isinstance(found, Failure) and (found.silence or found.reason in ("CLUSTER_MISMATCH", "INVALID_REQUEST"))
+        ):
+            return
+        # What is slow may be this process, so only a refusal by all is told before the time is up.
+        all_refuse = all(core.pool.get(address).refuses for address in core.options.endpoints)
+        if found.silence in (None, Silence.CLOSED) or all_refuse or deadline.remaining() <= REACH_PAUSE:
+            raise found.error()
+        await scope.pause(REACH_PAUSE)
+        scope.check_open()

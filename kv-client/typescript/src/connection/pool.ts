@@ -18,6 +18,9 @@ export const PATIENCE_MS = 200;
 /** A shard whose leader fails has another one before that. */
 const TAKEOVER_MS = 2000;
 
+/** A refusal comes sooner. What fails later may have run out of time, as a ping does. */
+const REFUSAL_MS = 1000;
+
 /** Who was not let in tries again after this. */
 const DENIED_MS = 1000;
 
@@ -65,8 +68,8 @@ export class Pool {
 
 export class Node {
     readonly address: string;
-    /** Whether the last attempt to connect ran out of time, rather than being refused. */
-    isSlow = false;
+    /** Whether the last attempt to connect was turned down, rather than running out of time or succeeding. */
+    refuses = false;
     readonly #options: ConnectionOptions;
     readonly #closed: AbortSignal;
     readonly #circuit = new Circuit();
@@ -142,6 +145,7 @@ export class Node {
             return failure;
         }
         const why = `a node of another cluster answers there (${failure.message})`;
+        this.refuses = true;
         this.#link?.pipeline.end(true, why);
         this.current();
         return unreachable(this.address, why);
@@ -162,8 +166,10 @@ export class Node {
     async #open(): Promise<Link | Told | string> {
         const { connectTimeoutMs, tls, credentials } = this.#options;
         if (credentials.isSet && !tls && !isLoopback(this.address)) {
+            this.refuses = true;
             return "whoever is between could read the password or key: set the option tls";
         }
+        const began = performance.now();
         let channel: Channel | undefined;
         let opened: Link | Told | string | undefined;
         try {
@@ -175,7 +181,7 @@ export class Node {
         if (!(opened instanceof Link)) {
             channel?.close();
         }
-        this.isSlow = opened === undefined;
+        this.refuses = typeof opened === "string" && performance.now() - began < REFUSAL_MS;
         return opened ?? `no answer within ${connectTimeoutMs} ms`;
     }
 

@@ -27,6 +27,8 @@ PATIENCE = 0.2
 """Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked."""
 TAKEOVER = 2.0
 """A shard whose leader fails has another one before that."""
+REFUSAL = 1.0
+"""A refusal comes sooner. What fails later may have run out of time, as a ping does."""
 READ_BY_OTHERS = "whoever is between could read the password or key: say whom to trust with tls=Tls(...)"
 
 
@@ -80,6 +82,8 @@ class Node:
         self.address = address
         self.trouble = "no answer in time"
         """Why it was not reached last."""
+        self.refuses = False
+        """Whether the last attempt to connect was turned down, rather than running out of time or succeeding."""
         self.up: Link | None = None
         self._pool = pool
         self._lock = threading.Lock()
@@ -111,6 +115,7 @@ class Node:
             return failure
         why = f"a node of another cluster, {failure.metadata.get('ours')}, answers there"
         with self._lock:
+            self.refuses = True
             if (link := self.up) is not None:
                 self._fail(monotonic(), why)
                 link.close(why)
@@ -149,8 +154,9 @@ class Node:
     def _connect(self) -> Cell[Link | Failure]:
         connected: Cell[Link | Failure] = Cell()
         thread = threading.Thread(target=self._serve, args=(connected,), name=f"kv-{self.address}", daemon=True)
+        self._since = monotonic()
         if self._pool.start(thread):
-            self._connecting, self._since = connected, monotonic()
+            self._connecting = connected
         else:
             connected.set(CLOSED)
         return connected
@@ -158,6 +164,8 @@ class Node:
     def _report(self, connected: Cell[Link | Failure], opened: Link | str) -> None:
         with self._lock:
             self._connecting = None
+            is_soon = monotonic() - self._since < min(REFUSAL, self._pool.options.connect_timeout)
+            self.refuses = is_soon and not isinstance(opened, Link)
             if isinstance(opened, Link):
                 self._circuit.succeeded()
                 self.up, self._reached = opened, monotonic()

@@ -18,6 +18,9 @@ final class Meeting {
     /** Once one endpoint has answered, the others get so long to say that they are of the same cluster. */
     private static final Duration GRACE = Duration.ofMillis(200);
 
+    /** Between two rounds over endpoints that are slow; their circuits say when to connect again. */
+    private static final Duration PAUSE = Duration.ofMillis(50);
+
     private final Core core;
     private final Map<String, String> clusters = new HashMap<>();
     private final Troubles troubles = new Troubles();
@@ -33,10 +36,9 @@ final class Meeting {
     static CompletableFuture<Boolean> reach(Job job, RouteCache scope, Deadline deadline) {
         return job.repeat(() -> Futures.recover(
                 scope.refresh(job, deadline).thenApply(routes -> Optional.of(true)), Miss.class, miss -> {
-                    if (miss instanceof Silence silence
-                            && silence.kind == Silence.Kind.TIMED_OUT
-                            && !deadline.isOver()) {
-                        return completedFuture(Optional.empty());
+                    // What is slow may be this process, so only a refusal by all is told before the time is up.
+                    if (miss instanceof Silence && !allRefuse(scope.core) && deadline.remaining() > PAUSE.toNanos()) {
+                        return job.sleep(PAUSE.toNanos());
                     }
                     if (miss instanceof Silence || miss.is("CLUSTER_MISMATCH") || miss.is("INVALID_REQUEST")) {
                         // A node that speaks otherwise only closes the connection.
@@ -47,6 +49,10 @@ final class Meeting {
                     }
                     return completedFuture(Optional.of(true));
                 }));
+    }
+
+    private static boolean allRefuse(Core core) {
+        return core.settings.endpoints().stream().allMatch(address -> core.pool.get(address).refuses);
     }
 
     /** Asks all endpoints at once, unless the cluster is known. */

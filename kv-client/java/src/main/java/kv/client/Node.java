@@ -16,6 +16,9 @@ final class Node {
     /** A shard whose leader fails has another one before that. */
     private static final Duration TAKEOVER = Duration.ofSeconds(2);
 
+    /** A refusal comes sooner. What fails later may have run out of time. */
+    private static final Duration REFUSAL = Duration.ofSeconds(1);
+
     enum Standing {
         UP,
         /** Nobody has waited long for it yet. */
@@ -27,12 +30,17 @@ final class Node {
     }
 
     final String address;
+
+    /** Whether the last attempt to connect was turned down, rather than running out of time or succeeding. */
+    boolean refuses;
+
     private final Pool pool;
     private final Circuit circuit = new Circuit();
     private @Nullable Pipeline pipeline;
     private boolean isUp;
     private Deadline patience = Deadline.after(Duration.ZERO);
     private Deadline takeover = Deadline.after(Duration.ZERO);
+    private Deadline refusal = Deadline.after(Duration.ZERO);
 
     /** Why it was not reached last. */
     private @Nullable String trouble;
@@ -93,14 +101,17 @@ final class Node {
         if (pipeline != null) {
             pipeline.end(true, why);
         }
+        refuses = true;
         return Silence.unreachable(why);
     }
 
     private void connect() {
+        refusal = Deadline.after(REFUSAL).within(pool.connectTimeout());
         Pipeline made;
         try {
             made = pool.dial(address, this::ended);
         } catch (RuntimeException refused) {
+            refuses = true;
             fail(String.valueOf(refused.getMessage()));
             return;
         }
@@ -113,6 +124,7 @@ final class Node {
                     if (open.equals(pipeline)) {
                         circuit.succeeded();
                         isUp = true;
+                        refuses = false;
                         trouble = null;
                     }
                 },
@@ -123,6 +135,8 @@ final class Node {
     private void ended(boolean failed, String why) {
         if (isUp) {
             takeover = Deadline.after(TAKEOVER);
+        } else {
+            refuses = !refusal.isOver();
         }
         pipeline = null;
         isUp = false;

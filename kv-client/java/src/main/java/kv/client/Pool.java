@@ -41,6 +41,10 @@ final class Pool {
         requireNonNull(ManagedChannelRegistry.getDefaultRegistry());
     }
 
+    Duration connectTimeout() {
+        return settings.connectTimeout();
+    }
+
     Node get(String address) {
         return nodes.computeIfAbsent(address, unknown -> new Node(unknown, this));
     }

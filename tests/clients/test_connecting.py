@@ -1,0 +1,83 @@
+"""How long each client tries to connect: as long as a request may take, unless all endpoints refuse."""
+
+import socket
+import threading
+import time
+import unittest
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+
+from containers import WITHIN_SECONDS
+from drivers import Handle, each, fresh, nodes
+
+# More than two attempts to connect get by default.
+SILENT_SECONDS = 2.5
+TIMEOUT_SECONDS = 60
+
+
+def copy(source: socket.socket, target: socket.socket) -> None:
+    with suppress(OSError):
+        while data := source.recv(1 << 16):
+            target.sendall(data)
+    with suppress(OSError):
+        target.shutdown(socket.SHUT_RDWR)
+
+
+@contextmanager
+def slow_endpoint() -> Iterator[str]:
+    """Leads to a node, but is silent for a while from the first connection on."""
+    arrivals: list[float] = []
+
+    class Forward(BaseRequestHandler):
+        def handle(self) -> None:
+            arrivals.append(time.monotonic())
+            time.sleep(max(arrivals[0] + SILENT_SECONDS - time.monotonic(), 0))
+            with socket.create_connection((nodes()[0].host, 7001)) as node:
+                back = threading.Thread(target=copy, args=(node, self.request), daemon=True)
+                back.start()
+                copy(self.request, node)
+                back.join()
+
+    with ThreadingTCPServer(("127.0.0.1", 0), Forward) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def refusing_endpoint() -> Iterator[str]:
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{deaf.getsockname()[1]}"
+
+
+class Connecting(unittest.TestCase):
+    """With the default time for a connection, and a long one for a request."""
+
+    @each
+    def test_an_endpoint_that_is_silent_at_first_is_waited_for_also_if_another_refuses(self, kv: Handle) -> None:
+        key = fresh()
+        kv.put(key, "v")
+        with slow_endpoint() as alone, slow_endpoint() as slow, refusing_endpoint() as dead:
+            given = ([alone], [dead, slow])
+            clients = [Handle(kv.language, {"client": fresh()}) for _ in given]
+            connecting = [
+                client.send("connect", endpoints=endpoints, timeout_ms=TIMEOUT_SECONDS * 1000)
+                for client, endpoints in zip(clients, given, strict=True)
+            ]
+            for client, connected in zip(clients, connecting, strict=True):
+                self.assertEqual(connected.result(WITHIN_SECONDS), kv.made)
+                self.assertEqual(client.value(key), "v")
+                client.ask("close")
+
+    @each
+    def test_where_all_endpoints_refuse_the_timeout_is_not_waited_for(self, kv: Handle) -> None:
+        with refusing_endpoint() as one, refusing_endpoint() as other:
+            for endpoints in ([one], [one, other]):
+                client = Handle(kv.language, {"client": fresh()})
+                connecting = client.send("connect", endpoints=endpoints, timeout_ms=TIMEOUT_SECONDS * 1000)
+                self.assertRegex(str(connecting.exception(TIMEOUT_SECONDS / 2)), r"^UNREACHABLE \(NOT_APPLIED\)")
