@@ -186,7 +186,7 @@ impl Claim {
             biased;
             turn = self.follow() => turn.map(|()| true),
             // That others held it is said only if somebody was seen to.
-            () = given_up => first,
+            () = given_up => if first.is_ok() { first } else { self.holds().await },
         }
     }
 
