@@ -141,7 +141,7 @@ fn told(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
             if status.read_only { Tone::Bad } else { Tone::Plain },
         ),
         ("May lead", leads.0, leads.1),
-        ("Clock", format!("at most {} ms from its peers", status.clock_offset_ms.unsigned_abs()), Tone::Plain),
+        ("Clock", format!("about {} ms from its peers", status.clock_offset_ms.unsigned_abs()), Tone::Plain),
         ("Peers", if peers.is_empty() { "none".to_owned() } else { peers.join(", ") }, Tone::Plain),
         (
             "Holds",
