@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kv_checkers::history::{Call, History, Mode, Operation};
+use kv_checkers::history::{Call, History, Mode, Operation, Outcome};
 use kv_client::Client;
 use kv_proto::ids::Epoch;
 use kv_proto::keys;
@@ -180,9 +180,9 @@ impl Running {
         }
         if after.last().map(epochs) != self.routes.last().map(epochs) {
             // A split may have fallen into a batch group, whose parts are then read at one point only by a snapshot.
-            let is_of_now =
-                |call: &Call| matches!(call, Call::ReadMany { mode, .. } if !matches!(mode, Mode::Snapshot { .. }));
-            history.operations.retain(|one| !(self.dividing.contains(&one.process) && is_of_now(&one.call)));
+            let judged =
+                |one: Operation| if self.dividing.contains(&one.process) { key_by_key(one) } else { vec![one] };
+            history.operations = history.operations.into_iter().flat_map(judged).collect();
         }
         Ok(history)
     }
@@ -200,6 +200,22 @@ impl Running {
         }
         Ok(())
     }
+}
+
+/// A read of several keys as they are now, as one of each; any other operation as it is.
+fn key_by_key(operation: Operation) -> Vec<Operation> {
+    let (Call::ReadMany { keys, mode }, Outcome::Listed { entries }) = (&operation.call, &operation.outcome) else {
+        return vec![operation];
+    };
+    if matches!(mode, Mode::Snapshot { .. }) {
+        return vec![operation];
+    }
+    let of = |key: &String| Operation {
+        call: Call::ReadMany { keys: vec![key.clone()], mode: *mode },
+        outcome: Outcome::Listed { entries: entries.iter().filter(|entry| entry.key == *key).cloned().collect() },
+        ..operation
+    };
+    keys.iter().map(of).collect()
 }
 
 /// They tell also of a split that was undone.
