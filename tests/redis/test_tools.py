@@ -16,7 +16,7 @@ from redis.exceptions import NoScriptError
 from containers import NET, WITHIN_SECONDS, Node, await_catalog, get, until
 from doors import CLUSTER_PORT, PORT, cluster, connect, empty, lead, url
 
-# A node that is silent for an election's timeout is not counted by PUBLISH and loses its leaders, also on a busy machine.
+# A node that is silent for an election's timeout, as on a busy machine, loses its leaders and PUBLISH's count.
 PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")
 nodes: list[Node] = []
 
