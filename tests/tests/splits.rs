@@ -76,6 +76,8 @@ async fn keys_that_are_written_together_are_read_together_by_snapshots_after_a_c
         ordered.get("a/0/group/2/0").await?.context("it is not").map(drop)
     })
     .await?;
+    // The shards end as they began, so only their epochs tell that there were more.
+    admin.join(first).await?;
     let verdict = verdict::judge(&load.stop(&client).await?);
     ensure!(verdict.violations.is_empty(), "{verdict}");
     cluster.finish().await

@@ -172,17 +172,19 @@ impl Running {
             // Nobody writes any more.
             bank.check(&client.batch_get(bank.keys()).await?)?;
         }
-        let after = routes(client).await?;
+        // By their epochs, which tell also of a split that a merge has undone.
+        let (before, after) = (epochs(&self.routes), epochs(&routes(client).await?));
+        let unchanged: HashSet<u64> = before.intersection(&after).map(|(shard, _)| *shard).collect();
         let mut history = self.recorder.take();
-        if !after.iter().zip(&self.routes).all(|(one, other)| same_shards(one, other)) {
-            // Which shard a key was in when is not known any more: timestamps are judged by key alone.
-            history.operations.iter_mut().for_each(|operation: &mut Operation| operation.shard = None);
-        }
-        if after.last().map(epochs) != self.routes.last().map(epochs) {
+        for mut operation in std::mem::take(&mut history.operations) {
+            // Which shard a key of the others was in when is not known: its timestamps are judged by key alone.
+            operation.shard = operation.shard.filter(|shard| unchanged.contains(shard));
             // A split may have fallen into a batch group, whose parts are then read at one point only by a snapshot.
-            let judged =
-                |one: Operation| if self.dividing.contains(&one.process) { key_by_key(one) } else { vec![one] };
-            history.operations = history.operations.into_iter().flat_map(judged).collect();
+            if operation.shard.is_none() && self.dividing.contains(&operation.process) {
+                history.operations.extend(key_by_key(operation));
+            } else {
+                history.operations.push(operation);
+            }
         }
         Ok(history)
     }
@@ -218,16 +220,8 @@ fn key_by_key(operation: Operation) -> Vec<Operation> {
     keys.iter().map(of).collect()
 }
 
-/// They tell also of a split that was undone.
-fn epochs(routes: &Arc<kv_client::Routes>) -> Vec<Epoch> {
-    routes.shards().iter().map(|shard| shard.epoch()).collect()
-}
-
-fn same_shards(one: &kv_client::Routes, other: &kv_client::Routes) -> bool {
-    let shards = |routes: &kv_client::Routes| -> Vec<_> {
-        routes.shards().iter().map(|shard| (shard.shard(), shard.range().clone())).collect()
-    };
-    shards(one) == shards(other)
+fn epochs(routes: &[Arc<kv_client::Routes>]) -> HashSet<(u64, Epoch)> {
+    routes.iter().flat_map(|routes| routes.shards()).map(|shard| (shard.shard().0, shard.epoch())).collect()
 }
 
 /// Whether each shard of both keyspaces takes a write now: one that deletes nothing, so that no process finds what it did not write.
