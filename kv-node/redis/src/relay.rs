@@ -73,10 +73,10 @@ impl Relay {
     }
 
     /// A node that is silent gets the message too, but the publisher does not wait for its count.
-    pub(crate) fn send(self: &Arc<Self>, message: &Publication, tally: Option<&Arc<Tally>>) {
-        let (others, counted) = (self.node.heard_lately(), tally.map(|_| self.node.others()).unwrap_or_default());
+    pub(crate) fn send(self: &Arc<Self>, others: &[u64], message: &Publication, tally: Option<&Arc<Tally>>) {
+        let counted = tally.map(|_| self.node.others()).unwrap_or_default();
         let (mut queues, bytes) = (self.queues.lock(), weight(message));
-        for other in others {
+        for &other in others {
             let queue = queues.entry(other).or_insert_with(|| {
                 self.tasks.spawn(Arc::clone(self).empty(other));
                 Queue::default()

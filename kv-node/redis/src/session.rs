@@ -84,16 +84,19 @@ impl Shared {
     }
 
     pub(crate) fn publish(&self, messages: Vec<Publication>) {
-        for message in &messages {
-            self.channels.deliver(message);
-            self.relay.send(message, None);
+        if !messages.is_empty() {
+            let others = self.node.heard_lately();
+            for message in &messages {
+                self.channels.deliver(message);
+                self.relay.send(&others, message, None);
+            }
         }
     }
 
     /// Publishes at once; the result tells later how many got it.
     pub(crate) fn publish_counted(&self, message: &Publication) -> oneshot::Receiver<u64> {
         let (tally, sum) = Tally::new(self.channels.deliver(message));
-        self.relay.send(message, Some(&tally));
+        self.relay.send(&self.node.heard_lately(), message, Some(&tally));
         sum
     }
 
