@@ -1,6 +1,7 @@
 """kvctl with the types of Redis: its commands, the check of another server, and the import from one."""
 
 import json
+import os
 import random
 import signal
 import subprocess
@@ -266,6 +267,7 @@ class Import(Case):
             born = theirs.ask("GET", "prolonged").text
             count_to(ours, counter(theirs) + 100)
             importer.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, importer.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             count_to(theirs, counter(theirs) + 100)
             held = ours.ask("GET", "prolonged").text
             # A writer that stands still lets the key expire at the source too, where it then gets another value.

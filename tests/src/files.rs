@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Copies a folder with all in it.
+/// Copies a folder with all in it. No process may write there meanwhile.
 pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from).with_context(|| format!("reading {}", from.display()))? {
@@ -14,19 +14,22 @@ pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
         if entry.file_type()?.is_dir() {
             copy_folder(&entry.path(), &target)?;
         } else {
-            fs::copy(entry.path(), &target)?;
+            fs::copy(entry.path(), &target).with_context(|| format!("copying {}", entry.path().display()))?;
         }
     }
     Ok(())
 }
 
-/// All files below a folder, in order of their paths.
+/// All files below a folder, in order of their paths. A running node may remove a folder in it meanwhile.
 pub fn files_below(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).with_context(|| format!("reading {}", folder.display()))? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            found.extend(files_below(&entry.path())?);
+            match files_below(&entry.path()) {
+                Err(_) if !entry.path().exists() => {}
+                below => found.extend(below?),
+            }
         } else {
             found.push(entry.path());
         }

@@ -12,7 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -286,9 +286,14 @@ impl NodeProcess {
         Ok(status)
     }
 
-    /// SIGSTOP: alive to the kernel, silent to everyone.
+    /// SIGSTOP: alive to the kernel, silent to everyone. Returns when its last thread stands still, since each goes on
+    /// for a moment after the signal: long enough to answer a request or to rename a file.
     pub fn pause(&self) -> Result<()> {
-        self.signal(Signal::STOP)
+        self.signal(Signal::STOP)?;
+        // An end is left to whoever waits for the child.
+        let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.process()?), until)?;
+        Ok(())
     }
 
     /// SIGCONT.
@@ -366,9 +371,12 @@ impl NodeProcess {
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(self.process()?, signal)?)
+    }
+
+    fn process(&self) -> Result<Pid> {
         let pid = self.pid().with_context(|| format!("node {} is not started", self.number))?;
-        let pid = Pid::from_raw(i32::try_from(pid)?).context("a process id is not 0")?;
-        Ok(kill_process(pid, signal)?)
+        Pid::from_raw(i32::try_from(pid)?).context("a process id is not 0")
     }
 }
 

@@ -230,9 +230,8 @@ async fn a_cluster_whose_nodes_all_have_new_addresses_serves_again() -> Result<(
     wait::until("the catalog to follow", WITHIN, || async {
         let nodes = Admin::to(&cluster.nodes[0].address()).await?.catalog().await?.nodes;
         let addresses: Vec<String> = nodes.into_iter().map(|node| node.address).collect();
-        let mut now = cluster.addresses();
+        let now = cluster.addresses();
         ensure!(addresses.iter().all(|address| now.contains(address)), "{addresses:?}, not {now:?}");
-        now.sort();
         Ok(())
     })
     .await
@@ -246,9 +245,8 @@ async fn nodes_that_swap_their_addresses_stay_who_they_are() -> Result<()> {
     cluster.node(2).stop().await?;
     cluster.node(2).move_to(Some(third))?;
     // As it was given, the list still names all places.
-    let lines = |cluster: &Cluster| cluster.tell_addresses();
     cluster.node(3).move_to(Some(second))?;
-    lines(&cluster)?;
+    cluster.tell_addresses()?;
     cluster.node(2).start().await?;
     wait::until("writes to go on with two nodes", WITHIN, || async { cluster.write("two").await }).await?;
     cluster.node(3).start().await?;
