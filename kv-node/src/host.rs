@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, LeaderRecord, Leaders, Newborn};
+use clocks::Verdict;
 use leading::Refusals;
 use reconcile::{HostStep, initial_voters, plan};
 
@@ -257,9 +258,9 @@ impl Host {
         }
     }
 
-    /// Refuses to lead because of the clock, with the reason, or not any more.
-    pub fn set_clock(&self, refusal: Option<String>) {
-        self.refuse(|refusals| refusals.clock = refusal);
+    /// Refuses to lead because of the clock, or not any more.
+    pub fn set_clock(&self, verdict: Verdict) {
+        self.refuse(|refusals| refusals.clock = verdict);
     }
 
     /// The same because of the disk. Said again and again, since it depends on the disks of others.
@@ -269,13 +270,13 @@ impl Host {
 
     fn refuse(&self, set: impl FnOnce(&mut Refusals)) {
         let mut refusals = self.refusals.lock();
-        let before = refusals.reason();
+        let (before, was_trusted) = (refusals.reason(), refusals.clock == Verdict::Trusted);
         set(&mut refusals);
         match (before, refusals.reason()) {
             (None, Some(why)) => tracing::warn!(why, "this node refuses to lead"),
             (Some(_), None) => tracing::info!("this node may lead again"),
-            (None, None) => return,
-            (Some(_), Some(_)) => {}
+            (None, None) if was_trusted => return,
+            (None, None) | (Some(_), Some(_)) => {}
         }
         for replica in self.replicas() {
             self.review(&refusals, &replica);
@@ -284,11 +285,10 @@ impl Host {
 
     /// Tells a replica whether it may lead now.
     fn review(&self, refusals: &Refusals, replica: &Replica) {
-        let has_heir = || {
-            let voters = replica.status().voters;
-            voters.iter().any(|(_, node)| *node != self.node && self.context.transport().has_room(*node))
-        };
-        replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(has_heir));
+        let others = || replica.standing().voters.into_iter().map(|(_, node)| node).filter(|node| *node != self.node);
+        let is_alone = || others().next().is_none();
+        let has_heir = || others().any(|node| self.context.transport().has_room(node));
+        replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(is_alone, has_heir));
     }
 
     /// Hands every leadership to another replica, as far as there is one that can take it, and waits for so long at most; is

@@ -106,12 +106,17 @@ impl Clock {
         }
         let trusted_ms = self.source.wall_millis().min(self.steady_ms());
         let ahead_ms = other.millis().saturating_sub(trusted_ms);
-        let max_ms = self.max_offset_ms.saturating_mul(2);
+        let max_ms = self.apart_max_ms();
         if ahead_ms > max_ms {
             return Err(TooFarAhead { ahead_ms, max_ms });
         }
         self.last.fetch_max(other.0, Ordering::AcqRel);
         Ok(())
+    }
+
+    /// How far apart the clocks of two nodes that may lead can be.
+    pub(crate) fn apart_max_ms(&self) -> u64 {
+        self.max_offset_ms.saturating_mul(2)
     }
 
     /// What the wall clock would say had it never been set since the start.

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use kv_client::TimeToLive;
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tests::admin::Admin;
 use kv_tests::clock::{self, Wrong};
@@ -47,14 +48,16 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
         ensure!(checks.contains("clock"), "/readyz says nothing of it: {checks}");
         load.progress(100).await?;
 
-        let mut admin = Admin::to(&cluster.node(1).address()).await?;
-        for listing in admin.shards("default").await? {
+        let admin = Admin::to(&cluster.node(1).address()).await?;
+        for listing in admin.clone().shards("default").await? {
             let shard = listing.shard.map(|shard| shard.shard_id).unwrap_or_default();
-            // Refused, or given back at once.
-            let _ = admin
-                .service()
-                .transfer_leader(TransferLeaderRequest { shard_id: shard, to_node_id: 3, epoch: 0 })
-                .await;
+            wait::until("its leader to keep it from node 3", WITHIN, || async {
+                let request = TransferLeaderRequest { shard_id: shard, to_node_id: 3, epoch: 0 };
+                let refusal = admin.clone().service().transfer_leader(request).await.err().context("it took over")?;
+                ensure!(refusal.message().contains("the clock of node 3 is far off"), "{refusal}");
+                Ok(())
+            })
+            .await?;
         }
         node_3_may_lead(&cluster, false).await?;
         let endpoints = [cluster.node(1).address()];
@@ -73,6 +76,34 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
     cluster.finish().await
 }
 
+/// As after a power cut, when one machine comes up with a wrong time and another one is slow to boot.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_starts_with_its_clock_far_ahead_ends_no_key_early() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut cluster = Cluster::start(Settings::default().shards(1).expect("clock")).await?;
+    // Node 1 misses the key, so that of nodes 1 and 3 only the one with the wrong clock could lead its shard.
+    cluster.node_mut(1).stop().await?;
+    cluster.client().await?.put("key", "value").ttl(Duration::from_secs(1800)).await?;
+    cluster.kill_all().await?;
+    cluster.node_mut(3).preload(Some(clock::library(Wrong::By(HOUR), folder.path())?));
+    cluster.node_mut(1).start().await?;
+    cluster.node_mut(3).start().await?;
+    let reason = wait::until("node 3 to lead or to refuse", WITHIN, || async {
+        let status = Admin::to(&cluster.node(3).address()).await?.node_status().await?;
+        let leads = status.replicas.iter().any(|replica| replica.shard_id == 2 && replica.role == "leader");
+        ensure!(leads || !status.may_lead, "{status:?}");
+        Ok(status.may_not_lead_reason)
+    })
+    .await?;
+    cluster.restart(2).await?;
+    let client = cluster.client().await?;
+    ensure!(client.get("key").await?.is_some(), "the key has ended");
+    let left = client.ttl("key").await?;
+    ensure!(matches!(left, Some(TimeToLive::Left(left)) if left > Duration::from_secs(1500)), "{left:?}");
+    ensure!(reason.contains("clock differs from the only node that answers"), "{reason}");
+    cluster.finish().await
+}
+
 /// Less than `clock_offset_max`, but the clocks of two such leaders are further apart than that.
 const OFF: i64 = 400;
 const KEYS: usize = 12;
@@ -81,7 +112,7 @@ const ROUNDS: usize = 40;
 #[tokio::test(flavor = "multi_thread")]
 async fn an_effect_has_a_higher_version_than_its_cause_whichever_clocks_their_leaders_have() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let mut cluster = Cluster::of_three().await?;
+    let mut cluster = Cluster::start(Settings::default().expect("the only node that answers")).await?;
     for (node, milliseconds) in [(1, OFF), (3, -OFF)] {
         cluster.node_mut(node).stop().await?;
         cluster.node_mut(node).preload(Some(clock::library(Wrong::By(milliseconds), folder.path())?));

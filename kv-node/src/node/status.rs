@@ -84,7 +84,7 @@ pub fn replica_statuses(shared: &Arc<NodeShared>, sizes: bool) -> Vec<ReplicaSta
 /// For the clock check.
 #[must_use]
 pub fn peer_clock(peer: &PeerState) -> PeerClock {
-    let is_current = peer.last_heard.is_some_and(|heard| heard < CLOCK_AGE_MAX);
+    let is_current = peer.is_clock_compared && peer.last_heard.is_some_and(|heard| heard < CLOCK_AGE_MAX);
     PeerClock { offset_ms: peer.clock_offset_ms, is_current }
 }
 

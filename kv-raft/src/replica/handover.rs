@@ -55,6 +55,9 @@ impl Replica {
         if transport.has_room(transport.node()) && !transport.has_room(node) {
             return Err(MembershipError::Refused(format!("the disk of node {node} is nearly full")));
         }
+        if transport.is_clock_off(node) {
+            return Err(MembershipError::Refused(format!("the clock of node {node} is far off")));
+        }
         tracing::info!(shard = %self.shard, %to, "handing leadership over");
         failpoint!("membership.transfer_leader");
         let handed_over = timeout(self.handover_within(), self.hand_over(to, node));
@@ -104,8 +107,8 @@ impl Replica {
         }
     }
 
-    /// The voter best placed to lead next: alive, with room on its disk, and furthest; None if there is none, or this
-    /// replica does not lead.
+    /// The voter best placed to lead next: alive, with room on its disk and a clock that is not off, and furthest; None if
+    /// there is none, or this replica does not lead.
     #[must_use]
     pub fn best_successor(&self) -> Option<ReplicaId> {
         let status = self.standing();
@@ -114,6 +117,7 @@ impl Replica {
             is_voter(follower.replica)
                 && follower.lag <= HANDOVER_LAG_MAX
                 && self.context.transport.has_room(follower.node)
+                && !self.context.transport.is_clock_off(follower.node)
         });
         fit.max_by_key(|follower| (follower.matched, std::cmp::Reverse(follower.replica))).map(|best| best.replica)
     }

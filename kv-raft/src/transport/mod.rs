@@ -256,6 +256,17 @@ impl Transport {
         !is_full && self.alive(node)
     }
 
+    /// Whether a node's clock is further off than that of any node that may lead, by what most living nodes say.
+    pub(crate) fn is_clock_off(&self, node: NodeId) -> bool {
+        self.inner.peers.is_clock_off(node, self.inner.clock.apart_max_ms(), self.inner.config.timing.silence())
+    }
+
+    /// Tells whenever this node's clock was compared with that of another process for the first time.
+    #[must_use]
+    pub fn watch_clocks(&self) -> watch::Receiver<()> {
+        self.inner.peers.watch_compared()
+    }
+
     pub(crate) fn set_snapshot_rate(&self, bytes_per_second: u64) {
         self.inner.snapshots.set_rate(bytes_per_second);
     }

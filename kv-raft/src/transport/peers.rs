@@ -29,6 +29,8 @@ pub struct PeerState {
     pub last_heard: Option<Duration>,
     /// By how much its wall clock is ahead of ours, in milliseconds, give or take a round trip.
     pub clock_offset_ms: i64,
+    /// Whether that was measured with the process that is the node now.
+    pub is_clock_compared: bool,
     /// There and back, without what passes: it falls at once and rises slowly. None if it was not measured.
     pub round_trip: Option<Duration>,
     /// Its process start; 0 if it never said.
@@ -41,6 +43,9 @@ pub(super) struct PeerCell {
     /// Milliseconds since `origin`, plus one; 0 is never.
     heard: AtomicU64,
     offset_ms: AtomicI64,
+    is_compared: AtomicBool,
+    /// Told when the clock of a process was compared for the first time.
+    compared: watch::Sender<()>,
     /// Microseconds; 0 if it was not measured.
     round_trip: AtomicU64,
     /// The process that is the node; changed under the lock of its streams.
@@ -116,6 +121,7 @@ impl PeerCell {
             *streams = 0;
             // Until this process says what its build knows.
             self.set_known_level(0);
+            self.is_compared.store(false, Ordering::Release);
         }
         *streams += 1;
         drop(streams);
@@ -135,6 +141,9 @@ impl PeerCell {
         let least = signed(peer_wall_ms.into()) - signed(own_wall_ms.into());
         let most = least.saturating_add(signed(round_trip.as_millis()));
         self.offset_ms.store(self.offset_ms.load(Ordering::Relaxed).clamp(least, most), Ordering::Relaxed);
+        if !self.is_compared.swap(true, Ordering::AcqRel) {
+            self.compared.send_replace(());
+        }
     }
 
     pub(super) fn measured_round_trip(&self, round_trip: Duration) {
@@ -172,6 +181,7 @@ pub(super) struct Peers {
     origin: Instant,
     cells: RwLock<HashMap<NodeId, Arc<PeerCell>>>,
     alive: watch::Sender<Alive>,
+    compared: watch::Sender<()>,
     /// The longest round trip to a living node, in microseconds.
     farthest: AtomicU64,
 }
@@ -179,7 +189,8 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn new() -> Self {
         let (origin, cells) = (Instant::now(), RwLock::default());
-        Self { origin, cells, alive: watch::Sender::default(), farthest: AtomicU64::new(0) }
+        let (alive, compared) = Default::default();
+        Self { origin, cells, alive, compared, farthest: AtomicU64::new(0) }
     }
 
     /// The clock by which round trips are measured, in microseconds; never 0.
@@ -200,6 +211,8 @@ impl Peers {
             origin: self.origin,
             heard: AtomicU64::new(0),
             offset_ms: AtomicI64::new(0),
+            is_compared: AtomicBool::new(false),
+            compared: self.compared.clone(),
             round_trip: AtomicU64::new(0),
             incarnation: AtomicU64::new(0),
             streams: Mutex::new(0),
@@ -243,6 +256,8 @@ impl Peers {
                 node: *node,
                 connected: cell.connected.load(Ordering::Relaxed),
                 last_heard: cell.last_heard(),
+                // Read before the offset, which is written before it.
+                is_clock_compared: cell.is_compared.load(Ordering::Acquire),
                 clock_offset_ms: cell.offset_ms.load(Ordering::Relaxed),
                 round_trip: cell.round_trip(),
                 incarnation: cell.incarnation.load(Ordering::Relaxed),
@@ -270,6 +285,19 @@ impl Peers {
 
     pub(super) fn watch(&self) -> watch::Receiver<Alive> {
         self.alive.subscribe()
+    }
+
+    pub(super) fn watch_compared(&self) -> watch::Receiver<()> {
+        self.compared.subscribe()
+    }
+
+    /// Whether a node's clock is further from ours than `apart_ms`, while those of most living nodes are not.
+    pub(super) fn is_clock_off(&self, node: NodeId, apart_ms: u64, silence: Duration) -> bool {
+        let mut others = self.states();
+        others.retain(|state| state.is_clock_compared && state.last_heard.is_some_and(|heard| heard <= silence));
+        let (far, near): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|state| state.clock_offset_ms.unsigned_abs() > apart_ms);
+        near.len() >= far.len() && far.iter().any(|state| state.node == node)
     }
 }
 
@@ -314,6 +342,22 @@ mod tests {
         peers.forget(NodeId(2));
         peers.sweep(Duration::from_secs(60));
         assert!(watch.borrow().is_empty());
+    }
+
+    #[test]
+    fn a_clock_that_differs_from_ours_is_off_only_if_most_agree_with_ours() {
+        let is_first_off = |offsets: &[u64]| {
+            let peers = Peers::new();
+            for (node, offset) in (2..).zip(offsets) {
+                peers.cell(NodeId(node)).heard();
+                peers.cell(NodeId(node)).measured_offset(*offset, 0, Duration::ZERO);
+            }
+            peers.is_clock_off(NodeId(2), 1000, SILENCE)
+        };
+        assert!(is_first_off(&[5000, 10]) && is_first_off(&[5000, 5000, 10, 10]));
+        assert!(!is_first_off(&[10, 5000]) && !is_first_off(&[1000, 10]));
+        assert!(!is_first_off(&[5000]), "either may be right");
+        assert!(!is_first_off(&[5000, 5000]) && !is_first_off(&[5000, 5000, 5000, 10]), "ours is off");
     }
 
     #[test]
