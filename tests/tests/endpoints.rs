@@ -71,23 +71,27 @@ async fn metrics_time_every_stage_of_a_request() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
     let client = cluster.client().await?;
-    for n in 0..KEYS {
-        client.put(format!("key{n}"), "value").await?;
-        client.get(format!("key{n}")).await?;
-    }
-    let scrapes = settled(&cluster).await?;
+    let scrapes = wait::until("each node to have led and followed", WITHIN, || async {
+        cluster.admin().await?.lead_as_placed().await?;
+        for n in 0..KEYS {
+            client.put(format!("key{n}"), "value").await?;
+            client.get(format!("key{n}")).await?;
+        }
+        let scrapes = settled(&cluster).await?;
+        for (scrape, stage) in scrapes.iter().flat_map(|scrape| STAGES.map(|stage| (scrape, stage))) {
+            let passed = scrape.value("kv_stage_seconds_count", &[("stage", stage)])?;
+            let took = scrape.value("kv_stage_seconds_sum", &[("stage", stage)])?;
+            ensure!(passed > 0.0 && took > 0.0, "{stage}: {passed} passages of {took} s");
+        }
+        Ok(scrapes)
+    })
+    .await?;
     for scrape in &scrapes {
         let foreign: Vec<&str> = scrape.families().filter(|name| !name.starts_with("kv_")).collect();
         ensure!(foreign.is_empty(), "families of another name: {foreign:?}");
         ensure!(scrape.kind("kv_stage_seconds") == Some("histogram"), "{:?}", scrape.kind("kv_stage_seconds"));
         let stages: BTreeSet<&str> = scrape.samples("kv_stage_seconds_count").map(|s| s.label("stage")).collect();
         ensure!(stages == BTreeSet::from(STAGES), "{stages:?}");
-        // Each node leads shards and follows others.
-        for stage in STAGES {
-            let passed = scrape.value("kv_stage_seconds_count", &[("stage", stage)])?;
-            let took = scrape.value("kv_stage_seconds_sum", &[("stage", stage)])?;
-            ensure!(passed > 0.0 && took > 0.0, "{stage}: {passed} passages of {took} s");
-        }
     }
     let served = |call: &str| -> Result<f64> {
         scrapes.iter().map(|scrape| scrape.value("kv_requests_served_total", &[("call", call)])).sum()
@@ -190,16 +194,26 @@ async fn a_node_takes_frames_that_hold_what_many_callers_write_and_all_that_is_o
     cluster.finish().await
 }
 
+/// What a probe says when it passes, which it does not during an election.
+async fn when_ready(node: &NodeProcess, path: &str) -> Result<String> {
+    wait::until(&format!("{path} to pass"), WITHIN, || async {
+        let (status, said) = http::get(&node.http_address(), path).await?;
+        ensure!(status == 200, "{status}: {said}");
+        Ok(said)
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ready_node_lists_its_checks_only_when_asked() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     for node in cluster.nodes() {
         let (status, said) = http::get(&node.http_address(), "/livez").await?;
         ensure!((status, said.as_str()) == (200, "ok\n"), "/livez: {status}: {said}");
-        let (status, said) = http::get(&node.http_address(), "/readyz").await?;
-        ensure!((status, said.as_str()) == (200, "ok\n"), "/readyz: {status}: {said}");
-        let (status, said) = http::get(&node.http_address(), "/readyz?verbose").await?;
-        ensure!(status == 200 && said.ends_with("ok\n"), "{status}: {said}");
+        let said = when_ready(node, "/readyz").await?;
+        ensure!(said == "ok\n", "/readyz: {said}");
+        let said = when_ready(node, "/readyz?verbose").await?;
+        ensure!(said.ends_with("ok\n"), "{said}");
         for check in ["node", "catalog", "disk", "clock", "replicas"] {
             ensure!(said.lines().any(|line| line == format!("[+] {check}")), "no check {check}: {said}");
         }
