@@ -285,9 +285,10 @@ impl Host {
 
     /// Tells a replica whether it may lead now.
     fn review(&self, refusals: &Refusals, replica: &Replica) {
-        let others = || replica.standing().voters.into_iter().map(|(_, node)| node).filter(|node| *node != self.node);
-        let is_alone = || others().next().is_none();
-        let has_heir = || others().any(|node| self.context.transport().has_room(node));
+        let voters = || replica.standing().voters.into_iter().map(|(_, node)| node);
+        // A replica that has just started may not tell of any voter yet.
+        let is_alone = || voters().eq([self.node]);
+        let has_heir = || voters().any(|node| node != self.node && self.context.transport().has_room(node));
         replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(is_alone, has_heir));
     }
 

@@ -42,8 +42,12 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
         cluster.node_mut(3).stop().await?;
         cluster.node_mut(3).preload(Some(clock::library(Wrong::By(milliseconds), folder.path())?));
         cluster.node_mut(3).start().await?;
-        let reason = node_3_may_lead(&cluster, false).await?;
-        ensure!(reason.contains("clock differs from 2 of 2 nodes"), "{reason}");
+        wait::until("node 3 to have heard both others", WITHIN, || async {
+            let reason = node_3_may_lead(&cluster, false).await?;
+            ensure!(reason.contains("clock differs from 2 of 2 nodes"), "{reason}");
+            Ok(())
+        })
+        .await?;
         let (_, checks) = http::get(&cluster.node(3).http_address(), "/readyz?verbose").await?;
         ensure!(checks.contains("clock"), "/readyz says nothing of it: {checks}");
         load.progress(100).await?;
@@ -54,7 +58,7 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
             wait::until("its leader to keep it from node 3", WITHIN, || async {
                 let request = TransferLeaderRequest { shard_id: shard, to_node_id: 3, epoch: 0 };
                 let refusal = admin.clone().service().transfer_leader(request).await.err().context("it took over")?;
-                ensure!(refusal.message().contains("the clock of node 3 is far off"), "{refusal}");
+                ensure!(refusal.message().contains("the clock of node 3 is far from the leader's"), "{refusal}");
                 Ok(())
             })
             .await?;

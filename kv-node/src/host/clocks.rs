@@ -53,7 +53,8 @@ pub fn judge(
         heard @ 2.. if far * 2 > heard => off(&format!("{far} of {heard} nodes")),
         2.. => Verdict::Trusted,
         _ if matches!(members, 1 | 2) => Verdict::Trusted,
-        0 => before,
+        0 if before == Verdict::Trusted => before,
+        0 => Verdict::Open,
         _ if far == 0 || before == Verdict::Trusted || alone_with_one >= PATIENCE => Verdict::Trusted,
         _ if alone_with_one >= QUIETLY => off("the only node that answers"),
         _ => before,
@@ -96,6 +97,8 @@ mod tests {
     fn a_clock_is_trusted_once_another_one_agrees() {
         assert_eq!(judged(Open, &[], 3, 0), Open);
         assert_eq!(judged(Open, &[], 0, 0), Open);
+        assert_eq!(judged(Off(String::new()), &[], 3, 0), Open);
+        assert_eq!(judged(Trusted, &[], 3, 0), Trusted);
         assert_eq!(judged(Open, &[10], 3, 0), Trusted);
     }
 

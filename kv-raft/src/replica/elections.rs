@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Replica;
@@ -22,6 +23,8 @@ const PATIENCE_TIMEOUTS: u32 = 5;
 /// What decides whether a replica stands for election, besides its sleep.
 pub(super) struct Candidacy {
     pub(super) may_lead: AtomicBool,
+    /// Held while elections are switched, so that the last word comes from the latest look at the reasons.
+    switching: Mutex<()>,
     /// When a leader was heard last, in milliseconds since the context began.
     heard: AtomicU64,
     /// Since when there is no leader, in milliseconds since the context began; 0 while it is.
@@ -34,13 +37,14 @@ impl Candidacy {
     /// Of a replica that may lead once it votes.
     pub(super) fn new(votes_from: Option<Instant>) -> Self {
         let (heard, leaderless) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { may_lead: AtomicBool::new(true), heard, leaderless, votes_from }
+        Self { may_lead: AtomicBool::new(true), switching: Mutex::default(), heard, leaderless, votes_from }
     }
 }
 
 impl Replica {
     /// Elections are on unless this replica may not lead, sleeps, or its process only just began.
     pub(super) fn set_elections(&self) {
+        let _alone = self.candidacy.switching.lock();
         self.raft.runtime_config().elect(self.leads_if_elected() && self.is_able_to_stand());
     }
 

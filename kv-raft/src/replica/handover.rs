@@ -56,7 +56,7 @@ impl Replica {
             return Err(MembershipError::Refused(format!("the disk of node {node} is nearly full")));
         }
         if transport.is_clock_off(node) {
-            return Err(MembershipError::Refused(format!("the clock of node {node} is far off")));
+            return Err(MembershipError::Refused(format!("the clock of node {node} is far from the leader's")));
         }
         tracing::info!(shard = %self.shard, %to, "handing leadership over");
         failpoint!("membership.transfer_leader");

@@ -256,7 +256,7 @@ impl Transport {
         !is_full && self.alive(node)
     }
 
-    /// Whether a node's clock is further off than that of any node that may lead, by what most living nodes say.
+    /// Whether a node's clock is further from ours than those of leaders may be, unless most living nodes say that ours is off.
     pub(crate) fn is_clock_off(&self, node: NodeId) -> bool {
         self.inner.peers.is_clock_off(node, self.inner.clock.apart_max_ms(), self.inner.config.timing.silence())
     }

@@ -291,13 +291,13 @@ impl Peers {
         self.compared.subscribe()
     }
 
-    /// Whether a node's clock is further from ours than `apart_ms`, while those of most living nodes are not.
+    /// Whether a node's clock is further from ours than `apart_ms`, unless those of most living nodes are.
     pub(super) fn is_clock_off(&self, node: NodeId, apart_ms: u64, silence: Duration) -> bool {
         let mut others = self.states();
         others.retain(|state| state.is_clock_compared && state.last_heard.is_some_and(|heard| heard <= silence));
         let (far, near): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|state| state.clock_offset_ms.unsigned_abs() > apart_ms);
-        near.len() >= far.len() && far.iter().any(|state| state.node == node)
+        near.len() + 1 >= far.len() && far.iter().any(|state| state.node == node)
     }
 }
 
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_differs_from_ours_is_off_only_if_most_agree_with_ours() {
+    fn a_clock_that_differs_from_ours_is_off_unless_most_differ_from_ours() {
         let is_first_off = |offsets: &[u64]| {
             let peers = Peers::new();
             for (node, offset) in (2..).zip(offsets) {
@@ -356,7 +356,7 @@ mod tests {
         };
         assert!(is_first_off(&[5000, 10]) && is_first_off(&[5000, 5000, 10, 10]));
         assert!(!is_first_off(&[10, 5000]) && !is_first_off(&[1000, 10]));
-        assert!(!is_first_off(&[5000]), "either may be right");
+        assert!(is_first_off(&[5000]), "either may be right, and ours has stamped so far");
         assert!(!is_first_off(&[5000, 5000]) && !is_first_off(&[5000, 5000, 5000, 10]), "ours is off");
     }
 
