@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
 /// The folders with code of ours.
-const CRATES: [&str; 20] = [
+const CRATES: [&str; 21] = [
     "kv-proto",
     "kv-proto/resp",
     "kv-net",
@@ -30,6 +30,7 @@ const CRATES: [&str; 20] = [
     "tests/bench",
     "tests/checkers",
     "tests/sim",
+    "tests/tier",
 ];
 
 /// Lines of code in one file, without comments, blank lines and tests: around 400. More is a second noun in the file.
