@@ -25,11 +25,11 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// One storm.
+    /// Runs one storm. It asserts the promised recovery times only with `TEST_TIER=long`.
     Storm {
-        /// Draws the schedule and the load.
-        #[arg(long, default_value_t = rand::random::<u32>().into())]
-        seed: u64,
+        /// The seed of the schedule and the load. The default is `TEST_SEED`, or a fresh seed if that is unset.
+        #[arg(long)]
+        seed: Option<u64>,
         /// How long.
         #[arg(long, default_value_t = 1.0)]
         minutes: f64,
@@ -58,9 +58,9 @@ enum Command {
         #[arg(long, default_value_t = 4)]
         nodes: usize,
     },
-    /// Writes docs/proof.md and the README's line from the runs in a folder.
+    /// Writes docs/proof.md and the README's summary from the results of the long tier.
     Report {
-        /// Files of runs, `*.jsonl`.
+        /// The directory with each part's `PART.json` and `PART.jsonl`: tests/proof.
         folder: PathBuf,
     },
 }
@@ -76,7 +76,7 @@ async fn main() -> Result<()> {
             let schedule = match schedule {
                 Some(file) => Schedule::parse(&fs::read_to_string(&file)?)
                     .with_context(|| format!("reading {}", file.display()))?,
-                None => Schedule::random(seed, nodes, length(minutes)?),
+                None => Schedule::random(seed.unwrap_or_else(kv_tier::seed), nodes, length(minutes)?),
             };
             weather(&schedule, crews, history.as_deref()).await
         }

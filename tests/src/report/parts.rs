@@ -1,90 +1,85 @@
-//! The parts of a campaign: of which commit and day each is, and how it ended.
+//! The parts of the long tier, and the last result of each as `scripts/proof` left it in `tests/proof`.
 //!
-//! Invariants: a part that began and did not end stands there as such.
+//! `PART.json` says how the part ended, and `PART.jsonl` holds its runs. Any other JSON file is an error, so that a renamed
+//! part cannot drop out of the page unnoticed.
 //!
-//! Not here: what the runs of a part reached (sums, goals).
+//! Not here: what the runs add up to (sums, goals).
 
-use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
-use serde_json::Value;
+use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
 
-/// One run of one part, as `scripts/proof` told it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+use super::sums::Run;
+
+/// All parts, in the order of the page.
+pub(super) const NAMES: [&str; 9] =
+    ["cluster", "storms", "disks", "simulation", "outside", "mutants-1", "mutants-2", "mutants-3", "fuzz"];
+
+/// How a part ended.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Outcome {
+    Passed,
+    Failed,
+    /// Nothing failed, but something could not run.
+    Incomplete,
+}
+
+/// The last result of one part.
+#[derive(Debug, Deserialize)]
 pub(super) struct Part {
-    name: String,
-    /// Of its runs.
-    kind: String,
-    /// What was asked for.
-    settings: String,
+    #[serde(rename = "part")]
+    pub(super) name: String,
     pub(super) commit: String,
     pub(super) date: String,
-    seconds: u64,
-    /// `passed`, `failed`; empty: it did not end.
-    ended: String,
+    pub(super) seconds: u64,
+    pub(super) result: Outcome,
+    pub(super) failed_steps: String,
+    pub(super) not_run: String,
+    pub(super) machine: String,
+    /// The features that the result covers and lacks, for a result that is much older than the product. Optional.
+    #[serde(default)]
+    pub(super) scope: String,
+    #[serde(skip)]
+    pub(super) runs: Vec<Run>,
 }
 
-impl Part {
-    fn parse(line: &str) -> Result<Self> {
-        let told: Value = serde_json::from_str(line).with_context(|| format!("a part that says {line}"))?;
-        let text = |name: &str| told.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-        Ok(Self {
-            name: text("part"),
-            kind: text("kind"),
-            settings: text("settings"),
-            commit: text("commit"),
-            date: text("date"),
-            seconds: told.get("seconds").and_then(Value::as_u64).unwrap_or_default(),
-            ended: text("ended"),
-        })
-    }
-
-    fn how(&self) -> &str {
-        match self.ended.as_str() {
-            "passed" => "passed",
-            "" => "**cut short**",
-            _ => "**failed**",
-        }
-    }
-}
-
-/// All `.part` files of the folder, a line a run, by day.
+/// Reads the parts that have a result, in the order of [`NAMES`].
 pub(super) fn read(folder: &Path) -> Result<Vec<Part>> {
-    let mut parts = Vec::new();
-    for file in fs::read_dir(folder)?.flatten().map(|entry| entry.path()) {
-        if file.extension().is_some_and(|kind| kind == "part") {
-            let text = fs::read_to_string(&file)?;
-            parts.extend(text.lines().map(Part::parse).collect::<Result<Vec<_>>>()?);
+    for entry in fs::read_dir(folder).with_context(|| format!("reading {}", folder.display()))? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|extension| extension == "json" || extension == "jsonl") {
+            let is_known = NAMES.iter().any(|name| file.file_stem().is_some_and(|stem| stem == *name));
+            ensure!(is_known, "{} belongs to none of the parts {}", file.display(), NAMES.join(", "));
+            ensure!(file.with_extension("json").is_file(), "{} has no result beside it", file.display());
         }
     }
-    parts.sort_by(|one, other| (&one.date, &one.name).cmp(&(&other.date, &other.name)));
+    let mut parts = Vec::new();
+    for name in NAMES {
+        let file = folder.join(format!("{name}.json"));
+        if file.is_file() {
+            let part = read_part(&file).with_context(|| format!("reading the part {name} in {}", folder.display()))?;
+            ensure!(part.name == name, "{} holds the result of the part {}", file.display(), part.name);
+            parts.push(part);
+        }
+    }
     Ok(parts)
 }
 
-/// The kinds of runs of which a part failed: no figure of theirs reaches a goal.
-pub(super) fn failed(parts: &[Part]) -> BTreeSet<&str> {
-    parts
-        .iter()
-        .filter(|part| !part.ended.is_empty() && part.ended != "passed")
-        .map(|part| part.kind.as_str())
-        .collect()
+fn read_part(file: &Path) -> Result<Part> {
+    let mut part: Part = serde_json::from_str(&fs::read_to_string(file)?)?;
+    let runs = file.with_extension("jsonl");
+    let runs = if runs.is_file() { fs::read_to_string(runs)? } else { String::new() };
+    for line in runs.lines().filter(|line| !line.trim().is_empty()) {
+        let run = Run::parse(line, &part.commit).with_context(|| format!("the run {line}"))?;
+        part.runs.push(run);
+    }
+    Ok(part)
 }
 
-/// A row a part; nothing if nobody told of any.
-pub(super) fn table(parts: &[Part]) -> String {
-    if parts.is_empty() {
-        return String::new();
-    }
-    let mut table = "\n## Parts\n\nEach may have run by itself, of another commit and on another day.\n\n\
-                     | part | asked for | commit | day | took | ended |\n|---|---|---|---|---|---|\n"
-        .to_owned();
-    for part in parts {
-        let (minutes, how) = (part.seconds as f64 / 60.0, part.how());
-        let Part { name, settings, commit, date, .. } = part;
-        let _ = writeln!(table, "| {name} | {settings} | {commit} | {date} | {minutes:.1} min | {how} |");
-    }
-    table
+/// Those of `names` that have no result.
+pub(super) fn never_run<'n>(parts: &[Part], names: &[&'n str]) -> Vec<&'n str> {
+    names.iter().copied().filter(|name| parts.iter().all(|part| part.name != *name)).collect()
 }
