@@ -15,6 +15,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::raw::{self, header};
 use kv_tests::settings::Settings;
 use kv_tests::{http, runs, wait};
+use kv_tier::{HANG_TIMEOUT, limit};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -33,6 +34,7 @@ fn put(key: String, value: Bytes) -> PutRequest {
     PutRequest { header: header(), key: key.into(), value, ..Default::default() }
 }
 
+#[ignore = "long tier: opens two thousand connections"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_clients_that_vanish_or_stay_silent_leave_memory_bounded() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
@@ -62,7 +64,7 @@ async fn a_thousand_clients_that_vanish_or_stay_silent_leave_memory_bounded() ->
     ensure!(grown < GROWTH_MAX, "{grown} bytes more");
 
     drop(silent);
-    wait::until("a new client to be served", Duration::from_secs(30), || async {
+    wait::until("a new client to be served", limit(Duration::from_secs(30)), || async {
         let mut kv = raw::kv(&address).await?;
         kv.put(put("after".to_owned(), Bytes::from_static(b"value"))).await?;
         Ok(())
@@ -112,6 +114,7 @@ const UNREAD: usize = 200;
 /// A node that needs their room drops unread answers within a minute.
 const DROPPED_WITHIN: Duration = Duration::from_secs(75);
 
+#[ignore = "long tier: waits up to a minute for the node to drop unread answers"]
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped() -> Result<()> {
     let cluster =
@@ -159,7 +162,7 @@ async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped
         Ok(())
     })
     .await?;
-    wait::until("their memory to be given back", Duration::from_secs(30), || async {
+    wait::until("their memory to be given back", limit(Duration::from_secs(30)), || async {
         let held = cluster.node(1).resident_bytes()?.saturating_sub(before);
         ensure!(held < grown / 2, "{held} of {grown} bytes are still held");
         Ok(())
@@ -170,6 +173,8 @@ async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped
 
 /// More than the node takes by itself, and than any pool of good clients would open.
 const SILENT: usize = 10_000;
+/// The longest that a well-behaved client may wait for a write beside the crowd.
+const SERVED_WITHIN: Duration = Duration::from_secs(1);
 /// As large as the generated client sends it; eight times what a node takes.
 const HUGE_BYTES: usize = (64 << 20) - 1024;
 /// Who sends huge messages, one after the other.
@@ -199,6 +204,7 @@ async fn shout(address: String) -> Result<()> {
     Ok(())
 }
 
+#[ignore = "long tier: opens ten thousand connections and sends more than a gigabyte"]
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting() -> Result<()> {
     // A node keeps some of its files for itself.
@@ -243,9 +249,9 @@ async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting()
     }
     let grown = most.saturating_sub(before);
     println!("{served} writes beside {SILENT} silent connections, slowest {slowest:?}, {} MiB more", grown >> 20);
-    // Each write was answered within its timeout. How soon is judged by the report of `scripts/proof`.
     let (slowest_ms, grown_mebibytes) = (slowest.as_millis() as u64, grown >> 20);
     runs::record("overload", json!({"silent": SILENT, "slowest_ms": slowest_ms, "grown_mebibytes": grown_mebibytes}))?;
+    ensure!(slowest <= limit(SERVED_WITHIN), "a well-behaved client waited {slowest:?}");
     ensure!(grown < CROWD_GROWTH_MAX, "{grown} bytes more");
     drop(silent);
     cluster.finish().await
@@ -263,7 +269,7 @@ async fn ports_that_somebody_only_looks_at_go_on() -> Result<()> {
             stream.shutdown().await?;
             // It may be cut off as well.
             let mut answer = Vec::new();
-            let _ = tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut answer)).await?;
+            let _ = tokio::time::timeout(HANG_TIMEOUT, stream.read_to_end(&mut answer)).await?;
         }
     }
     ensure!(http::get(&node.http_address(), "/livez").await?.0 == 200);

@@ -1,16 +1,20 @@
 //! Keys that expire are gone for every reader at their time, whoever leads then, and are removed soon after.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, Consistency, TimeToLive};
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tests::cluster::Cluster;
 use kv_tests::recorder::Recorder;
+use kv_tests::settings::Settings;
 use kv_tests::{replicas, wait};
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 
-const WITHIN: Duration = Duration::from_secs(30);
+/// From the last write until keys with a TTL of [`BRIEF`] are removed, in the long tier.
+const REMOVED_WITHIN: Duration = Duration::from_secs(30);
 const BRIEF: Duration = Duration::from_secs(2);
 
 /// Whether a key is there, as each kind of request sees it.
@@ -22,22 +26,38 @@ async fn seen(client: &Client, key: &str) -> Result<[bool; 4]> {
     Ok([!scanned.is_empty(), batch.iter().any(Option::is_some), got, expected.applied()])
 }
 
+/// Writes the keys `kept` and `changed` with a short TTL, then removes the TTL of the first and extends that of the second.
+/// Returns the TTL that they were written with: in the gate it is doubled if the machine was too slow for it.
+async fn write_and_prolong(client: &Client) -> Result<Duration> {
+    let mut ttl = BRIEF;
+    loop {
+        let began = Instant::now();
+        for key in ["kept", "changed"] {
+            client.put(key, "v").ttl(ttl).await?;
+        }
+        if client.persist("kept").await? && client.expire("changed", Duration::from_secs(3600)).await? {
+            return Ok(ttl);
+        }
+        let elapsed = began.elapsed();
+        ensure!(!kv_tier::is_long() && elapsed >= ttl, "a key with a TTL of {ttl:?} is gone after {elapsed:?}");
+        ttl *= 2;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("hour", "v").ttl(Duration::from_secs(3600)).await?;
-    for key in ["brief", "kept", "changed"] {
-        client.put(key, "v").ttl(BRIEF).await?;
-    }
+    client.put("brief", "v").ttl(BRIEF).await?;
+    let longest_ttl = write_and_prolong(&client).await?;
     client.put("forever", "v").await?;
-    ensure!(client.persist("kept").await? && !client.persist("nowhere").await?);
-    ensure!(client.expire("forever", BRIEF).await? && client.expire("changed", Duration::from_secs(3600)).await?);
+    ensure!(client.expire("forever", BRIEF).await? && !client.persist("nowhere").await?);
     ensure!(client.ttl("kept").await? == Some(TimeToLive::Forever) && client.ttl("nowhere").await?.is_none());
     let left = client.ttl("hour").await?;
     ensure!(matches!(left, Some(TimeToLive::Left(left)) if left > Duration::from_secs(3500)), "{left:?}");
 
-    tokio::time::sleep(BRIEF).await;
+    tokio::time::sleep(longest_ttl).await;
     for key in ["brief", "forever"] {
         let seen = seen(&client, key).await?;
         ensure!(seen == [false; 4], "{key} is there for a scan, a batch, a get, a condition: {seen:?}");
@@ -52,8 +72,11 @@ async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> 
     let shards = admin.shards("default").await?;
     for shard in shards.iter().filter_map(|listing| listing.shard.as_ref()) {
         let leader = admin.leader(shard.shard_id).await?;
-        let request = TransferLeaderRequest { shard_id: shard.shard_id, to_node_id: leader % 3 + 1, epoch: 0 };
-        admin.service().transfer_leader(request).await?;
+        wait::until("the leader transfer", HANG_TIMEOUT, || async {
+            let request = TransferLeaderRequest { shard_id: shard.shard_id, to_node_id: leader % 3 + 1, epoch: 0 };
+            Ok(admin.clone().service().transfer_leader(request).await?)
+        })
+        .await?;
     }
     ensure!(client.get("brief").await?.is_none() && client.get("forever").await?.is_none());
     cluster.kill_all().await?;
@@ -77,8 +100,9 @@ async fn a_node_that_is_alone_shows_no_key_that_has_expired_either() -> Result<(
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
     cluster.node_mut(1).kill().await?;
     cluster.node_mut(2).kill().await?;
-    ensure!(written.elapsed() < BRIEF * 3, "the log may have come to its end");
-    tokio::time::sleep(BRIEF * 3).await;
+    // If the log has passed the key's expiry, the checks below still hold but do not test the node's own clock.
+    ensure!(!kv_tier::is_long() || written.elapsed() < BRIEF * 3, "the log may have passed the key's expiry");
+    tokio::time::sleep((BRIEF * 3).saturating_sub(written.elapsed())).await;
     let stale = Consistency::Stale { max: Duration::ZERO };
     ensure!(client.get("kept").consistency(stale).await?.is_some());
     ensure!(client.get("brief").consistency(stale).await?.is_none());
@@ -90,28 +114,59 @@ async fn a_node_that_is_alone_shows_no_key_that_has_expired_either() -> Result<(
     cluster.finish().await
 }
 
+/// Counts the keys in a node's flushed tables that contain each of `parts`, whether they have expired or not.
+fn stored_keys(data_dir: &Path, parts: [&str; 2]) -> Result<[u64; 2]> {
+    let options = rocksdb::Options::default();
+    let database = rocksdb::DB::open_cf_for_read_only(&options, data_dir.join("data"), ["latest"], false)?;
+    let latest = database.cf_handle("latest").context("there is no table of values")?;
+    let mut counts = [0; 2];
+    for row in database.iterator_cf(latest, rocksdb::IteratorMode::Start) {
+        let (key, _) = row?;
+        let key = String::from_utf8_lossy(&key);
+        for (count, part) in counts.iter_mut().zip(parts) {
+            *count += u64::from(key.contains(part));
+        }
+    }
+    Ok(counts)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn many_keys_that_expire_together_are_removed_on_all_replicas() -> Result<()> {
-    const KEYS: u64 = 5_000;
-    /// What one command removes. Nobody counts the one during which its leader is replaced.
+    /// The keys that one command removes. The metric misses a command during which the leader is replaced.
     const AT_ONCE: u64 = 512;
-    let cluster = Cluster::of_three().await?;
+    /// Enough permanent keys for every shard to hold one.
+    const MARKERS: u64 = 32;
+    let keys: u64 = choose(2_000, 5_000);
+    let writes_at_once: u64 = choose(100, 500);
+    let cluster = Cluster::start(Settings::default().line("flush_interval = \"500ms\"")).await?;
     let elections = cluster.counted("kv_elections_won_total").await?;
     let client = cluster.client().await?;
     let put = |number: u64| {
         let client = client.clone();
         async move { client.put(format!("brief-{number}"), "v").ttl(BRIEF).await }
     };
-    for first in (0..KEYS).step_by(500) {
-        futures::future::try_join_all((first..first + 500).map(put)).await?;
+    for first in (0..keys).step_by(usize::try_from(writes_at_once)?) {
+        futures::future::try_join_all((first..first + writes_at_once).map(put)).await?;
     }
-    wait::until("all of them to be removed", WITHIN, || async {
+    // Tables that hold all markers have also received all the earlier writes.
+    for number in 0..MARKERS {
+        client.put(format!("marker-{number}"), "v").await?;
+    }
+    wait::until("all of them to be removed", limit(REMOVED_WITHIN), || async {
         let removed = cluster.counted("kv_keys_expired_total").await?;
         let replaced = cluster.counted("kv_elections_won_total").await? - elections;
         ensure!(
-            removed > 0 && removed + replaced * AT_ONCE >= KEYS,
+            removed > 0 && removed + replaced * AT_ONCE >= keys,
             "{removed} are, and {replaced} leaders were replaced"
         );
+        // A node flushes only if its log has grown since the last flush.
+        client.put("flush", "v").await?;
+        for node in cluster.nodes() {
+            let [expired, markers] = stored_keys(&node.data_dir(), ["brief-", "marker-"])?;
+            let number = node.number();
+            ensure!(markers == MARKERS, "node {number} stores {markers} of {MARKERS} markers");
+            ensure!(expired == 0, "node {number} still stores {expired} expired keys");
+        }
         Ok(())
     })
     .await?;
