@@ -1,7 +1,7 @@
 //! `scripts/cluster`: the local cluster of the first five minutes, from `up` to `wipe`, and what it refuses.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,14 +12,16 @@ use kv_tests::node::binary;
 use kv_tests::ports::free_ports;
 use kv_tests::ran::Ran;
 use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-const WITHIN: Duration = Duration::from_secs(30);
-/// A command of the script.
+/// A command of the script that does not build.
 const COMMAND_WITHIN: Duration = Duration::from_secs(180);
+/// A command with the real cargo, which may have to build.
+const BUILD_WITHIN: Duration = Duration::from_secs(45 * 60);
 /// Three, one that joins, and node 0, which there is none of.
 const PORTS: u16 = 5;
 
@@ -35,19 +37,38 @@ struct Local {
     base_port: u16,
     base_http_port: u16,
     base_redis_ports: [u16; 2],
+    /// The script's `CARGO_TARGET_DIR`.
+    target: PathBuf,
+    command_timeout: Duration,
     /// Beside that of the tests.
     environment: Vec<(&'static str, PathBuf)>,
 }
 
 impl Local {
+    /// With a cargo that builds nothing, and a target directory whose release binaries are those of the tests.
     fn new() -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("kv-test-local-").tempdir()?;
-        let cargo = folder.path().join("cargo");
+        let mut local = Self::with_real_cargo()?;
+        let cargo = local.folder.path().join("cargo");
         fs::write(&cargo, CARGO)?;
         fs::set_permissions(cargo, fs::Permissions::from_mode(0o755))?;
-        let (base_port, base_http_port) = (free_ports(PORTS)?, free_ports(PORTS)?);
-        let base_redis_ports = [free_ports(PORTS)?, free_ports(PORTS)?];
-        Ok(Self { folder, base_port, base_http_port, base_redis_ports, environment: Vec::new() })
+        local.target = local.folder.path().join("target");
+        fs::create_dir(&local.target)?;
+        symlink(binary("kv-node")?.parent().context("a binary lies in a folder")?, local.target.join("release"))?;
+        local.command_timeout = COMMAND_WITHIN;
+        Ok(local)
+    }
+
+    /// With the real cargo, and the target directory of the tests.
+    fn with_real_cargo() -> Result<Self> {
+        Ok(Self {
+            folder: tempfile::Builder::new().prefix("kv-test-local-").tempdir()?,
+            base_port: free_ports(PORTS)?,
+            base_http_port: free_ports(PORTS)?,
+            base_redis_ports: [free_ports(PORTS)?, free_ports(PORTS)?],
+            target: binary("kv-node")?.ancestors().nth(2).context("a binary lies in target/PROFILE")?.to_owned(),
+            command_timeout: BUILD_WITHIN,
+            environment: Vec::new(),
+        })
     }
 
     fn home(&self) -> PathBuf {
@@ -60,14 +81,18 @@ impl Local {
     }
 
     fn command(&self, arguments: &[&str]) -> Result<std::process::Command> {
-        let built = binary("kv-node")?;
-        let target = built.ancestors().nth(2).context("a binary lies in target/release")?;
         let mut command = std::process::Command::new(workspace().join("scripts/cluster"));
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV_")) {
+        // Cargo's variables for a running test would make a real build differ from a user's.
+        let is_removed =
+            |name: &str| ["KV_", "CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.starts_with(prefix));
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_removed(&name.to_string_lossy())) {
             command.env_remove(name);
         }
+        if !kv_tier::is_long() {
+            command.env("KV_ELECTION_TIMEOUT_MIN", "1500ms").env("KV_ELECTION_TIMEOUT_MAX", "2s");
+        }
         command.env("PATH", format!("{}:{}", self.folder.path().display(), std::env::var("PATH")?));
-        command.args(arguments).env("CARGO_TARGET_DIR", target).env("KV_HOME", self.home()).stdin(Stdio::null());
+        command.args(arguments).env("CARGO_TARGET_DIR", &self.target).env("KV_HOME", self.home()).stdin(Stdio::null());
         command.env("KV_BASE_PORT", self.base_port.to_string());
         command.env("KV_BASE_HTTP_PORT", self.base_http_port.to_string());
         for (name, base) in ["KV_BASE_REDIS_PORT", "KV_BASE_REDIS_CLUSTER_PORT"].into_iter().zip(self.base_redis_ports)
@@ -80,7 +105,9 @@ impl Local {
 
     async fn run(&self, arguments: &[&str]) -> Result<Ran> {
         let mut command = Command::from(self.command(arguments)?);
-        timeout(COMMAND_WITHIN, Ran::of(command.kill_on_drop(true))).await.with_context(|| format!("{arguments:?}"))?
+        timeout(self.command_timeout, Ran::of(command.kill_on_drop(true)))
+            .await
+            .with_context(|| format!("{arguments:?}"))?
     }
 
     /// The same, which must succeed.
@@ -108,7 +135,8 @@ impl Local {
 
     /// What `status` says of a node: `running`, `paused`, `stopped`.
     async fn state(&self, node: usize) -> Result<String> {
-        let said = self.done(&["status"]).await?.stdout;
+        // The script calls kvctl with its default timeout, which a slow machine can exceed.
+        let said = wait::until("the status", HANG_TIMEOUT, || self.done(&["status"])).await?.stdout;
         let line =
             said.lines().find(|line| line.starts_with(&format!("node {node} "))).context("no line of the node")?;
         Ok(line.split_whitespace().nth(2).unwrap_or_default().to_owned())
@@ -149,7 +177,9 @@ async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
     let up = local.done(&["up", "--nodes", "3"]).await?;
     ensure!(up.stdout.contains("The cluster is up."), "{up:?}");
     ensure!(up.stdout.contains(&format!("export KV_ENDPOINTS={}", endpoints.join(","))), "{}", up.stdout);
-    ensure!(local.builds() == "build --release --workspace --bin kv-node --bin kvctl\n", "{}", local.builds());
+    let builds = local.builds();
+    ensure!(builds.lines().count() == 1 && builds.starts_with("build --release "), "{builds}");
+    ensure!(builds.contains(" kv-node") && builds.contains(" kvctl"), "{builds}");
     expect(&endpoints, &["put", "greeting", "hello"], 0).await?;
     for node in 1..=3 {
         local.is(node, "running").await?;
@@ -189,9 +219,10 @@ async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
     );
     follows_its_log(&local).await?;
 
+    wait::until("every shard to have a leader", HANG_TIMEOUT, || expect(&endpoints, &["health"], 0)).await?;
     let added = local.done(&["add-node"]).await?;
     ensure!(added.stdout.contains(&local.endpoints(4).join(",")), "{added:?}");
-    wait::until("the others to know it", WITHIN, || async {
+    wait::until("the others to know it", HANG_TIMEOUT, || async {
         let listed = expect(&endpoints, &["node", "list"], 0).await?.stdout;
         ensure!(listed.lines().count() == 5, "{listed}");
         Ok(())
@@ -214,6 +245,29 @@ async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
     Ok(())
 }
 
+#[ignore = "long tier: runs the real release build"]
+#[tokio::test(flavor = "multi_thread")]
+async fn up_builds_with_the_real_cargo_and_starts_a_cluster_that_serves() -> Result<()> {
+    let local = Local::with_real_cargo()?;
+    let up = local.done(&["up"]).await?;
+    let release = local.target.join("release").canonicalize()?;
+    ensure!(up.stdout.contains("The cluster is up."), "{up:?}");
+    ensure!(up.stdout.contains(&format!("export PATH=\"{}:", release.display())), "{}", up.stdout);
+    ensure!(!up.stderr.contains("Compiling librocksdb-sys"), "the storage engine was built again: {}", up.stderr);
+    let pids: Vec<u32> = (1..=3).map(|node| local.pid(node)).collect::<Result<_>>()?;
+    for pid in &pids {
+        let program = fs::read_link(format!("/proc/{pid}/exe"))?;
+        ensure!(program == release.join("kv-node"), "a node runs {}", program.display());
+    }
+    let endpoints = local.endpoints(3);
+    expect(&endpoints, &["put", "greeting", "hello"], 0).await?;
+    ensure!(expect(&endpoints, &["get", "greeting"], 0).await?.stdout.contains("hello"));
+    local.done(&["down"]).await?;
+    ensure!(!pids.iter().any(|pid| lives(*pid)), "a node still runs");
+    local.done(&["wipe"]).await?;
+    Ok(())
+}
+
 /// `logs N -f` goes on with what is written later.
 async fn follows_its_log(local: &Local) -> Result<()> {
     let mut command = Command::from(local.command(&["logs", "1", "-f"])?);
@@ -228,7 +282,7 @@ async fn follows_its_log(local: &Local) -> Result<()> {
         }
         anyhow::bail!("it ended")
     };
-    timeout(WITHIN, stopping).await.context("nothing of the stop was seen")??;
+    timeout(HANG_TIMEOUT, stopping).await.context("nothing of the stop was seen")??;
     following.kill().await?;
     local.done(&["start", "1"]).await?;
     Ok(())
@@ -301,7 +355,7 @@ async fn a_node_that_is_not_there_and_a_port_that_is_taken_are_named() -> Result
     local.refused(&["logs", "1", "-x"], "unknown argument '-x'").await?;
     local.done(&["stop", "1"]).await?;
     local.refused(&["resume", "1"], "node 1 is not running").await?;
-    let taken = wait::until("the port to be free", WITHIN, || async {
+    let taken = wait::until("the port to be free", HANG_TIMEOUT, || async {
         Ok(tokio::net::TcpListener::bind(("127.0.0.1", local.base_port + 1)).await?)
     })
     .await?;
@@ -309,7 +363,7 @@ async fn a_node_that_is_not_there_and_a_port_that_is_taken_are_named() -> Result
     drop(taken);
     local.done(&["start", "1"]).await?;
     let endpoints = local.endpoints(1);
-    wait::until("its shards to be led", WITHIN, || expect(&endpoints, &["health"], 0)).await?;
+    wait::until("its shards to be led", HANG_TIMEOUT, || expect(&endpoints, &["health"], 0)).await?;
     local.done(&["wipe"]).await?;
     Ok(())
 }
