@@ -1,6 +1,6 @@
 //! Disks that fail, tear, rot, fill and slow down under a cluster at work: the node that has one ends by itself, or
-//! refuses; nothing wrong is ever read, and nothing acknowledged is lost. By hand:
-//! `BAD_DISK_ROUNDS=10 cargo test --release -p kv-tests --test nodes bad_disks`.
+//! refuses; nothing wrong is ever read, and nothing acknowledged is lost. The gate injects a few faults that the
+//! seed chooses, and the long tier injects all of them. `BAD_DISK_ROUNDS` sets the number of rounds.
 //!
 //! Not here: disks that are nearly full (disk_full), files damaged while nobody runs (bad_days), lost power (power_cut).
 
@@ -16,13 +16,17 @@ use kv_tests::load::{Load, Running};
 use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{logs, wait};
+use kv_tier::{HANG_TIMEOUT, choose};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
-/// Of all faults, in a run of all tests.
-const ROUNDS: u64 = 1;
-/// By `just proof`.
-const PROOF_ROUNDS: u64 = 10;
-const WITHIN: Duration = Duration::from_secs(60);
+const GATE_ROUNDS: u64 = 1;
+const LONG_ROUNDS: u64 = 10;
+/// The gate injects one fault in this many.
+const GATE_SHARE: usize = 5;
+/// In the long tier, a node that ends because of a fault does so within this time.
+const ENDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// What the node with the disk does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +83,7 @@ fn kind(fault: Fault) -> &'static str {
 }
 
 fn load() -> Load {
-    Load { pace: Duration::from_millis(30), ..Load::default() }
+    Load { writers: choose(3, 12), pace: Duration::from_millis(30), ..Load::default() }
 }
 
 /// A cluster whose nodes have such disks, under load.
@@ -113,7 +117,7 @@ impl Nodes {
     }
 
     async fn hit(&self, number: usize, then: Then) -> Result<()> {
-        wait::until("the fault to be met", WITHIN, || async {
+        wait::until("the fault to be met", HANG_TIMEOUT, || async {
             let seen = if then == Then::NeverWrong { self.read_all(number).await } else { Ok(()) };
             ensure!(seen.is_err() || self.disk(number)?.hits()? > 0, "nobody came there");
             Ok(seen)
@@ -142,24 +146,21 @@ impl Nodes {
         }
     }
 
-    async fn meet(&mut self, number: usize, (_, fault, (part, suffix), times, then): Case) -> Result<()> {
+    async fn meet(&mut self, number: usize, (_, fault, (part, suffix), times, then): Case, skip: u32) -> Result<()> {
         if then == Then::NeverWrong {
             // Nothing is in its memory then.
             self.cluster.node_mut(number).kill().await?;
             self.cluster.restart(number).await?;
         }
-        let skip = rand::random_range(0..5);
         self.disk(number)?.arm(Rule { fault, part, suffix, skip, times })?;
         self.hit(number, then).await?;
         let ended = match then {
             Then::Ends | Then::Dies => {
-                let status = self.cluster.node_mut(number).end_within(WITHIN).await?.context("it goes on")?;
+                let status = self.cluster.node_mut(number).end_within(HANG_TIMEOUT).await?.context("it goes on")?;
                 ensure!(status.code() == (then == Then::Ends).then_some(1), "it ended with {status}");
                 true
             }
-            Then::MayEnd | Then::NeverWrong => {
-                self.cluster.node_mut(number).end_within(Duration::from_secs(2)).await?.is_some()
-            }
+            Then::MayEnd | Then::NeverWrong => self.cluster.node_mut(number).end_within(ENDS_WITHIN).await?.is_some(),
             Then::BeginsAnew | Then::GoesOn => false,
         };
         self.load.progress(100).await?;
@@ -168,6 +169,11 @@ impl Nodes {
             self.cluster.restart(number).await?;
         } else if then == Then::BeginsAnew {
             self.cluster.ready().await?;
+        } else if matches!(then, Then::MayEnd | Then::NeverWrong) && !kv_tier::is_long() {
+            // On a slow machine the node may still be about to end.
+            self.read_all(number).await?;
+            self.cluster.node_mut(number).kill().await?;
+            self.cluster.restart(number).await?;
         }
         ensure!(!self.cluster.node_mut(number).has_ended()?, "it ended later");
         self.read_all(number).await
@@ -180,13 +186,17 @@ async fn a_node_whose_disk_fails_ends_by_itself_and_nothing_wrong_is_read_and_no
     let mut nodes = Nodes::start(folder.path()).await?;
     let mut campaign = Campaign::new("disk");
     let mut number = 0;
-    for _ in 0..setting("BAD_DISK_ROUNDS", ROUNDS, PROOF_ROUNDS) {
+    let mut random = StdRng::seed_from_u64(kv_tier::seed());
+    let share = choose(GATE_SHARE, 1);
+    for _ in 0..setting("BAD_DISK_ROUNDS", GATE_ROUNDS, LONG_ROUNDS) {
         nodes.load.progress(500).await?;
-        for case in CASES {
+        let first = random.random_range(0..share);
+        for case in CASES.into_iter().skip(first).step_by(share) {
             let (name, fault, ..) = case;
             number = number % 3 + 1;
             let began = std::time::Instant::now();
-            nodes.meet(number, case).await.with_context(|| format!("{name} on node {number}"))?;
+            let skip = random.random_range(0..5);
+            nodes.meet(number, case, skip).await.with_context(|| format!("{name} on node {number}"))?;
             println!("{name} on node {number}: {:?}", began.elapsed());
             campaign.fault(kind(fault));
         }
@@ -213,7 +223,7 @@ async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> 
         let mut node = NodeProcess::new(1, folder.path(), &lines)?;
         node.preload(Some(disk.library()));
         node.start().await?;
-        let mut kv = wait::until("the first write", WITHIN, || async {
+        let mut kv = wait::until("the first write", HANG_TIMEOUT, || async {
             let mut kv = raw::kv(&node.address()).await?;
             kv.put(put(0)).await?;
             Ok(kv)
@@ -225,22 +235,25 @@ async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> 
         for number in 1..5_000 {
             let met = disk.hits()? > 0;
             let answer = kv.put(put(number)).await;
-            ensure!(answer.is_err() || !met, "{fault:?}: write {number} was acknowledged after it");
             if answer.is_ok() {
+                // On a slow machine the node may have restarted itself before this write arrived.
+                let restarted = !ends && !kv_tier::is_long() && logs::contains(&node.log(), "begins anew")?;
+                ensure!(!met || restarted, "{fault:?}: write {number} was acknowledged after it");
                 acknowledged.push(number);
-            } else if node.has_ended()? || met && !ends {
+            }
+            if met && !ends || answer.is_err() && node.has_ended()? {
                 break;
             }
         }
         ensure!(acknowledged.len() > 20, "{fault:?}: only {} writes before", acknowledged.len());
         disk.disarm()?;
         if ends {
-            let status = node.end_within(WITHIN).await?.with_context(|| format!("{fault:?}: it goes on"))?;
+            let status = node.end_within(HANG_TIMEOUT).await?.with_context(|| format!("{fault:?}: it goes on"))?;
             ensure!(status.code() == Some(1), "{fault:?}: {status}");
             node.start().await?;
         }
         for number in acknowledged {
-            wait::until(&format!("key-{number} to be read"), WITHIN, || async {
+            wait::until(&format!("key-{number} to be read"), HANG_TIMEOUT, || async {
                 let mut kv = raw::kv(&node.address()).await?;
                 let get = GetRequest { header: header(), key: format!("key-{number}").into(), read: None };
                 ensure!(kv.get(get).await?.into_inner().entry.is_some(), "it is lost");

@@ -22,6 +22,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::raw;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::choose;
 
 use self::table::{Provoked, chosen, table};
 
@@ -37,6 +38,8 @@ const VALUE_BYTES: usize = 1 << 10;
 const WRITES_AT_ONCE: usize = 8;
 /// Leadership may move on before another node has come back, and then the victim sends it nothing.
 const SEND_ROUNDS_MAX: usize = 6;
+/// The number of failpoints at which a test of the gate crashes a node.
+const GATE_CRASHES: usize = 2;
 
 fn value(i: u64) -> String {
     format!("{:>VALUE_BYTES$}", format!("value-{i}"))
@@ -61,7 +64,7 @@ impl Storm {
             .line("log_bytes_kept = \"16KiB\"")
             // Small segments of the log, so that they come and go.
             .line("log_cache = \"1MiB\"")
-            .line("check_interval = \"500ms\"")
+            .line(choose("check_interval = \"2s\"", "check_interval = \"500ms\""))
             // A check that takes longer than that is overtaken by the next.
             .line("check_bytes_per_second = 0")
             .expect_crashes();
@@ -270,7 +273,8 @@ impl Storm {
         victim.set_failpoints(Some(format!("{name}=panic")));
         victim.start_to_crash()?;
         let mut ended = None;
-        for round in 0..12 {
+        // The rounds of the gate add up to the hang timeout.
+        for round in 0..choose(48, 12) {
             // A log that goes on is purged, and who finds it purged takes a snapshot and truncates nothing.
             if provoked != Provoked::Truncate {
                 self.write(10).await?;
@@ -325,13 +329,12 @@ impl Storm {
     async fn end(self, mut campaign: Campaign) -> Result<()> {
         self.well().await?;
         self.verify(0).await?;
-        campaign.found_again(self.acknowledged);
+        campaign.read_back(self.acknowledged, self.acknowledged);
         campaign.finish()?;
         self.cluster.finish().await
     }
 }
 
-#[ignore = "needs kv-node-failpoints: scripts/test failpoints"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_at_any_place_loses_nothing_acknowledged() -> Result<()> {
     let mut storm = Storm::begin().await?;
@@ -345,7 +348,9 @@ async fn a_crash_at_any_place_loses_nothing_acknowledged() -> Result<()> {
         Provoked::Stop,
         Provoked::Truncate,
     ];
-    for (name, provoked) in chosen(&kinds)? {
+    // The other kinds take longer to provoke, or need steps that happen in time.
+    let kinds = choose(&[Provoked::Start, Provoked::Lead][..], &kinds[..]);
+    for (name, provoked) in chosen(kinds, GATE_CRASHES)? {
         let began = Instant::now();
         let crashed = storm.crash(&name, provoked).await.with_context(|| format!("at {name}"))?;
         println!("{name}: {} in {:?}", if crashed { "crashed" } else { "not reached" }, began.elapsed());
@@ -362,7 +367,7 @@ fn slow_everywhere() -> Result<String> {
     Ok(slow.join(";"))
 }
 
-#[ignore = "needs kv-node-failpoints: scripts/test failpoints"]
+#[ignore = "long tier: waits at every failpoint"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()> {
     let (mut storm, mut seen) = (Storm::begin().await?, BTreeSet::new());
@@ -409,7 +414,7 @@ async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()
 }
 
 /// Where a disk or a connection may say no: the node ends or tries again, and nothing acknowledged is lost.
-#[ignore = "needs kv-node-failpoints: scripts/test failpoints"]
+#[ignore = "long tier: restarts a node from a snapshot for each of seven errors"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node() -> Result<()> {
     let (mut storm, mut campaign) = (Storm::begin().await?, Campaign::new("failpoints"));
@@ -452,24 +457,24 @@ async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node()
 }
 
 /// A node that begins a cluster, or joins one, and crashes on the way, is what it was meant to be after the next start.
-#[ignore = "needs kv-node-failpoints: scripts/test failpoints"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_while_a_cluster_begins_is_made_good_by_the_next_start() -> Result<()> {
     let (mut campaign, mut missed) = (Campaign::new("failpoints"), Vec::new());
-    for (name, provoked) in chosen(&[Provoked::Bootstrap, Provoked::Join])? {
+    for (name, provoked) in chosen(&[Provoked::Bootstrap, Provoked::Join], GATE_CRASHES)? {
         let settings = Settings::default().nodes(1).shards(1).expect("failpoint").expect("panic").expect("backtrace");
         let number = if provoked == Provoked::Join { 2 } else { 1 };
         let crashed = Cluster::start_with_failpoints(settings, number, &format!("{name}=panic")).await;
         let (cluster, crashed) = crashed.with_context(|| format!("at {name}"))?;
         let client = cluster.client().await?;
-        client.keyspace("default").put("a", "1").await?;
+        client.put("a", "1").await?;
+        ensure!(client.get("a").await?.is_some_and(|entry| entry.value == "1"), "{name}: the write is lost");
         println!("{name}: {}", if crashed { "crashed and began" } else { "not reached" });
         if crashed {
             campaign.fault(format!("crash {name}"))
         } else {
             missed.push(name)
         }
-        campaign.found_again(1);
+        campaign.read_back(1, 1);
         cluster.finish().await?;
     }
     campaign.finish()?;

@@ -1,5 +1,5 @@
 //! A first start that is killed leaves a folder that opens, or begins again: at every write, sync and renaming on the way.
-//! By hand, at all of them: `FIRST_START_SHARE=1 cargo test --release -p kv-tests --test nodes first_start`.
+//! The gate kills it at a few places that the seed chooses; the long tier, or `FIRST_START_SHARE=1`, at all of them.
 //!
 //! Not here: crashes of a node that was a member before (failpoints, power_cut).
 
@@ -12,10 +12,10 @@ use kv_tests::campaign::setting;
 use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
 use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
 
-const WITHIN: Duration = Duration::from_secs(30);
-/// One place in so many, another one each time, in a run of all tests.
-const SHARE: u64 = 5;
+/// The gate tries one place in this many.
+const GATE_SHARE: u64 = 20;
 
 fn put() -> PutRequest {
     PutRequest { header: header(), key: "key".into(), value: "value".into(), ..Default::default() }
@@ -23,7 +23,7 @@ fn put() -> PutRequest {
 
 /// Until it serves writes.
 async fn serves(node: &NodeProcess) -> Result<()> {
-    wait::until("a write", WITHIN, || async {
+    wait::until("a write", HANG_TIMEOUT, || async {
         raw::kv(&node.address()).await?.put(put()).await?;
         Ok(())
     })
@@ -34,8 +34,8 @@ async fn serves(node: &NodeProcess) -> Result<()> {
 async fn a_first_start_that_is_killed_anywhere_is_begun_again_by_the_next() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let disk = BadDisk::new(&folder.path().join("disk"))?;
-    let share = u32::try_from(setting("FIRST_START_SHARE", SHARE, 1))?.max(1);
-    let mut place = rand::random_range(0..share);
+    let share = u32::try_from(setting("FIRST_START_SHARE", GATE_SHARE, 1))?.max(1);
+    let mut place = u32::try_from(kv_tier::seed() % u64::from(share))?;
     loop {
         let below = folder.path().join(place.to_string());
         let mut node = NodeProcess::new(1, &below, &["bootstrap = true", "default_shards = 1"].map(str::to_owned))?;
@@ -47,7 +47,7 @@ async fn a_first_start_that_is_killed_anywhere_is_begun_again_by_the_next() -> R
             served = serves(&node) => if served.is_ok() && disk.hits()? == 0 { break },
             () = killed(&disk) => {}
         }
-        ensure!(node.end_within(WITHIN).await?.is_some(), "place {place}: it goes on");
+        ensure!(node.end_within(HANG_TIMEOUT).await?.is_some(), "place {place}: it goes on");
         disk.disarm()?;
         let begun = async {
             node.start().await?;
@@ -55,7 +55,7 @@ async fn a_first_start_that_is_killed_anywhere_is_begun_again_by_the_next() -> R
             // Another crash: what is acknowledged stays.
             node.kill().await?;
             node.start().await?;
-            wait::until("what was written", WITHIN, || async {
+            wait::until("what was written", HANG_TIMEOUT, || async {
                 let get = GetRequest { header: header(), key: "key".into(), read: None };
                 let found = raw::kv(&node.address()).await?.get(get).await?.into_inner().entry;
                 ensure!(found.context("it is lost")?.value == "value", "it is another");

@@ -14,7 +14,8 @@ use kv_tests::load::Load;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{replicas, wait};
-use rand::RngExt as _;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
 /// What a shard holds at most while the keyspace grows.
 const SPLIT_BYTES: u64 = 1 << 20;
@@ -28,7 +29,14 @@ fn goal() -> usize {
     usize::try_from(setting("GROWTH_SHARDS", 8, 40)).unwrap_or(usize::MAX)
 }
 
-/// Values that no compression makes smaller, until there are so many shards.
+/// The incompressible value of the key with this number.
+fn value(number: usize) -> Vec<u8> {
+    let mut value = vec![0; VALUE_BYTES];
+    StdRng::seed_from_u64(number as u64).fill(&mut value[..]);
+    value
+}
+
+/// Writes keys from number 0 on until the keyspace has this many shards, and returns the number of writes.
 async fn fill(client: &Client, cluster: &Cluster, shards: usize) -> Result<usize> {
     let keys = client.keyspace("default");
     let last = Instant::now() + WITHIN;
@@ -46,10 +54,8 @@ async fn fill(client: &Client, cluster: &Cluster, shards: usize) -> Result<usize
             continue;
         }
         let puts = stream::iter(written..written + 64).map(|number| {
-            let mut value = vec![0; VALUE_BYTES];
-            rand::rng().fill(&mut value[..]);
             let keys = keys.clone();
-            async move { keys.put(format!("fill/{number}"), value).await }
+            async move { keys.put(format!("fill/{number}"), value(number)).await }
         });
         puts.buffer_unordered(WRITES_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
         written += 64;
@@ -90,7 +96,7 @@ async fn leave(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.node_mut(node).kill().await
 }
 
-#[ignore = "takes minutes: just proof growth"]
+#[ignore = "long tier: splits and merges dozens of shards, which takes minutes"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Result<()> {
     let settings = Settings::default().shards(1).line("merge_after = \"5s\"").line("flush_interval = \"1s\"");
@@ -104,7 +110,8 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Resu
     for _ in 0..2 {
         cluster.join_node().await?;
     }
-    let filled = half.max(fill(&client, &cluster, goal).await?);
+    let whole = fill(&client, &cluster, goal).await?;
+    let filled = half.max(whole);
     all_nodes_have_replicas(&cluster).await?;
     let most = cluster.admin().await?.shards("default").await?.len();
     println!("{most} shards on 5 nodes");
@@ -121,11 +128,18 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Resu
     .await?;
     load.progress(100).await?;
     load.verify_unnoticed().await?;
-    let there = client.keyspace("default").scan().prefix("fill/").stream();
-    let there = there.try_fold(0, |count, _| async move { Ok(count + 1) }).await.context("scanning")?;
+    let entries = client.keyspace("default").scan().prefix("fill/").stream();
+    let mut entries = std::pin::pin!(entries);
+    let mut there = 0;
+    while let Some(entry) = entries.try_next().await.context("scanning")? {
+        let key = std::str::from_utf8(&entry.key)?;
+        let number: usize = key.trim_start_matches("fill/").parse()?;
+        ensure!(entry.value == value(number), "{key} has the wrong value");
+        there += 1;
+    }
     ensure!(there == filled, "{there} of {filled} values are left");
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
-    campaign.found_again(filled as u64);
+    campaign.read_back((half + whole) as u64, filled as u64);
     campaign.finish()?;
     cluster.finish().await
 }

@@ -16,6 +16,7 @@ use super::table::{Provoked, chosen};
 /// Whoever leads the shards and the catalog.
 const VICTIM: usize = 3;
 const KEYS: usize = 40;
+const GATE_CRASHES: usize = 2;
 const WELL_WITHIN: Duration = Duration::from_secs(60);
 
 /// Cuts the only shard, or joins the two there are. Whoever should answer may crash of it.
@@ -50,7 +51,8 @@ async fn a_split_or_merge_whose_leader_dies_ends_and_keeps_every_key() -> Result
     for number in 0..KEYS {
         client.put(format!("key-{number}"), "0").await?;
     }
-    for (round, (name, _)) in chosen(&[Provoked::Border])?.into_iter().enumerate() {
+    let (mut acknowledged, mut read_back) = (KEYS as u64, 0);
+    for (round, (name, _)) in chosen(&[Provoked::Border], GATE_CRASHES)?.into_iter().enumerate() {
         cluster.node_mut(VICTIM).kill().await?;
         cluster.node_mut(VICTIM).set_failpoints(Some(format!("{name}=panic")));
         cluster.node_mut(VICTIM).start_to_crash()?;
@@ -68,15 +70,22 @@ async fn a_split_or_merge_whose_leader_dies_ends_and_keeps_every_key() -> Result
         };
         ensure!(!ended.success() && cluster.node(VICTIM).failpoints_seen()?.contains(&name), "{name}: {ended}");
         client.put(format!("key-{}", round % KEYS), "1").await?;
+        acknowledged += 1;
         cluster.node_mut(VICTIM).set_failpoints(None);
         cluster.node_mut(VICTIM).start().await?;
         nothing_is_on_its_way(&cluster).await.with_context(|| format!("after {name}"))?;
         let found = client.scan().stream().try_collect::<Vec<_>>().await?;
         ensure!(found.len() == KEYS, "{name}: {} keys are left", found.len());
+        for entry in &found {
+            let number: usize = std::str::from_utf8(&entry.key)?.trim_start_matches("key-").parse()?;
+            let expected = if number <= round { "1" } else { "0" };
+            ensure!(entry.value == expected, "{name}: key-{number} is {:?}", entry.value);
+        }
+        read_back = KEYS as u64;
         replicas::check_all(&cluster, &Recorder::new(0)).await?;
         campaign.fault(format!("crash {name}"));
     }
-    campaign.found_again(KEYS as u64);
+    campaign.read_back(acknowledged, read_back);
     campaign.finish()?;
     cluster.finish().await
 }

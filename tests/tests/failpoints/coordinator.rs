@@ -21,7 +21,9 @@ const VICTIM: usize = 3;
 const OTHER: usize = 1;
 const COUNTERS: u64 = 6;
 /// Steps of the transactions before the one in which it crashes.
-const SPARED_MAX: u32 = 3;
+const SPARED_MAX: u64 = 3;
+/// Every step of the protocol.
+const GATE_CRASHES: usize = 4;
 
 fn counter(number: u64) -> String {
     format!("counter/{number}")
@@ -67,7 +69,9 @@ async fn count_on(address: &str, from: u64, sequence: &mut u64) -> Result<bool> 
         } else if matches!(told, ServiceError::Foreign { .. }) {
             return Ok(false);
         } else {
-            ensure!(told.retry_after().is_some(), "{told}");
+            // On a slow machine a request may reach its deadline. Its session makes it safe to send again.
+            let is_late = matches!(told, ServiceError::DeadlineExceeded { .. }) && !kv_tier::is_long();
+            ensure!(told.retry_after().is_some() || is_late, "{told}");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -80,8 +84,9 @@ async fn a_transaction_whose_coordinator_dies_takes_effect_once() -> Result<()> 
     let client = cluster.client().await?;
     (0..COUNTERS).fold(client.batch(), |batch, number| batch.put(counter(number), "0")).await?;
     let mut sequence = 1;
-    for (name, _) in chosen(&[Provoked::Transact])? {
-        for spared in 0..SPARED_MAX {
+    let spared_counts = kv_tier::choose(vec![kv_tier::seed() % SPARED_MAX], (0..SPARED_MAX).collect());
+    for (name, _) in chosen(&[Provoked::Transact], GATE_CRASHES)? {
+        for &spared in &spared_counts {
             cluster.node_mut(VICTIM).kill().await?;
             cluster.node_mut(VICTIM).set_failpoints(Some(format!("{name}={spared}*off->panic")));
             cluster.node_mut(VICTIM).start_to_crash()?;

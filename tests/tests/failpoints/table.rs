@@ -53,15 +53,16 @@ pub(crate) fn table() -> Result<BTreeMap<String, Provoked>> {
     Ok(found)
 }
 
-/// Those of these kinds; `FAILPOINT_ONLY=log.write,data.` takes what begins so, `FAILPOINT_SHARE=3` a third, another one
-/// each time.
-pub(crate) fn chosen(of: &[Provoked]) -> Result<Vec<(String, Provoked)>> {
+/// The failpoints of these kinds: all of them in the long tier, and up to `in_gate` that the seed chooses in the gate.
+/// `FAILPOINT_ONLY=log.write,data.` selects by prefix, and `FAILPOINT_SHARE=3` takes a third in either tier.
+pub(crate) fn chosen(of: &[Provoked], in_gate: usize) -> Result<Vec<(String, Provoked)>> {
     let only = std::env::var("FAILPOINT_ONLY").ok();
     let is_chosen = |name: &str| only.as_deref().is_none_or(|only| only.split(',').any(|only| name.starts_with(only)));
-    let all = table()?.into_iter().filter(|(name, provoked)| of.contains(provoked) && is_chosen(name));
-    let share = usize::try_from(setting("FAILPOINT_SHARE", 1, 1))?.max(1);
-    let from = rand::random_range(0..share);
-    Ok(all.skip(from).step_by(share).collect())
+    let all: Vec<_> =
+        table()?.into_iter().filter(|(name, provoked)| of.contains(provoked) && is_chosen(name)).collect();
+    let share = setting("FAILPOINT_SHARE", all.len().div_ceil(in_gate) as u64, 1).min(all.len() as u64).max(1);
+    let from = usize::try_from(kv_tier::seed() % share)?;
+    Ok(all.into_iter().skip(from).step_by(usize::try_from(share)?).collect())
 }
 
 #[test]
