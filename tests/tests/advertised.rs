@@ -8,8 +8,7 @@ use anyhow::{Result, ensure};
 use kv_client::Client;
 use kv_tests::node::NodeProcess;
 use kv_tests::wait;
-
-const WITHIN: Duration = Duration::from_secs(60);
+use kv_tier::{HANG_TIMEOUT, limit};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_serves_though_nobody_here_reaches_the_address_it_advertises() -> Result<()> {
@@ -19,8 +18,9 @@ async fn a_single_node_serves_though_nobody_here_reaches_the_address_it_advertis
     node.configure(&["bootstrap = true".to_owned()])?;
     for start in ["first", "second"] {
         node.start().await?;
-        let client = Client::builder().endpoints([node.address()]).timeout(Duration::from_secs(10)).connect().await?;
-        wait::until("a write to be acknowledged", WITHIN, || async {
+        let client =
+            Client::builder().endpoints([node.address()]).timeout(limit(Duration::from_secs(10))).connect().await?;
+        wait::until("a write to be acknowledged", HANG_TIMEOUT, || async {
             client.put(start, "value").await?;
             Ok(())
         })

@@ -16,6 +16,7 @@ use kv_tests::kvctl;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::{HANG_TIMEOUT, choose};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -45,7 +46,7 @@ async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_f
     let client = cluster.client().await?;
     let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
     let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
-    for group in 0..20 {
+    for group in 0..choose(4, 20) {
         let batch = (0..500).fold(client.batch(), |batch, key| {
             batch.put(format!("k{group}/{key}"), vec![u8::try_from(key % 251).unwrap_or_default(); 300])
         });
@@ -54,12 +55,16 @@ async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_f
         }
     }
     let mut running = JoinSet::new();
+    let pace = choose(Duration::from_millis(100), Duration::ZERO);
     for _ in 0..3 {
-        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), pace, Arc::clone(&ended)));
     }
-    for victim in 1..=3 {
+    let victims = choose(vec![usize::try_from(kv_tier::seed() % 3)? + 1], vec![1, 2, 3]);
+    // At this rate a backup takes more than a second.
+    let rate = ["--rate", choose("256KiB", "2MiB")];
+    for &victim in &victims {
         let endpoints = cluster.endpoints();
-        let slowly = create(&endpoints, &target, &["--rate", "2MiB"]);
+        let slowly = create(&endpoints, &target, &rate);
         let faults = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let mut admin = cluster.admin().await?;
@@ -80,7 +85,7 @@ async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_f
     let listed = kvctl::expect(&endpoints, &["-o", "json", "backup", "list", &target], 0).await?;
     let listed: Value = serde_json::from_str(&listed.stdout)?;
     let backups = listed["backups"].as_array().context("backups")?;
-    ensure!(backups.len() == 3, "{listed}");
+    ensure!(backups.len() == victims.len(), "{listed}");
     for (number, backup) in backups.iter().enumerate() {
         let (id, name) = (backup["id"].as_str().context("an id")?, format!("copy{number}"));
         let renamed = format!("default={name}");
@@ -244,7 +249,7 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     // The retention is in force on all shards once one of them can be watched from a position on.
     let arguments = ["backup", "archive", &target, "--interval", "300ms"];
     let mut archiving = kvctl::start(&endpoints, &arguments)?;
-    wait::until("the archive to begin", Duration::from_secs(20), || async {
+    wait::until("the archive to begin", HANG_TIMEOUT, || async {
         ensure!(!files_below(Path::new(&target))?.is_empty(), "there is none");
         Ok(())
     })
@@ -261,7 +266,7 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     let restore = ["backup", "restore", &target, "--rename", "default=then", "--at"];
     let later = humantime_of(second.millis() + 1);
     let dry = [&restore[..], &[&later, "--dry-run"]].concat();
-    wait::until("the archive to have both", Duration::from_secs(30), || kvctl::expect(&endpoints, &dry, 0)).await?;
+    wait::until("the archive to have both", HANG_TIMEOUT, || kvctl::expect(&endpoints, &dry, 0)).await?;
     kvctl::expect(&endpoints, &[&restore[..], &[&at]].concat(), 0).await?;
     let then = client.keyspace("then").batch_get(["k1", "k2", "k3", "k4", "k5", "{a}1"]).await?;
     let values: Vec<_> = then.into_iter().map(|entry| entry.map(|entry| entry.value)).collect();
@@ -293,7 +298,7 @@ fn humantime_of(ms: u64) -> String {
 async fn a_keyspace_that_was_just_created_is_in_the_backup_whichever_node_is_asked() -> Result<()> {
     let (cluster, folder) = (Cluster::of_three().await?, tempfile::tempdir()?);
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
-    for (number, asked) in endpoints.chunks(1).cycle().take(6).enumerate() {
+    for (number, asked) in endpoints.chunks(1).cycle().take(choose(3, 6)).enumerate() {
         let name = format!("new{number}");
         kvctl::expect(&endpoints, &["keyspace", "create", &name], 0).await?;
         client.keyspace(&name).put("a", "x").await?;

@@ -5,7 +5,6 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::errors::ServiceError;
@@ -16,8 +15,8 @@ use kv_tests::files::{copy_folder, files_below, flip_bit, keep_only, largest_fil
 use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
 use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
 
-const WITHIN: Duration = Duration::from_secs(30);
 /// Enough for a few SST files and a log of some length.
 const KEYS: usize = 400;
 
@@ -35,7 +34,7 @@ async fn started_alone(number: usize, below: &Path) -> Result<NodeProcess> {
 
 /// A put that is retried while the node's first shards elect their leaders.
 async fn written(node: &NodeProcess, key: &str) -> Result<()> {
-    wait::until("the first write", WITHIN, || async {
+    wait::until("the first write", HANG_TIMEOUT, || async {
         let mut kv = raw::kv(&node.address()).await?;
         kv.put(put(key, 10)).await?;
         Ok(())
@@ -208,7 +207,7 @@ async fn a_flipped_bit_in_a_table_is_never_served() -> Result<()> {
         ensure!(log.contains(&file_name(&file)), "it is not there");
         Ok(())
     };
-    wait::until(&format!("{} to be named in the log", file_name(&file)), WITHIN, named).await
+    wait::until(&format!("{} to be named in the log", file_name(&file)), HANG_TIMEOUT, named).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,15 +217,14 @@ async fn a_node_with_a_full_disk_is_read_only_until_there_is_space_again() -> Re
     lines.extend(["disk_free_min = \"100MiB\"", "disk_check_interval = \"100ms\""].map(str::to_owned));
     let mut node = NodeProcess::new(1, folder.path(), &lines)?;
     let Some(disk) = SmallDisk::mount(&node.data_dir(), 200)? else {
-        eprintln!("SKIPPED: a small filesystem can only be mounted by root with the right to");
-        return Ok(());
+        return Ok(kv_tier::skip("a full disk needs the right to mount a tmpfs")?);
     };
     node.start().await?;
     written(&node, "before").await?;
 
     disk.leave(40)?;
     let mut kv = raw::kv(&node.address()).await?;
-    wait::until("writes to be refused", WITHIN, || {
+    wait::until("writes to be refused", HANG_TIMEOUT, || {
         let mut kv = kv.clone();
         async move {
             let status = kv.put(put("during", 10)).await.err().context("still accepted")?;
@@ -241,7 +239,7 @@ async fn a_node_with_a_full_disk_is_read_only_until_there_is_space_again() -> Re
     ensure!(status.read_only, "the status does not say it");
 
     disk.empty()?;
-    wait::until("writes to be accepted again", WITHIN, || {
+    wait::until("writes to be accepted again", HANG_TIMEOUT, || {
         let mut kv = kv.clone();
         async move { Ok(kv.put(put("after", 10)).await.map(|_| ())?) }
     })
@@ -258,7 +256,7 @@ async fn fill(node: &NodeProcess) -> Result<()> {
         kv.put(put(&format!("key{key}"), 2000)).await?;
     }
     // The first is whole and in the manifest once there is a second.
-    wait::until("two tables of the data engine", WITHIN, || async {
+    wait::until("two tables of the data engine", HANG_TIMEOUT, || async {
         written(node, "more").await?;
         ensure!(tables(&node.data_dir())?.len() > 1, "there are fewer");
         Ok(())

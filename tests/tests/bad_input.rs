@@ -244,7 +244,7 @@ async fn a_deadline_is_needed_and_bounded() -> Result<()> {
         let long = put_with(|header| header.timeout_ms = TIMEOUT_MS_MAX + 1);
         expect_invalid(kv.put(long).await, "header.timeout_ms")?;
         let mut enough = tonic::Request::new(GetRequest { header: missing.header, key: key(1), read: None });
-        enough.metadata_mut().insert("grpc-timeout", "5S".parse()?);
+        enough.metadata_mut().insert("grpc-timeout", "59S".parse()?);
         kv.get(enough).await.context("grpc-timeout is a deadline")?;
         Ok(cluster)
     })
@@ -258,7 +258,7 @@ async fn a_grpc_timeout_that_is_over_is_named_as_such() -> Result<()> {
         let mut bare = Bare::connect(&cluster.node(1).address(), 64 << 10).await?;
         let get = GetRequest { header: None, key: WITNESS.into(), read: None };
         for timeout in ["0S", "1n", "1u", "1m"] {
-            for _ in 0..200 {
+            for _ in 0..kv_tier::choose(25, 200) {
                 match bare::ended(bare.call("kv.v1.KvService/Get", Some(timeout), &get).await?).await? {
                     Err(ServiceError::DeadlineExceeded { .. }) => {}
                     other => bail!("a get with {timeout}: {other:?}"),

@@ -9,14 +9,19 @@ use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::choose;
 
 const WITHIN: Duration = Duration::from_secs(60);
+
+fn load() -> Load {
+    Load { writers: choose(3, 12), ..Load::default() }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_away_for_longer_than_the_log_is_kept_catches_up_by_snapshot() -> Result<()> {
     let settings = Settings::default().line("flush_interval = \"200ms\"").line("log_entries_kept = 100");
     let mut cluster = Cluster::start(settings).await?;
-    let load = Load { value_bytes: 512, ..Load::default() }.start(&cluster.client().await?);
+    let load = Load { value_bytes: 512, ..load() }.start(&cluster.client().await?);
     load.progress(200).await?;
     let had: Vec<(u64, u64)> = {
         let status = cluster.admin().await?.node_status().await?;
@@ -41,7 +46,7 @@ async fn a_follower_away_for_longer_than_the_log_is_kept_catches_up_by_snapshot(
     .await?;
     load.progress(200).await?;
     cluster.restart(3).await?;
-    load.progress(200).await?;
+    load.progress(choose(50, 200)).await?;
     let load = load.stop().await?;
 
     // What node 3 has is shown by reading it as the leader.
@@ -97,11 +102,11 @@ async fn a_node_that_comes_back_is_ready_only_once_it_has_what_it_missed() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_node_comes_back_as_a_new_one_and_replaces_what_it_lost() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    let load = Load::default().start(&cluster.client().await?);
-    load.progress(300).await?;
+    let load = load().start(&cluster.client().await?);
+    load.progress(choose(100, 300)).await?;
     cluster.node_mut(3).kill().await?;
     cluster.node(3).wipe()?;
-    load.progress(200).await?;
+    load.progress(choose(50, 200)).await?;
     cluster.node_mut(3).start().await?;
 
     let mut admin = cluster.admin().await?;
@@ -125,7 +130,7 @@ async fn a_wiped_node_comes_back_as_a_new_one_and_replaces_what_it_lost() -> Res
     .await?;
     // Now node 4 counts: another one may go.
     cluster.node_mut(2).kill().await?;
-    load.progress(200).await?;
+    load.progress(choose(50, 200)).await?;
     cluster.restart(2).await?;
     load.verify().await?;
     let members = admin.catalog().await?.nodes;
@@ -140,8 +145,9 @@ async fn a_log_is_purged_by_its_bytes_long_before_its_entries_and_a_follower_cat
     let shards = cluster.admin().await?.shards("default").await?;
     let shard = shards.first().and_then(|listing| listing.shard.as_ref()).context("it has one shard")?.shard_id;
     cluster.node_mut(3).kill().await?;
-    let load = Load { value_bytes: 16 << 10, ..Load::default() }.start(&cluster.client().await?);
-    load.progress(400).await?;
+    let pace = Duration::from_millis(choose(100, 20));
+    let load = Load { value_bytes: 16 << 10, pace, ..load() }.start(&cluster.client().await?);
+    load.progress(choose(100, 400)).await?;
     wait::until("the log to be purged", WITHIN, || async {
         let listing = cluster.admin().await?.shard(shard).await?;
         let leader = listing.replicas.iter().find(|replica| replica.role == "leader").context("no leader")?;

@@ -14,6 +14,7 @@ use kv_tests::kvctl::expect;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::choose;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const HOUR: i64 = 3_600_000;
@@ -35,7 +36,7 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
     let folder = tempfile::tempdir()?;
     let settings = Settings::default().expect("clock");
     let mut cluster = Cluster::start(settings).await?;
-    let load = Load::default().start(&cluster.client().await?);
+    let load = Load { writers: choose(1, 12), ..Load::default() }.start(&cluster.client().await?);
     load.progress(100).await?;
     load.fault("clock-jump");
     for milliseconds in [HOUR, -HOUR] {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -15,16 +15,54 @@ use kv_tests::kvctl::expect;
 use kv_tests::released;
 use kv_tests::secured::{self, Secured};
 use kv_tests::settings::Settings;
+use kv_tests::wait;
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 
 const PASSWORD: &str = "correct horse";
 
-async fn writes(client: Client, stop: &AtomicBool) -> Result<u64, kv_client::Error> {
-    let mut count = 0_u64;
-    while !stop.load(Ordering::Relaxed) {
-        client.put(format!("{}", count % 64), "x").await?;
-        count += 1;
+/// The client's default.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client that writes until it is stopped. Every write must succeed.
+#[derive(Default)]
+struct Writer {
+    written: AtomicU64,
+    should_stop: AtomicBool,
+    has_stopped: AtomicBool,
+}
+
+impl Writer {
+    async fn run(&self, client: Client) -> Result<()> {
+        while !self.should_stop.load(Ordering::Relaxed) {
+            client.put(format!("{}", self.written.load(Ordering::Relaxed) % 64), "x").await?;
+            self.written.fetch_add(1, Ordering::Relaxed);
+            if !kv_tier::is_long() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+        self.has_stopped.store(true, Ordering::Relaxed);
+        Ok(())
     }
-    Ok(count)
+
+    /// Waits until more writes are acknowledged.
+    async fn progress(&self) -> Result<()> {
+        let goal = self.written.load(Ordering::Relaxed) + choose(20, 500);
+        wait::until("more acknowledged writes", HANG_TIMEOUT, || async {
+            ensure!(self.written.load(Ordering::Relaxed) >= goal, "fewer than {goal} are acknowledged");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns once no write is in flight.
+    async fn stop(&self) -> Result<()> {
+        self.should_stop.store(true, Ordering::Relaxed);
+        wait::until("the writer to stop", HANG_TIMEOUT, || async {
+            ensure!(self.has_stopped.load(Ordering::Relaxed), "a write is in flight");
+            Ok(())
+        })
+        .await
+    }
 }
 
 /// Begins with nodes of these programs, or of today's.
@@ -32,8 +70,8 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
     let is_older = binaries.is_some();
     let mut cluster = Cluster::start(Settings { binaries, ..Settings::default() }).await?;
     let endpoints = cluster.endpoints();
-    let (plain_ends, secured_ends) = (AtomicBool::new(false), AtomicBool::new(false));
-    let plain = writes(cluster.client().await?, &plain_ends);
+    let (anonymous, authenticated) = (Writer::default(), Writer::default());
+    let plain = anonymous.run(cluster.client().await?);
     let steps = async {
         let folder = tempfile::tempdir()?;
         let file = folder.path().join("secret");
@@ -56,30 +94,27 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
         cluster.client().await?.admin().latest().save_user(user).await?;
         let refused = expect(&endpoints, &["security", "require"], 1).await?.stderr;
         ensure!(refused.contains("callers at 127.0.0.1 did not say who they are"), "{refused}");
-        let client = Client::builder().endpoints(endpoints.clone()).tls(secured.stranger()?);
-        let app = client.credentials(Credentials::password("app", PASSWORD)).build_lazy()?;
+        let builder = Client::builder().endpoints(endpoints.clone()).timeout(limit(REQUEST_TIMEOUT));
+        let app = builder.clone().tls(secured.stranger()?);
+        let app = app.credentials(Credentials::password("app", PASSWORD)).build_lazy()?;
         let close = async {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            plain_ends.store(true, Ordering::Relaxed);
+            authenticated.progress().await?;
+            anonymous.progress().await?;
+            anonymous.stop().await?;
             expect(&endpoints, &["security", "require", "--force", "unknown-callers"], 0).await?;
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            secured_ends.store(true, Ordering::Relaxed);
-            anyhow::Ok(())
+            authenticated.progress().await?;
+            authenticated.stop().await
         };
-        let (written, closed) = tokio::join!(writes(app, &secured_ends), close);
-        closed?;
-        ensure!(written? > 0);
-        let refused = Client::builder().endpoints(endpoints.clone()).build_lazy()?.get("1").await;
+        tokio::try_join!(authenticated.run(app), close)?;
+        let refused = builder.build_lazy()?.get("1").await;
         let is_asked = |error: kv_client::Error| error.to_string().contains("asks callers who they are");
         ensure!(refused.is_err_and(is_asked), "somebody who says nothing is still served");
         // All links between nodes are secured: they go on without any that are not.
         cluster.node_mut(2).stop().await?;
         cluster.restart(2).await?;
-        Ok(())
+        anyhow::Ok(())
     };
-    let (written, done) = tokio::join!(plain, steps);
-    done?;
-    ensure!(written? > 0);
+    tokio::try_join!(plain, steps)?;
     cluster.finish().await
 }
 
@@ -88,6 +123,7 @@ async fn an_open_cluster_is_closed_under_load_and_no_request_fails() -> Result<(
     close(None).await
 }
 
+#[ignore = "long tier: builds the first release"]
 #[tokio::test]
 async fn a_cluster_of_the_first_release_is_upgraded_and_closed_under_load() -> Result<()> {
     match released::binaries(released::FIRST)? {

@@ -7,9 +7,22 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl::expect;
+use kv_tests::ports::free_port;
 use kv_tests::wait;
+use kv_tier::{HANG_TIMEOUT, limit};
 use serde_json::Value;
 use tokio::time::timeout;
+
+/// Runs a check that must pass. The check reports a node that answers slowly, so the gate waits until it passes.
+async fn passes(endpoints: &[String], check: &str) -> Result<()> {
+    let arguments = [check];
+    if kv_tier::is_long() {
+        expect(endpoints, &arguments, 0).await?;
+    } else {
+        wait::until(&format!("kvctl {check} to pass"), HANG_TIMEOUT, || expect(endpoints, &arguments, 0)).await?;
+    }
+    Ok(())
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_is_written_and_read_from_any_endpoint() -> Result<()> {
@@ -35,7 +48,7 @@ async fn exit_codes_tell_what_went_wrong() -> Result<()> {
     expect(&endpoints, &["put", "only-a-key"], 2).await?;
     expect(&endpoints, &["put", "", "empty key"], 2).await?;
     expect(&endpoints, &["-k", "nowhere", "get", "a"], 1).await?;
-    expect(&["127.0.0.1:1".to_owned()], &["--timeout", "1s", "get", "a"], 3).await?;
+    expect(&[format!("127.0.0.1:{}", free_port()?)], &["--timeout", "1s", "get", "a"], 3).await?;
     // The HTTP port of a node.
     let ran = expect(&[cluster.node(1).http_address()], &["put", "a", "b"], 2).await?;
     ensure!(ran.stderr.contains("does not speak gRPC") && ran.stderr.contains("nothing was applied"), "{}", ran.stderr);
@@ -70,8 +83,8 @@ async fn members_and_shards_are_listed_for_people_and_for_programs() -> Result<(
         serde_json::from_str::<Value>(&json).with_context(|| format!("{arguments:?} prints no JSON: {json}"))?;
     }
     expect(&endpoints, &["status"], 0).await?;
-    expect(&endpoints, &["health"], 0).await?;
-    expect(&endpoints, &["doctor"], 0).await?;
+    passes(&endpoints, "health").await?;
+    passes(&endpoints, "doctor").await?;
     cluster.finish().await
 }
 
@@ -80,11 +93,15 @@ async fn doctor_names_a_dead_node_and_the_command_that_helps() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     cluster.node_mut(3).kill().await?;
-    let found = expect(&endpoints, &["doctor"], 5).await?.stdout;
-    ensure!(found.contains("node 3"), "{found}");
-    ensure!(found.contains("kv-node --data-dir"), "no command that helps: {found}");
+    wait::until("doctor to name the dead node", HANG_TIMEOUT, || async {
+        let found = expect(&endpoints, &["doctor"], 5).await?.stdout;
+        ensure!(found.contains("node 3"), "{found}");
+        ensure!(found.contains("kv-node --data-dir"), "no command that helps: {found}");
+        Ok(())
+    })
+    .await?;
     cluster.restart(3).await?;
-    expect(&endpoints, &["doctor"], 0).await?;
+    passes(&endpoints, "doctor").await?;
     cluster.finish().await
 }
 
@@ -92,9 +109,9 @@ async fn doctor_names_a_dead_node_and_the_command_that_helps() -> Result<()> {
 async fn a_shard_that_no_node_knows_is_said_so_once_all_were_asked() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
-    // Longer than this test waits: an answer comes because of what the nodes say.
+    // The longest timeout. If kvctl waited for it, the exit code would be 3.
     let patient = ["--timeout", "1m", "shard", "describe", "999999"];
-    let ran = timeout(Duration::from_secs(40), expect(&endpoints, &patient, 1)).await??;
+    let ran = timeout(limit(Duration::from_secs(40)), expect(&endpoints, &patient, 1)).await??;
     ensure!(ran.stderr.contains("999999"), "{}", ran.stderr);
     cluster.finish().await
 }
@@ -109,7 +126,7 @@ async fn a_keyspace_is_created_used_and_deleted() -> Result<()> {
     expect(&endpoints, &["get", "a"], 1).await?;
     expect(&endpoints, &["keyspace", "delete", "users", "--yes"], 0).await?;
     // Nodes learn of it one after the other.
-    wait::until("every node to know", Duration::from_secs(10), || async {
+    wait::until("every node to know", limit(Duration::from_secs(10)), || async {
         expect(&endpoints, &["-k", "users", "get", "a"], 1).await
     })
     .await?;

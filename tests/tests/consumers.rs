@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kv_client::{Client, Consumer, Delivery, Keyspace, Transaction};
+use futures::TryStreamExt as _;
+use kv_client::{Client, Consumer, Delivery, Keyspace, TimeToLive, Transaction};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use kv_tests::{kvctl, wait};
+use kv_tier::{HANG_TIMEOUT, choose};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -18,11 +20,11 @@ use tokio::time::{sleep, timeout};
 const WRITERS: u64 = 4;
 const KEYS: u64 = 8;
 
+/// Leaves CPU time to the tests that run beside this one.
+const GATE_WRITE_PAUSE: Duration = Duration::from_millis(100);
+
 /// For a dead member to be missed.
 const LEASE: Duration = Duration::from_secs(1);
-
-/// For what was written to be delivered, also after an election.
-const SOON: Duration = Duration::from_secs(30);
 
 /// The number that each key was given last.
 type Numbers = BTreeMap<String, u64>;
@@ -35,7 +37,10 @@ async fn count(keys: Keyspace, writer: u64, ended: Arc<AtomicBool>) -> Result<Nu
             let key = format!("count/{writer}/{key}");
             let number = numbers.entry(key.clone()).or_default();
             *number += 1;
-            keys.put(&key, number.to_string()).timeout(SOON).await?;
+            keys.put(&key, number.to_string()).timeout(HANG_TIMEOUT).await?;
+            if !kv_tier::is_long() {
+                sleep(GATE_WRITE_PAUSE).await;
+            }
         }
     }
     Ok(numbers)
@@ -43,7 +48,7 @@ async fn count(keys: Keyspace, writer: u64, ended: Arc<AtomicBool>) -> Result<Nu
 
 /// How many changes of each key were taken in, and which number the last one had.
 async fn seen(keys: &Keyspace, key: &str) -> Result<(u64, u64)> {
-    let Some(entry) = keys.get(format!("seen/{key}")).timeout(SOON).await? else { return Ok((0, 0)) };
+    let Some(entry) = keys.get(format!("seen/{key}")).timeout(HANG_TIMEOUT).await? else { return Ok((0, 0)) };
     let (changes, last) = std::str::from_utf8(&entry.value)?.split_once(' ').context("two numbers")?;
     Ok((changes.parse()?, last.parse()?))
 }
@@ -90,7 +95,7 @@ async fn member(keys: &Keyspace, workers: &mut JoinSet<Result<()>>) -> Result<(A
 }
 
 async fn until_all_is_seen(keys: &Keyspace, last: &Numbers) -> Result<()> {
-    wait::until("all changes to be taken in once", SOON, || async {
+    wait::until("all changes to be taken in once", HANG_TIMEOUT, || async {
         for (key, number) in last {
             let seen = seen(keys, key).await?;
             ensure!(seen == (*number, *number), "{key} was written {number} times, and taken in as {seen:?}");
@@ -125,7 +130,7 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
         }
         Ok::<_, anyhow::Error>(workers)
     });
-    let _workers = timeout(SOON, died).await.context("it is given nothing")???;
+    let _workers = timeout(HANG_TIMEOUT, died).await.context("it is given nothing")???;
     dying.shutdown_background();
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("default").await?.first().context("it has shards")?;
@@ -134,7 +139,7 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
     let mut second_workers = JoinSet::new();
     let (second, second_has) = member(&keys, &mut second_workers).await?;
     cluster.node_mut(2).kill().await?;
-    wait::until("the second to have its share", SOON, || async {
+    wait::until("the second to have its share", HANG_TIMEOUT, || async {
         ensure!(second_has.load(Ordering::Relaxed), "it was given nothing");
         Ok(())
     })
@@ -168,18 +173,18 @@ fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_give
     let (others, paused) = (runtime()?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let cluster = others.block_on(Cluster::of_three())?;
     let endpoints = cluster.endpoints();
-    let connect = || Client::connect(endpoints.clone());
+    let connect = || Client::builder().endpoints(endpoints.clone()).timeout(HANG_TIMEOUT).connect();
     let (_old, mut late, client) = paused.block_on(async {
         let client = connect().await?;
         let old = client.consumer("jobs").prefix("job/").lease(LEASE).owner("old").await?;
         client.put("job/1", "a").await?;
-        let delivery = timeout(SOON, old.next()).await??;
+        let delivery = timeout(HANG_TIMEOUT, old.next()).await??;
         Ok::<_, anyhow::Error>((old, delivery, client))
     })?;
     others.block_on(async {
         let client = connect().await?;
         let new = client.consumer("jobs").prefix("job/").owner("new").await?;
-        let mut again = timeout(SOON, new.next()).await??;
+        let mut again = timeout(HANG_TIMEOUT, new.next()).await??;
         ensure!(again.events() == late.events(), "{again:?}");
         let elsewhere = client.keyspace("other").batch().put("result", "new");
         ensure!(again.acknowledge_with(elsewhere).await.is_err_and(|error| error.to_string().contains("of keyspace")));
@@ -219,7 +224,8 @@ async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_w
     let request =
         CreateKeyspaceRequest { name: "ordered".into(), kind: KeyspaceKind::Range.into(), ..Default::default() };
     cluster.admin().await?.create_keyspace(request).await?;
-    let client = Client::builder().endpoints(cluster.endpoints()).keyspace("ordered").connect().await?;
+    let client =
+        Client::builder().endpoints(cluster.endpoints()).keyspace("ordered").timeout(HANG_TIMEOUT).connect().await?;
     let everything = client.consumer("everything").await?;
     let consumer = client.consumer("sums").prefix("{").parts(4).full_at(3).await?;
     let names: Vec<String> = (0..40).map(|number| format!("{{{}}}/{number}", number % 10)).collect();
@@ -228,7 +234,7 @@ async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_w
     }
     let (mut parts, mut came, mut is_given_up) = (BTreeMap::new(), Vec::new(), false);
     while came.len() < names.len() {
-        let delivery = timeout(SOON, consumer.next()).await.context("nothing more comes")??;
+        let delivery = timeout(HANG_TIMEOUT, consumer.next()).await.context("nothing more comes")??;
         if came.len() >= 20 && !is_given_up {
             // It comes again.
             is_given_up = true;
@@ -252,7 +258,7 @@ async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_w
 
     // What acknowledges is no change, or there would be no end of them.
     let mut changes = 0;
-    let patience = |changes| if changes > names.len() { Duration::from_secs(2) } else { SOON };
+    let patience = |changes| if changes > names.len() { Duration::from_secs(2) } else { HANG_TIMEOUT };
     while let Ok(delivery) = timeout(patience(changes), everything.next()).await {
         let delivery = delivery?;
         ensure!(delivery.events().iter().all(|event| !event.key().starts_with(b"consumer:")), "{delivery:?}");
@@ -264,6 +270,17 @@ async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_w
     cluster.finish().await
 }
 
+/// Deletes the claims of a consumer's members, as the end of their leases does.
+async fn end_claims(client: &Client, consumer: &str) -> Result<()> {
+    let keys = client.scan().prefix(format!("consumer:{{{consumer}}}:")).stream().try_collect::<Vec<_>>().await?;
+    for entry in keys {
+        if matches!(client.ttl(&entry.key).await?, Some(TimeToLive::Left(_))) {
+            client.delete(&entry.key).await?;
+        }
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
@@ -273,7 +290,9 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
         std::fs::read_to_string(&log).unwrap_or_default().lines().map(str::to_owned).collect()
     };
     let note = |who: &str, then: &str| format!("echo {who} $KV_CHANGE $KV_KEY $(cat) >> {}; {then}", log.display());
-    let read = ["consumer", "read", "jobs", "--prefix", "job/", "--owner", "first", "--lease", "5s", "--", "sh", "-c"];
+    // In the gate the lease must outlast any stall, so the test ends it after the kill.
+    let lease = choose("1h", "5s");
+    let read = ["consumer", "read", "jobs", "--prefix", "job/", "--owner", "first", "--lease", lease, "--", "sh", "-c"];
     // It is not done for as long as its reader lives.
     let slow = note("first", "while kill -0 $PPID; do sleep 0.1; done");
     let mut first = kvctl::start(&endpoints, &[&read[..], &[slow.as_str()]].concat())?;
@@ -281,7 +300,7 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
         let shown = kvctl::expect(&endpoints, &["-o", "json", "consumer", "show", "jobs"], 0).await?;
         Ok::<_, anyhow::Error>(serde_json::from_str::<Value>(&shown.stdout)?)
     };
-    wait::until("all parts to be read", SOON, || async {
+    wait::until("all parts to be read", HANG_TIMEOUT, || async {
         let shown = show().await?;
         let parts = shown["parts"].as_array().context("it has parts")?;
         ensure!(parts.len() == 8 && parts.iter().all(|part| part["reader"] == "first"), "{shown}");
@@ -289,7 +308,7 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     })
     .await?;
     client.put("job/1", "a").await?;
-    wait::until("the first to begin", SOON, || async {
+    wait::until("the first to begin", HANG_TIMEOUT, || async {
         ensure!(lines().contains("first put job/1 a"), "{:?}", lines());
         Ok(())
     })
@@ -299,11 +318,14 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     ensure!(waits.count() == 1, "{waiting}");
     kvctl::expect(&endpoints, &["consumer", "delete", "jobs"], 1).await?;
     first.kill().await?;
+    if !kv_tier::is_long() {
+        end_claims(&client, "jobs").await?;
+    }
     client.delete("job/1").await?;
     client.put("job/2", "b").await?;
     client.put("other", "c").await?;
     let failing = note("failing", "exit 7");
-    let read = ["consumer", "read", "jobs", "--idle", "30s", "-n"];
+    let read = ["consumer", "read", "jobs", "--idle", "60s", "-n"];
     kvctl::expect(&endpoints, &[&read[..], &["1", "--", "sh", "-c", failing.as_str()]].concat(), 7).await?;
     let second = note("second", "true");
     kvctl::expect(&endpoints, &[&read[..], &["3", "--", "sh", "-c", second.as_str()]].concat(), 0).await?;
@@ -318,11 +340,11 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
         cluster.node_mut(node).stop().await?;
         cluster.restart(node).await?;
     }
-    let lost = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "--idle", "10s"], 1).await?;
+    let lost = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "--idle", "60s"], 1).await?;
     ensure!(lost.stderr.contains("kvctl consumer reset jobs"), "{}", lost.stderr);
     kvctl::expect(&endpoints, &["consumer", "reset", "jobs"], 0).await?;
     client.put("job/3", "d").await?;
-    let printed = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "-n", "1", "--idle", "10s"], 0).await?;
+    let printed = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "-n", "1", "--idle", "60s"], 0).await?;
     ensure!(printed.stdout == "put  job/3  d\n", "{}", printed.stdout);
     let listed = kvctl::expect(&endpoints, &["consumer", "list"], 0).await?;
     ensure!(listed.stdout.contains("jobs") && listed.stdout.contains("job/*"), "{}", listed.stdout);

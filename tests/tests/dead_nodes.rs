@@ -11,6 +11,7 @@ use kv_tests::kvctl::expect;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
+use kv_tier::choose;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -24,7 +25,7 @@ fn voters(listing: &ShardListing) -> Vec<u64> {
 async fn a_node_that_is_silent_for_too_long_is_replaced_and_serves_again_when_it_comes_back() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().nodes(4).line("node_silence_max = \"2s\"")).await?;
     let endpoints = cluster.endpoints();
-    let load = Load::default().start(&cluster.client().await?);
+    let load = Load { writers: choose(1, 12), ..Load::default() }.start(&cluster.client().await?);
     load.progress(100).await?;
     cluster.node_mut(3).kill().await?;
     wait::until("the replicas of node 3 to be replaced", WITHIN, || async {
@@ -36,8 +37,12 @@ async fn a_node_that_is_silent_for_too_long_is_replaced_and_serves_again_when_it
     })
     .await?;
     ensure!(cluster.admin().await?.node(3).await?.state() == NodeState::Active, "it stays a member");
-    let said = expect(&endpoints, &["doctor"], 5).await?.stdout;
-    ensure!(said.contains("has not answered for") && said.contains("it holds no replica"), "{said}");
+    wait::until("doctor to name the silent node", WITHIN, || async {
+        let said = expect(&endpoints, &["doctor"], 5).await?.stdout;
+        ensure!(said.contains("has not answered for") && said.contains("it holds no replica"), "{said}");
+        Ok(())
+    })
+    .await?;
 
     // It comes back with its data, which nobody wiped.
     cluster.node_mut(3).start().await?;

@@ -13,11 +13,14 @@ use kv_tests::disk::SmallDisk;
 use kv_tests::load::Load;
 use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
+use kv_tests::settings::Settings;
 use kv_tests::{http, logs, wait};
+use kv_tier::{choose, limit};
 
 const WITHIN: Duration = Duration::from_secs(60);
 /// Below this a node takes no writes, below half of it no entries.
 const FREE_MIN: &str = "disk_free_min = \"100MiB\"";
+const NO_MOUNT: &str = "a full disk needs the right to mount a tmpfs";
 
 /// Three nodes, each with a small disk of its own.
 struct Nodes {
@@ -26,20 +29,21 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// None where mounting is not allowed.
+    /// None, reported as a skip, where mounting is not allowed.
     async fn start(below: &Path) -> Result<Option<Self>> {
         let mut nodes = (1..=3).map(|number| NodeProcess::new(number, below, &[])).collect::<Result<Vec<_>>>()?;
         let seeds: Vec<String> = nodes.iter().map(|node| format!("{:?}", node.address())).collect();
         let seeds = format!("join = [{}]", seeds.join(", "));
         let lines = ["bootstrap = true", &seeds, "default_shards = 3", FREE_MIN, "disk_check_interval = \"100ms\""];
+        let lines = lines.into_iter().fold(Settings::default(), Settings::line).node_lines();
         let mut disks = Vec::new();
         for node in &mut nodes {
             let Some(disk) = SmallDisk::mount(&node.data_dir(), 200)? else {
-                eprintln!("SKIPPED: a small filesystem can only be mounted by root with the right to");
+                kv_tier::skip(NO_MOUNT)?;
                 return Ok(None);
             };
             disks.push(disk);
-            node.configure(&lines.map(str::to_owned))?;
+            node.configure(&lines)?;
             node.start().await?;
         }
         let started = Self { nodes, disks };
@@ -49,7 +53,7 @@ impl Nodes {
 
     async fn client(&self) -> Result<Client> {
         let client = Client::builder().endpoints(self.nodes.iter().map(NodeProcess::address));
-        Ok(client.timeout(Duration::from_secs(10)).connect().await?)
+        Ok(client.timeout(limit(Duration::from_secs(10))).connect().await?)
     }
 
     /// Writes until it is acknowledged.
@@ -100,7 +104,7 @@ async fn a_node_with_a_full_disk_leads_nothing_and_follows_again_once_there_is_r
     let Some(nodes) = Nodes::start(folder.path()).await? else { return Ok(()) };
     let [disk, ..] = nodes.disks.as_slice() else { anyhow::bail!("three disks") };
     nodes.first("node 1 to lead", |held, _| held.iter().any(leads)).await?;
-    let load = Load::default().start(&nodes.client().await?);
+    let load = Load { writers: choose(2, 12), ..Load::default() }.start(&nodes.client().await?);
     load.progress(100).await?;
 
     disk.leave(75)?;
@@ -149,11 +153,11 @@ async fn when_all_disks_are_full_writes_are_refused_and_reads_go_on_until_there_
     nodes.stop().await
 }
 
-/// A node by itself on a small disk; None where mounting is not allowed.
+/// A node by itself on a small disk; None, reported as a skip, where mounting is not allowed.
 async fn lone_node(below: &Path, mebibytes: u64, lines: &[&str]) -> Result<Option<(NodeProcess, SmallDisk)>> {
     let mut node = NodeProcess::new(1, below, &[])?;
     let Some(disk) = SmallDisk::mount(&node.data_dir(), mebibytes)? else {
-        eprintln!("SKIPPED: a small filesystem can only be mounted by root with the right to");
+        kv_tier::skip(NO_MOUNT)?;
         return Ok(None);
     };
     let lines: Vec<String> =
@@ -195,6 +199,7 @@ async fn waits_for_room(node: &NodeProcess) -> Result<()> {
 }
 
 /// The next look would come when all is over.
+#[ignore = "long tier: writes hundreds of megabytes, and the node must notice in time"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_fills_within_a_second_is_noticed_while_there_is_room() -> Result<()> {
     let folder = tempfile::tempdir()?;
@@ -234,8 +239,7 @@ async fn a_node_that_meets_the_end_of_its_disk_waits_for_room_and_comes_back_by_
         acknowledged += 1;
     }
     waits_for_room(&node).await?;
-    let log = std::fs::read_to_string(node.log())?;
-    let errors: Vec<&str> = log.lines().filter(|line| !line.contains("\"INFO\"")).collect();
+    let errors = logs::unexpected(&node.log(), &[])?;
     ensure!(
         errors.len() == 1 && errors[0].contains("No space left on device"),
         "one fault is told by:\n{}",

@@ -85,9 +85,10 @@ async fn lead(cluster: &Cluster, node: usize) -> Result<()> {
     .await
 }
 
+#[ignore = "long tier: bounds the time of requests over slow links"]
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_on_two_continents_serve_whoever_leads_and_elect_when_a_leader_dies() -> Result<()> {
-    let settings = Settings::default().shards(1).breakable().expect("the way to a node");
+    let settings = Settings::default().shards(1).breakable().production_timeouts().expect("the way to a node");
     let mut cluster = Cluster::start(settings).await?;
     let rules = cluster.network().context("breakable")?.rules().clone();
 
@@ -110,9 +111,10 @@ async fn nodes_on_two_continents_serve_whoever_leads_and_elect_when_a_leader_die
     cluster.finish_storm().await
 }
 
+#[ignore = "long tier: depends on round trips that are measured in real time"]
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_too_far_apart_say_so_with_the_settings_that_suit_them() -> Result<()> {
-    let settings = Settings::default().shards(1).breakable();
+    let settings = Settings::default().shards(1).breakable().production_timeouts();
     let cluster = Cluster::start(settings).await?;
     let rules = cluster.network().context("breakable")?.rules().clone();
     place(&rules, &[(1, 2, [200, 200]), (1, 3, [200, 200]), (2, 3, [200, 200])]);

@@ -90,13 +90,13 @@ async fn fill_disk(cluster: &mut Cluster) -> Result<Option<SmallDisk>> {
     if disk.is_some() {
         copy_folder(&kept, &data)?;
     } else {
-        eprintln!("no filesystem may be mounted: node 4 demands more space than there is");
+        kv_tier::skip("the repair of a full disk needs the right to mount a tmpfs")?;
         fs::remove_dir(&data)?;
         fs::rename(&kept, &data)?;
     }
     // Too little to take writes, enough to follow: half of it is free.
     let needed = if disk.is_some() { "60MiB" } else { "1000TiB" };
-    let lines = [settings().lines, vec![format!("disk_free_min = {needed:?}")]].concat();
+    let lines = [settings().node_lines(), vec![format!("disk_free_min = {needed:?}")]].concat();
     cluster.node(4).configure(&lines)?;
     cluster.node_mut(4).start().await?;
     if let Some(disk) = &disk {
@@ -117,6 +117,7 @@ fn settings() -> Settings {
         .line("snapshot_bytes_per_second = \"1KiB\"")
 }
 
+#[ignore = "long tier: writes 1,500 entries, one at a time, to five nodes"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_command_that_helps() -> Result<()> {
     let mut cluster = Cluster::start(settings()).await?;

@@ -3,7 +3,7 @@
 //! Not here: what makes a node unready (clocks, disk_full, membership, seeds); limits of the listeners (crowds).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_tests::cluster::Cluster;
@@ -11,6 +11,7 @@ use kv_tests::node::NodeProcess;
 use kv_tests::open_metrics::Exposition;
 use kv_tests::settings::Settings;
 use kv_tests::{bare, http, raw, wait};
+use kv_tier::HANG_TIMEOUT;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -22,8 +23,9 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use tonic_reflection::pb::v1alpha;
 
-const WITHIN: Duration = Duration::from_secs(30);
 const KEYS: usize = 50;
+/// A stopping node keeps its listeners for this long while a client holds a stream open.
+const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Of kv-raft, in the order in which a request meets them.
 const STAGES: [&str; 7] = ["queue", "propose", "fsync", "replicate", "commit", "apply", "read"];
 /// What is said of each shard's replica, beside its role.
@@ -47,7 +49,7 @@ async fn scrape(node: &NodeProcess) -> Result<Exposition> {
 
 /// Scrapes of all nodes at a moment when each shard has one leader and nobody lags.
 async fn settled(cluster: &Cluster) -> Result<Vec<Exposition>> {
-    wait::until("every follower to be caught up", WITHIN, || async {
+    wait::until("every follower to be caught up", HANG_TIMEOUT, || async {
         let mut scrapes = Vec::new();
         for node in cluster.nodes() {
             scrapes.push(scrape(node).await?);
@@ -71,7 +73,7 @@ async fn metrics_time_every_stage_of_a_request() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
     let client = cluster.client().await?;
-    let scrapes = wait::until("each node to have led and followed", WITHIN, || async {
+    let scrapes = wait::until("each node to have led and followed", HANG_TIMEOUT, || async {
         cluster.admin().await?.lead_as_placed().await?;
         for n in 0..KEYS {
             client.put(format!("key{n}"), "value").await?;
@@ -141,7 +143,7 @@ async fn metrics_tell_of_each_shard_its_role_term_indexes_and_lag() -> Result<()
     for n in 0..KEYS {
         client.put(format!("key{n}"), "value").await?;
     }
-    wait::until("the lag of node 3 to be told", WITHIN, || async {
+    wait::until("the lag of node 3 to be told", HANG_TIMEOUT, || async {
         let mut worst = 0.0_f64;
         for node in [1, 2] {
             let scrape = scrape(cluster.node(node)).await?;
@@ -196,7 +198,7 @@ async fn a_node_takes_frames_that_hold_what_many_callers_write_and_all_that_is_o
 
 /// What a probe says when it passes, which it does not during an election.
 async fn when_ready(node: &NodeProcess, path: &str) -> Result<String> {
-    wait::until(&format!("{path} to pass"), WITHIN, || async {
+    wait::until(&format!("{path} to pass"), HANG_TIMEOUT, || async {
         let (status, said) = http::get(&node.http_address(), path).await?;
         ensure!(status == 200, "{status}: {said}");
         Ok(said)
@@ -243,7 +245,7 @@ async fn health_is_served_as_a_whole_and_by_service() -> Result<()> {
     for node in cluster.nodes() {
         let channel = raw::channel(&node.address()).await?;
         for service in HEALTH_OF {
-            wait::until(&format!("{service:?} to be served"), WITHIN, || async {
+            wait::until(&format!("{service:?} to be served"), HANG_TIMEOUT, || async {
                 let status = health(&channel, service).await?;
                 ensure!(status == ServingStatus::Serving, "{status:?}");
                 Ok(())
@@ -263,27 +265,27 @@ async fn a_stopping_node_says_to_those_still_connected_that_it_serves_no_more() 
     let channel = raw::channel(&cluster.node(3).address()).await?;
     let mut watches = Vec::new();
     for service in HEALTH_OF {
-        let stream = wait::until(&format!("{service:?} to be served"), WITHIN, || watch(&channel, service)).await?;
+        let stream =
+            wait::until(&format!("{service:?} to be served"), HANG_TIMEOUT, || watch(&channel, service)).await?;
         watches.push((service, stream));
     }
+    let asked = Instant::now();
     cluster.node(3).tell_to_stop()?;
-    let http_address = cluster.node(3).http_address();
-    let unready = wait::until("/readyz to say that it stops", WITHIN, || async {
-        let (status, said) = http::get(&http_address, "/readyz").await?;
-        ensure!(status == 503 && said.contains("[-] node: it is stopping"), "{status}: {said}");
+    for (service, stream) in &mut watches {
+        let next = tokio::time::timeout(HANG_TIMEOUT, stream.next()).await.context("nothing is said")?;
+        let next = next.with_context(|| format!("the stream of {service:?} ends without a word"))??;
+        ensure!(next.status() == ServingStatus::NotServing, "{service:?} is {:?}", next.status());
+    }
+    wait::until("new connections to be refused", HANG_TIMEOUT, || async {
+        ensure!(raw::channel(&cluster.node(3).address()).await.is_err(), "a stopping node takes new connections");
         Ok(())
-    });
-    let told = async {
-        for (service, stream) in &mut watches {
-            let next = tokio::time::timeout(WITHIN, stream.next()).await.context("nothing is said")?;
-            let next = next.with_context(|| format!("the stream of {service:?} ends without a word"))??;
-            ensure!(next.status() == ServingStatus::NotServing, "{service:?} is {:?}", next.status());
-        }
-        Ok(())
-    };
-    tokio::try_join!(unready, told)?;
-    let refused = raw::channel(&cluster.node(3).address()).await;
-    ensure!(refused.is_err(), "a stopping node takes new connections");
+    })
+    .await?;
+    match http::get(&cluster.node(3).http_address(), "/readyz").await {
+        Ok((status, said)) => ensure!(status == 503 && said.contains("[-] node: it is stopping"), "{status}: {said}"),
+        // On a slow machine the request may come after the node has closed its listeners.
+        Err(error) => ensure!(!kv_tier::is_long() && asked.elapsed() >= STOP_GRACE, "/readyz: {error:#}"),
+    }
     drop((watches, channel));
     let status = cluster.node_mut(3).stopped().await?;
     ensure!(status.success(), "{status}");

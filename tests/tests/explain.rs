@@ -68,7 +68,7 @@ async fn an_election_is_named_with_its_winner() -> Result<()> {
     trace.scope(client.put("key", "value").timeout(WITHIN)).await?;
     let (said, winner) = (explain(&cluster, &trace.id()).await?, cluster.admin().await?.leader(2).await?);
     ensure!(said.contains(&format!("shard 2 held an election, which node {winner} won")), "{said}");
-    let ran = expect(&cluster.endpoints(), &["--trace", "--timeout", "30s", "put", "key", "value"], 0).await?;
+    let ran = expect(&cluster.endpoints(), &["--trace", "--timeout", "60s", "put", "key", "value"], 0).await?;
     let id = ran.stderr.trim().strip_prefix("request id: ").context("no id")?;
     ensure!(explain(&cluster, id).await?.contains(" put took "));
     ensure!(expect(&cluster.endpoints(), &["explain", &format!("{winner}-1")], 1).await?.stdout.starts_with("No node"));

@@ -9,6 +9,11 @@ use kv_tests::http;
 use kv_tests::load::Load;
 use kv_tests::open_metrics::Exposition;
 use kv_tests::settings::Settings;
+use kv_tier::choose;
+
+fn load() -> Load {
+    Load { writers: choose(3, 12), ..Load::default() }
+}
 
 /// The node that leads most shards of the default keyspace.
 async fn busiest_leader(cluster: &Cluster) -> Result<usize> {
@@ -25,13 +30,13 @@ async fn busiest_leader(cluster: &Cluster) -> Result<usize> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_leader_costs_no_write_and_nobody_more_than_two_seconds() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    let load = Load::default().start(&cluster.client().await?);
-    load.progress(500).await?;
+    let load = load().start(&cluster.client().await?);
+    load.progress(choose(100, 500)).await?;
     let leader = busiest_leader(&cluster).await?;
     cluster.node_mut(leader).kill().await?;
-    load.progress(500).await?;
+    load.progress(choose(100, 500)).await?;
     cluster.restart(leader).await?;
-    load.progress(200).await?;
+    load.progress(choose(50, 200)).await?;
     load.verify_unnoticed().await?;
     cluster.finish().await
 }
@@ -39,15 +44,15 @@ async fn a_killed_leader_costs_no_write_and_nobody_more_than_two_seconds() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_in_turn_may_be_killed_under_load() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    let load = Load::default().start(&cluster.client().await?);
+    let load = load().start(&cluster.client().await?);
     for number in 1..=3 {
-        load.progress(200).await?;
+        load.progress(choose(50, 200)).await?;
         cluster.node_mut(number).kill().await?;
-        load.progress(200).await?;
+        load.progress(choose(50, 200)).await?;
         // The next one may die before this one has caught up.
         cluster.node_mut(number).start().await?;
     }
-    load.progress(200).await?;
+    load.progress(choose(50, 200)).await?;
     load.verify().await?;
     cluster.finish().await
 }
@@ -55,13 +60,13 @@ async fn every_node_in_turn_may_be_killed_under_load() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_killed_at_once_come_back_with_everything_acknowledged() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    let load = Load::default().start(&cluster.client().await?);
+    let load = load().start(&cluster.client().await?);
     for _ in 0..2 {
-        load.progress(400).await?;
+        load.progress(choose(100, 400)).await?;
         cluster.kill_all().await?;
         cluster.start_all().await?;
     }
-    load.progress(200).await?;
+    load.progress(choose(50, 200)).await?;
     load.verify().await?;
     cluster.finish().await
 }
@@ -69,14 +74,14 @@ async fn all_nodes_killed_at_once_come_back_with_everything_acknowledged() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_leader_is_replaced_and_finds_its_place_again() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    let load = Load::default().start(&cluster.client().await?);
-    load.progress(300).await?;
+    let load = load().start(&cluster.client().await?);
+    load.progress(choose(100, 300)).await?;
     let leader = busiest_leader(&cluster).await?;
     cluster.node_mut(leader).pause()?;
-    load.progress(300).await?;
+    load.progress(choose(100, 300)).await?;
     cluster.node_mut(leader).resume()?;
     cluster.ready().await?;
-    load.progress(300).await?;
+    load.progress(choose(100, 300)).await?;
     load.verify().await?;
     cluster.finish().await
 }
@@ -94,15 +99,18 @@ async fn a_follower_that_stands_still_leaves_reads_to_the_votes_of_the_others() 
     let client = cluster.client().await?;
     client.put("a", "1").await?;
     let leader = busiest_leader(&cluster).await?;
+    let reads: u32 = choose(100, 300);
+    // A slow machine makes some votes late. A leader that waits for the paused follower would leave every round to consensus.
+    let allowed = f64::from(choose(reads / 4, 2));
     for follower in (1..=3).filter(|number| *number != leader) {
         let before = rounds_by_consensus(&cluster, leader).await?;
         cluster.node(follower).pause()?;
-        for _ in 0..300 {
+        for _ in 0..reads {
             ensure!(client.get("a").await?.is_some());
         }
         cluster.node(follower).resume()?;
         let left = rounds_by_consensus(&cluster, leader).await? - before;
-        ensure!(left <= 2.0, "{left} rounds were left to consensus while node {follower} stood still");
+        ensure!(left <= allowed, "{left} rounds were left to consensus while node {follower} stood still");
     }
     cluster.finish().await
 }

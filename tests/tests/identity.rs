@@ -11,7 +11,9 @@ use kv_tests::admin::Admin;
 use kv_tests::files::copy_folder;
 use kv_tests::kvctl::kvctl;
 use kv_tests::node::NodeProcess;
+use kv_tests::settings::Settings;
 use kv_tests::{http, logs, wait};
+use kv_tier::limit;
 use tempfile::TempDir;
 
 const WITHIN: Duration = Duration::from_secs(60);
@@ -43,6 +45,7 @@ impl Cluster {
         let list: Vec<String> = self.addresses().iter().map(|address| format!("{address:?}")).collect();
         let lines =
             ["bootstrap = true".to_owned(), format!("join = [{}]", list.join(", ")), "default_shards = 1".to_owned()];
+        let lines = lines.into_iter().fold(Settings::default(), Settings::line).node_lines();
         self.nodes.iter().try_for_each(|node| node.configure(&lines))
     }
 
@@ -97,7 +100,7 @@ impl Cluster {
     }
 
     async fn client(&self) -> Result<Client> {
-        Ok(Client::builder().endpoints(self.addresses()).timeout(Duration::from_secs(10)).connect().await?)
+        Ok(Client::builder().endpoints(self.addresses()).timeout(limit(Duration::from_secs(10))).connect().await?)
     }
 
     /// Writes, so that every voter that is there has more in its log.
@@ -132,9 +135,12 @@ impl Cluster {
             .filter(|other| other.is_started() && other.number() != number)
             .map(NodeProcess::address)
             .collect();
-        let found = kvctl(&endpoints, &["doctor", "--quick"]).await?.stdout;
-        ensure!(found.contains("is not taken for node") && found.contains(&node.address()), "doctor says: {found}");
-        Ok(())
+        wait::until("doctor to name the refused process", WITHIN, || async {
+            let found = kvctl(&endpoints, &["doctor", "--quick"]).await?.stdout;
+            ensure!(found.contains("is not taken for node") && found.contains(&node.address()), "doctor says: {found}");
+            Ok(())
+        })
+        .await
     }
 
     /// The states of nodes 1 to 3 in the catalog.
@@ -155,10 +161,13 @@ async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_it
     cluster.node(3).resume()?;
     cluster.settled(3).await?;
     cluster.write("late").await?;
-    // What the others know of it is as old as its last hello, of which there are ten a second. One long sleep
-    // would also pass while the machine stands still.
+    // The peers learn node 3's log position from its hellos, ten a second, and no call shows what they have learned. An interval
+    // counts only once every node has answered after it, so that a stalled process does not miss all of them.
     for _ in 0..10 {
         tokio::time::sleep(Duration::from_millis(100)).await;
+        for address in cluster.addresses() {
+            Admin::to(&address).await?.node_status().await?;
+        }
     }
     cluster.node(3).kill().await?;
     cluster.put_back(3, &copy)?;

@@ -20,6 +20,7 @@ fn median(mut latencies: Vec<Duration>) -> Duration {
     latencies.get(latencies.len() / 2).copied().unwrap_or_default()
 }
 
+#[ignore = "long tier: starts 300 replicas and measures latency and CPU time"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_idle_shards_hibernate_and_each_wakes_on_its_first_request() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
@@ -60,7 +61,7 @@ async fn a_hundred_idle_shards_hibernate_and_each_wakes_on_its_first_request() -
     }
     let (woken, served) = (median(first), median(second));
     println!("first request of a hibernated shard: {woken:?} in the median, the next: {served:?}");
-    assert!(woken < served + WAKE_MAX, "waking takes {woken:?}, served in {served:?}");
+    assert!(woken < served + kv_tier::limit(WAKE_MAX), "waking takes {woken:?}, served in {served:?}");
     cluster.finish().await
 }
 

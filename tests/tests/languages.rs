@@ -1,6 +1,6 @@
 //! The clients of other languages keep the promise together, while leaders die and links are cut.
 //!
-//! `scripts/test clients` builds their drivers and runs this; `KV_CLIENTS=go,java` chooses some.
+//! `scripts/proof` builds their drivers and runs this; `KV_CLIENTS=go,java` chooses some.
 
 use std::path::Path;
 use std::time::Duration;
@@ -32,7 +32,7 @@ const LEAST: [(&str, u64); 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the drivers that scripts/clients builds"]
+#[ignore = "long tier: a storm of a minute, with the drivers that scripts/clients builds"]
 async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() -> Result<()> {
     let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
@@ -46,7 +46,7 @@ async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() ->
         let start = || Language::start(name, &program, &endpoints);
         languages.push(wait::until(&format!("the client for {name} to connect"), CONNECTS_WITHIN, start).await?);
     }
-    let load = Workload::of_storm(u64::from(rand::random::<u32>()), schedule.length);
+    let load = Workload::of_storm(kv_tier::seed(), schedule.length);
     let load = Workload { crews: 3, languages: languages.clone(), ..load };
     let after = storm::run(&mut cluster, &schedule, load).await?;
     println!("{}", after.storm);

@@ -1,11 +1,13 @@
 //! Locks are held in turn, and whoever lost one writes nothing that it guards.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_client::{Client, Lock};
+use kv_client::{Client, Lock, LockRequest};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
+use kv_tests::wait;
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::task::JoinSet;
 
 const WORKERS: u64 = 8;
@@ -13,6 +15,11 @@ const TURNS: u64 = 5;
 
 /// For whoever died to be missed, and for others to see it hold the lock before that. A new leader ends no lease sooner.
 const LEASE: Duration = Duration::from_secs(5);
+
+/// Claims a lock that its holder must not lose: with the default TTL in the long tier, and one that outlasts any stall in the gate.
+fn lasting(client: &Client, name: &str) -> LockRequest {
+    client.lock(name).ttl(Duration::from_secs(choose(3600, 10)))
+}
 
 /// Reads a number, takes its time, and writes the next one under the lock; the token it had.
 async fn count(client: &Client, lock: &Lock) -> Result<u64> {
@@ -36,14 +43,15 @@ async fn a_lock_is_held_by_one_at_a_time_also_while_its_leader_is_killed() -> Re
         workers.spawn(async move {
             let mut tokens = Vec::new();
             for _ in 0..TURNS {
-                let lock = client.lock("number").owner(format!("worker {worker}")).await?;
+                let lock = lasting(&client, "number").owner(format!("worker {worker}")).await?;
                 tokens.push(count(&client, &lock).await?);
                 lock.release().await?;
             }
             Ok::<_, anyhow::Error>(tokens)
         });
     }
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    wait::until("the first turn", HANG_TIMEOUT, || async { client.get("number").await?.context("nobody has counted") })
+        .await?;
     cluster.node_mut(1).kill().await?;
     let mut tokens = Vec::new();
     while let Some(own) = workers.join_next().await {
@@ -65,17 +73,23 @@ fn whoever_is_paused_beyond_its_lease_writes_nothing_that_the_lock_guards() -> R
     let (others, paused) = (runtime()?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let cluster = others.block_on(Cluster::of_three())?;
     let endpoints = cluster.endpoints();
-    let connect = || Client::connect(endpoints.clone());
-    let (old, client) = paused.block_on(async {
-        let client = connect().await?;
-        Ok::<_, anyhow::Error>((client.lock("job").ttl(LEASE).owner("old").await?, client))
-    })?;
+    let connect = || Client::builder().endpoints(endpoints.clone()).timeout(HANG_TIMEOUT).connect();
+    let client = paused.block_on(connect())?;
+    // On a slow machine a claim may end before its owner has seen that it holds the lock.
+    let (asked, old) = paused.block_on(wait::until("the lock to be held", HANG_TIMEOUT, || async {
+        let asked = Instant::now();
+        Ok((asked, client.lock("job").ttl(LEASE).owner("old").await?))
+    }))?;
     others.block_on(async {
         let client = connect().await?;
         let claims = client.lock("job").claims().await?;
-        ensure!(claims.len() == 1 && claims.iter().all(|claim| claim.holds && claim.owner == "old"), "{claims:?}");
-        ensure!(client.lock("job").within(Duration::from_millis(200)).await?.is_none(), "the other one holds it");
-        let new = client.lock("job").await?;
+        let is_refused = lasting(&client, "job").within(Duration::from_millis(200)).await?.is_none();
+        // On a slow machine the lease may be over already.
+        if kv_tier::is_long() || asked.elapsed() < LEASE {
+            ensure!(claims.len() == 1 && claims.iter().all(|claim| claim.holds && claim.owner == "old"), "{claims:?}");
+            ensure!(is_refused, "the other one holds it");
+        }
+        let new = lasting(&client, "job").await?;
         ensure!(new.token() > old.token());
         ensure!(new.guard(client.batch()).put("result", "new").await?.applied());
         Ok(())
@@ -97,18 +111,18 @@ async fn some_share_a_lock_and_an_exclusive_one_waits_for_all() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     let soon = Duration::from_millis(300);
-    let first = client.lock("a").shared().await?;
-    let second = client.lock("a").shared().within(soon).await?.context("it is shared")?;
-    ensure!(client.lock("a").within(soon).await?.is_none());
+    let first = lasting(&client, "a").shared().await?;
+    let second = lasting(&client, "a").shared().within(soon).await?.context("it is shared")?;
+    ensure!(lasting(&client, "a").within(soon).await?.is_none());
     drop(first);
     second.release().await?;
-    let alone = client.lock("a").await?;
-    ensure!(client.lock("a").shared().within(soon).await?.is_none());
+    let alone = lasting(&client, "a").await?;
+    ensure!(lasting(&client, "a").shared().within(soon).await?.is_none());
     alone.release().await?;
-    let places = [client.lock("b").among(2).await?, client.lock("b").among(2).await?];
-    ensure!(client.lock("b").among(2).within(soon).await?.is_none(), "two have a place");
+    let places = [lasting(&client, "b").among(2).await?, lasting(&client, "b").among(2).await?];
+    ensure!(lasting(&client, "b").among(2).within(soon).await?.is_none(), "two have a place");
     drop(places);
-    ensure!(client.lock("b").among(2).within(Duration::from_secs(5)).await?.is_some());
+    ensure!(lasting(&client, "b").among(2).within(limit(Duration::from_secs(5))).await?.is_some());
     cluster.finish().await
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::errors::Explained;
 use kv_proto::pb::admin::v1::DrainNodeRequest;
-use kv_proto::pb::v1::PutRequest;
+use kv_proto::pb::v1::{PutRequest, RequestHeader};
 use kv_tests::cluster::Cluster;
 use kv_tests::http;
 use kv_tests::kvctl::expect;
@@ -88,9 +88,14 @@ async fn everything_says_so(cluster: &Cluster, survivor: usize) -> Result<()> {
     let health = json(&node, &["health"], 5).await?;
     ensure!(health.get("healthy") == Some(&Value::Bool(false)), "{health}");
     ensure!(array(&health, "no_quorum_shards")?.len() == cut_off, "{health}");
-    let doctor = json(&node, &["doctor", "--quick"], 5).await?;
-    let named = |finding: &Value| finding.get("problem") == Some(&"no-quorum".into());
-    ensure!(array(&doctor, "findings")?.iter().any(named), "{doctor}");
+    // Without a quorum some of doctor's calls last until its timeout.
+    wait::until("doctor to name the lost quorum", WITHIN, || async {
+        let doctor = json(&node, &["--timeout", "5s", "doctor", "--quick"], 5).await?;
+        let named = |finding: &Value| finding.get("problem") == Some(&"no-quorum".into());
+        ensure!(array(&doctor, "findings")?.iter().any(named), "{doctor}");
+        Ok(())
+    })
+    .await?;
 
     let (_, text) = http::get(&cluster.node(survivor).http_address(), "/metrics").await?;
     let metrics = Exposition::parse(&text)?;
@@ -104,7 +109,9 @@ async fn a_write_is_refused_with_its_cause(cluster: &Cluster, survivor: usize, l
     let (first, second) = (lost.first().context("two")?, lost.last().context("two")?);
     let cause = format!("has no quorum: nodes {first} and {second} do not answer node {survivor}");
     let mut kv = raw::kv(&cluster.node(survivor).address()).await?;
-    let put = PutRequest { header: raw::header(), key: "k".into(), value: "v".into(), ..Default::default() };
+    // The node may hold the write until this timeout, and names the cause then.
+    let header = Some(RequestHeader { timeout_ms: 10_000, ..RequestHeader::default() });
+    let put = PutRequest { header, key: "k".into(), value: "v".into(), ..Default::default() };
     let Err(status) = kv.put(put).await else { bail!("a write was acknowledged") };
     let explained = Explained::from_status(&status);
     ensure!(explained.error.reason() == "NO_LEADER" && explained.error.retry_after().is_some(), "{explained:?}");
@@ -129,7 +136,7 @@ async fn all_is_well(cluster: &Cluster) -> Result<()> {
 
 async fn lose_two_and_get_one_back(mut cluster: Cluster) -> Result<()> {
     cluster.voters(3).await?;
-    let survivor = busiest(&cluster).await?;
+    let survivor = wait::until("every shard to have a leader", WITHIN, || busiest(&cluster)).await?;
     let lost: Vec<usize> = (1..=3).filter(|node| *node != survivor).collect();
     for node in &lost {
         cluster.node_mut(*node).kill().await?;
