@@ -131,7 +131,7 @@ mod threads {
             // It unwinds further before what it takes work from is gone.
             let begun = std::time::Instant::now();
             while thread.run(|| ()) {
-                assert!(begun.elapsed() < std::time::Duration::from_secs(10), "it still takes work");
+                assert!(begun.elapsed() < kv_tier::HANG_TIMEOUT, "it still takes work");
                 std::thread::yield_now();
             }
         }

@@ -25,8 +25,14 @@ pub(crate) fn takes_direct_writes(dir: &Path) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// A temporary folder on the disk that holds the build. The default one may be on tmpfs, which either refuses direct writes
+    /// or accepts them without checking their alignment.
+    pub(crate) fn disk_folder() -> tempfile::TempDir {
+        tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
+    }
 
     #[test]
     fn a_folder_that_takes_no_direct_writes_is_noticed() {

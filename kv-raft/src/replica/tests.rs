@@ -13,6 +13,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::levels::{FIRST, NEWEST};
 use kv_proto::pb::raft::v1::{FrameKind, Hello};
 use kv_proto::timestamp::Timestamp;
+use kv_tier::HANG_TIMEOUT;
 use openraft::raft::VoteRequest;
 use openraft::storage::RaftLogStorage as _;
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -31,6 +32,9 @@ use crate::transport::{
 use crate::types::{LeaderId, LogId, Role, Vote};
 
 const CLOCK_OFFSET_MAX: Duration = Duration::from_millis(500);
+
+/// An election timeout that never passes during a test.
+const HOUR: Duration = Duration::from_secs(3600);
 
 struct Nowhere;
 
@@ -105,18 +109,22 @@ async fn a_process_that_just_began_grants_no_votes_until_an_earlier_lease_must_h
     assert!(grants(&replica, FrameKind::Vote, 1000).await, "a replica created now gave no lease away");
     end(first, replica).await;
 
-    let began = Instant::now();
-    let second = context(&engines, &timing);
+    let second = context(&engines, &Timing { election_max: HOUR, ..timing.clone() });
     let replica = start(&second).await;
     assert!(!grants(&replica, FrameKind::PreVote, 2000).await);
     assert!(!grants(&replica, FrameKind::Vote, 2000).await);
-    let deadline = began + Duration::from_secs(30);
+    end(second, replica).await;
+
+    let began = Instant::now();
+    let third = context(&engines, &timing);
+    let replica = start(&third).await;
+    let deadline = began + HANG_TIMEOUT;
     while !grants(&replica, FrameKind::Vote, 3000).await {
         assert!(Instant::now() < deadline, "it must grant votes in the end");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(began.elapsed() >= timing.election_max);
-    end(second, replica).await;
+    end(third, replica).await;
 }
 
 /// Whether it says that its vote is for this replica in this term.
@@ -155,7 +163,7 @@ async fn a_process_that_just_began_confirms_no_index_by_the_vote_it_finds() {
     assert!(replica.confirmed_index().await.is_some());
     end(first, replica).await;
 
-    let second = context(&engines, &timing);
+    let second = context(&engines, &Timing { election_max: HOUR, ..timing });
     let replica = Replica::start(&second, spec(1, 0)).await.unwrap();
     assert_eq!(replica.log.vote().map(|vote| vote.leader_id.node_id), Some(1));
     assert_eq!(replica.confirmed_index().await, None, "it was not elected yet");
@@ -226,7 +234,7 @@ async fn lead(context: &RaftContext) -> Arc<Replica> {
 }
 
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -243,7 +251,7 @@ async fn consensus_that_panics_is_noticed_at_once_and_nothing_is_acknowledged_af
     engines.0.fault().panic_next_append();
     let answer = replica.propose(put()).await;
     assert!(matches!(answer, Err(ProposeError::OutcomeUnknown | ProposeError::Fatal(_))), "{answer:?}");
-    let reason = tokio::time::timeout(Duration::from_secs(5), context.failed()).await.unwrap();
+    let reason = tokio::time::timeout(HANG_TIMEOUT, context.failed()).await.unwrap();
     assert!(reason.contains("shard 7"), "{reason}");
     assert!(matches!(replica.propose(put()).await, Err(ProposeError::Fatal(_))));
     assert!(!replica.is_leader());
@@ -346,7 +354,7 @@ async fn a_timestamp_that_the_shard_gave_is_readable_whatever_the_clock_says() {
             }
         }
     };
-    let view = tokio::time::timeout(Duration::from_secs(30), read).await.expect("it is elected").unwrap();
+    let view = tokio::time::timeout(HANG_TIMEOUT, read).await.expect("it is elected").unwrap();
     assert!(view.last_commit() >= given);
     let later = replica.read(ReadMode::Snapshot { at: Timestamp(given.0 + (1 << 30)) }).await;
     assert!(matches!(later, Err(ReadError::TooFarAhead(_))), "one that nobody gave is refused as before");

@@ -8,7 +8,8 @@ use crate::support::{Cluster, SHARD, awake, eventually, put};
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::replica::Replica;
 use kv_raft::timing::Timing;
-use rand::RngExt as _;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 /// Writes without a pause, as long as it lives.
@@ -25,7 +26,7 @@ impl Load {
         for writer in 0..4 {
             let (leader, written) = (Arc::clone(leader), Arc::clone(&written));
             writers.spawn(async move {
-                let value = random(value_bytes);
+                let value = random(value_bytes, writer);
                 loop {
                     leader.propose(put(&format!("written-{writer}"), &value)).await.unwrap();
                     written.fetch_add(1, Ordering::Relaxed);
@@ -41,9 +42,9 @@ impl Load {
     }
 }
 
-/// What no compression makes smaller.
-fn random(bytes: usize) -> String {
-    let mut random = rand::rng();
+/// Text that compression cannot shrink; each `number` gives a different one.
+fn random(bytes: usize, number: u64) -> String {
+    let mut random = SmallRng::seed_from_u64(kv_tier::seed().wrapping_add(number));
     (0..bytes).map(|_| char::from(random.random_range(b'0'..=b'z'))).collect()
 }
 
@@ -74,7 +75,7 @@ fn lag(leader: &Replica, of: ReplicaId) -> u64 {
 async fn one_snapshot_is_enough_however_much_is_written_while_it_is_on_its_way() {
     let mut cluster = Cluster::start(3, Timing { snapshot_bytes_per_second: 1 << 20, ..forgetful() }).await;
     for key in 0..24 {
-        cluster.put(&format!("data-{key}"), &random(128 << 10)).await;
+        cluster.put(&format!("data-{key}"), &random(128 << 10, key)).await;
     }
     let leader = cluster.leader().await;
     let [away, _] = followers(&leader);

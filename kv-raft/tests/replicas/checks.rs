@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, PATIENCE, awake, eventually, put};
+use crate::support::{Cluster, eventually, put, scaled, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::replica::{ProposeError, ReadError, ReadMode};
 use kv_raft::timing::Timing;
+use kv_tier::HANG_TIMEOUT;
 
 fn ids(ids: impl IntoIterator<Item = u64>) -> BTreeSet<ReplicaId> {
     ids.into_iter().map(ReplicaId).collect()
@@ -14,7 +15,7 @@ fn ids(ids: impl IntoIterator<Item = u64>) -> BTreeSet<ReplicaId> {
 
 /// Only on demand, so that tests decide when.
 fn on_demand() -> Timing {
-    Timing { check_interval: None, ..awake() }
+    Timing { check_interval: None, ..stable() }
 }
 
 /// Changes one value in a node's data the way a bad memory or disk controller would: no checksum of a file tells.
@@ -55,15 +56,23 @@ async fn replicas_that_applied_the_same_agree_also_after_a_restart() {
     for i in 0..20 {
         cluster.put(&format!("key-{i}"), "value").await;
     }
-    let outcome = cluster.leader().await.check(PATIENCE).await.unwrap();
+    let outcome = cluster.leader().await.check(HANG_TIMEOUT).await.unwrap();
     assert_eq!((outcome.equal, outcome.missing), (ids(1..=3), ids([])));
     cluster.kill(NodeId(2)).await;
     cluster.put("while it is away", "1").await;
-    let outcome = cluster.leader().await.check(Duration::from_millis(500)).await.unwrap();
+    // Each check waits for node 2 until its time is up. On a busy machine the other reports can come too late for it.
+    let within = Duration::from_millis(500);
+    let deadline = Instant::now() + kv_tier::limit(within);
+    let outcome = loop {
+        let outcome = cluster.leader().await.check(within).await.unwrap();
+        if outcome.missing.len() <= 1 || Instant::now() >= deadline {
+            break outcome;
+        }
+    };
     assert_eq!((outcome.equal, outcome.missing), (ids([1, 3]), ids([2])));
     cluster.restart(NodeId(2), ReplicaId(2)).await;
     cluster.put("back", "1").await;
-    let outcome = cluster.leader().await.check(PATIENCE).await.unwrap();
+    let outcome = cluster.leader().await.check(HANG_TIMEOUT).await.unwrap();
     assert_eq!((outcome.equal, outcome.wrong), (ids(1..=3), ids([])));
     cluster.stop_all().await;
 }
@@ -72,7 +81,7 @@ async fn replicas_that_applied_the_same_agree_also_after_a_restart() {
 async fn a_flipped_bit_puts_the_replica_in_quarantine_for_good() {
     let (mut cluster, wrong) = with_a_wrong_replica(|leader| leader.0 % 3 + 1).await;
     let node = NodeId(wrong.0);
-    let outcome = cluster.leader().await.check(PATIENCE).await.unwrap();
+    let outcome = cluster.leader().await.check(HANG_TIMEOUT).await.unwrap();
     assert_eq!((outcome.wrong, outcome.missing), (ids([wrong.0]), ids([])));
     let is_quarantined = |cluster: &Cluster| cluster.nodes[&node].replica().status().quarantined;
     eventually("it is quarantined", || is_quarantined(&cluster).then_some(())).await;
@@ -108,10 +117,10 @@ async fn a_leader_that_is_wrong_finds_itself_in_the_minority_and_gives_way() {
     let (cluster, wrong) = with_a_wrong_replica(|leader| leader.0 % 3 + 1).await;
     let node = NodeId(wrong.0);
     let leader = cluster.nodes[&node].replica();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         // Who is wrong may lose its leadership before the check is applied, and find itself wrong all the same.
-        match leader.check(PATIENCE).await {
+        match leader.check(HANG_TIMEOUT).await {
             Ok(outcome) => break assert_eq!(outcome.wrong, ids([wrong.0])),
             Err(_) if leader.status().quarantined => break,
             Err(_) => {
@@ -133,7 +142,8 @@ async fn a_leader_that_is_wrong_finds_itself_in_the_minority_and_gives_way() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_compare_themselves_in_time_but_not_when_nothing_was_written() {
-    let cluster = Cluster::start(3, Timing { check_interval: Some(Duration::from_millis(400)), ..awake() }).await;
+    let interval = scaled(Duration::from_millis(400));
+    let cluster = Cluster::start(3, Timing { check_interval: Some(interval), ..stable() }).await;
     cluster.put("a", "1").await;
     let metrics = || cluster.nodes.values().map(|node| node.metrics.checks_equal.get()).sum::<u64>();
     eventually("a check found them equal", || (metrics() >= 1).then_some(())).await;
@@ -144,8 +154,11 @@ async fn shards_compare_themselves_in_time_but_not_when_nothing_was_written() {
     })
     .await;
     let (checks, last) = (metrics(), leader.status().last);
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!((metrics(), leader.status().last), (checks, last), "nothing was written since");
+    tokio::time::sleep(interval * kv_tier::choose(2, 5)).await;
+    assert_eq!(leader.status().last, last, "nothing was written since, and a check is an entry");
+    // On a busy machine the reports of the last check may still have been on their way.
+    assert!(metrics() <= checks + kv_tier::choose(1, 0), "{} checks after {checks}", metrics());
+    let checks = metrics();
     cluster.put("b", "1").await;
     eventually("it is compared again", || (metrics() > checks).then_some(())).await;
     cluster.stop_all().await;

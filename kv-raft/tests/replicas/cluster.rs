@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::{self, Cluster, PATIENCE, SHARD, awake, eventually, put};
+use crate::support::{self, Cluster, SHARD, awake, eventually, hibernating, put, scaled, stable};
 use bytes::Bytes;
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::command::Reply;
 use kv_raft::replica::{MembershipError, ProposeError, ReadError, ReadMode};
 use kv_raft::timing::Timing;
+use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_outlives_the_leader_and_comes_back_to_it() {
@@ -33,7 +34,7 @@ async fn what_was_acknowledged_outlives_the_leader_and_comes_back_to_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_away_past_the_end_of_the_log_gets_a_snapshot() {
-    let timing = Timing { log_entries_kept: 5, ..awake() };
+    let timing = Timing { log_entries_kept: 5, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.put("first", "1").await;
     let leader = cluster.leader().await.replica();
@@ -83,7 +84,7 @@ async fn all_nodes_at_once_come_back_with_everything() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_moves_to_a_fourth_node_and_leadership_with_it() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     cluster.start_node(NodeId(4)).await;
@@ -119,7 +120,7 @@ fn leader_hears(cluster: &Cluster, node: NodeId) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_not_handed_to_a_dead_replica_and_leaves_one_that_may_not_lead() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     leader.set_may_lead(false);
@@ -143,7 +144,7 @@ fn next_hears(cluster: &Cluster, next: ReplicaId, other: ReplicaId) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_lost() {
-    let timing = Timing { hibernate_after: Some(Duration::from_secs(1)), ..Timing::default() };
+    let timing = hibernating(Duration::from_secs(1));
     let mut cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
     asleep(&cluster).await;
@@ -160,7 +161,7 @@ async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_l
     assert_eq!(view.get(b"b").unwrap().unwrap().value, Bytes::from_static(b"2"));
     asleep(&cluster).await;
     // Longer than any election timeout: nobody calls an election while the leader's node lives.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(scaled(Duration::from_secs(2))).await;
     assert_eq!(leader.status().term, term);
     asleep(&cluster).await;
     let lost = NodeId(leader.replica().0);
@@ -181,12 +182,13 @@ async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_l
 /// 0.9 s then: of two requests that woke a shard one waited for the end of such a turn, or was refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_serves_at_once_however_long_it_slept() {
-    let timing = Timing { hibernate_after: Some(Duration::from_millis(500)), ..Timing::default() };
+    let timing = hibernating(Duration::from_millis(500));
     let turn = timing.election_max * 2;
     let cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
-    for quarter in 1..=8 {
+    // The gate tries two sleeps that differ by one turn: one of them would end in a silent turn.
+    for quarter in kv_tier::choose(vec![2, 6], (1..=8).collect()) {
         asleep(&cluster).await;
         tokio::time::sleep(turn / 4 * quarter).await;
         let written = leader.propose(put("b", "2")).await;
@@ -204,7 +206,7 @@ async fn asleep(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_wait_together_share_entries_and_readers_share_rounds() {
-    let cluster = Cluster::start(3, awake()).await;
+    let cluster = Cluster::start(3, stable()).await;
     let leader = cluster.leader().await;
     let metrics = &cluster.nodes[&NodeId(leader.replica().0)].metrics;
     let (entries, rounds) = (metrics.proposals.get(), metrics.read_rounds.get());
@@ -231,7 +233,7 @@ async fn commands_that_wait_together_share_entries_and_readers_share_rounds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_way_of_reading_gives_what_it_promises() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let follower = cluster.nodes.values().map(|node| node.replica()).find(|replica| !replica.is_leader()).unwrap();
@@ -270,7 +272,7 @@ async fn each_way_of_reading_gives_what_it_promises() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     for node in [1, 2, 3].map(NodeId) {
@@ -278,7 +280,7 @@ async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
             cluster.kill(node).await;
         }
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let answer = tokio::time::timeout(Duration::from_secs(2), leader.propose(put("b", "2"))).await;
         match answer {
@@ -294,10 +296,10 @@ async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_says_that_no_majority_answers_it_awake_or_asleep() {
-    for hibernate_after in [None, Some(Duration::from_secs(1))] {
-        let mut cluster = Cluster::start(3, Timing { hibernate_after, ..Timing::default() }).await;
+    for timing in [stable(), hibernating(Duration::from_secs(1))] {
+        let mut cluster = Cluster::start(3, timing).await;
         cluster.put("a", "1").await;
-        if hibernate_after.is_some() {
+        if cluster.timing.hibernate_after.is_some() {
             asleep(&cluster).await;
         }
         let leader = cluster.leader().await;
@@ -325,13 +327,13 @@ async fn a_leader_says_that_no_majority_answers_it_awake_or_asleep() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_slept_long_is_not_said_to_lack_its_quorum_when_it_wakes() {
-    let timing = Timing { hibernate_after: Some(Duration::from_secs(1)), ..Timing::default() };
+    let timing = hibernating(Duration::from_secs(1));
     let cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
     asleep(&cluster).await;
     let leader = cluster.leader().await;
     // Longer than a silence may last: nobody has answered since it fell asleep, and nobody was asked.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(scaled(Duration::from_secs(2))).await;
     assert!(!leader.status().no_quorum, "the others' nodes live");
     let watched = async {
         while leader.status().hibernated {
@@ -351,21 +353,31 @@ async fn a_leader_that_slept_long_is_not_said_to_lack_its_quorum_when_it_wakes()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
     let (mut cluster, leader, others) = support::leader_alone().await;
+    let last = leader.status().last;
     let begun = tokio::time::Instant::now();
-    let within = |millis| begun + Duration::from_millis(millis);
+    let within = |millis| begun + scaled(Duration::from_millis(millis));
     let taken = support::propose_by(&leader, put("taken", "1"), within(300));
     let queued = async {
-        // Before the lease ends, so that the first is in the log.
-        tokio::time::sleep(Duration::from_millis(30)).await;
+        eventually("the first command is in the log", || (leader.status().last > last).then_some(())).await;
         let later = support::propose_by(&leader, put("queued", "1"), within(250));
         let sooner = async { (support::propose_by(&leader, put("queued", "1"), within(100)).await, begun.elapsed()) };
         tokio::join!(later, sooner)
     };
     let (taken, (later, sooner)) = tokio::join!(taken, queued);
     assert_eq!(sooner.0, Err(ProposeError::TimedOut { proposed: false }));
-    assert!(sooner.1 < Duration::from_millis(250), "it came last and its time was up first: {:?}", sooner.1);
+    let limit = kv_tier::limit(Duration::from_millis(250));
+    assert!(sooner.1 < limit, "it came last and its time was up first: {:?}", sooner.1);
     assert_eq!(later, Err(ProposeError::TimedOut { proposed: false }));
     assert_eq!(taken, Err(ProposeError::TimedOut { proposed: true }));
+    // The same without a bound on time: the deadline that is queued first lies an hour ahead.
+    let now = tokio::time::Instant::now();
+    tokio::select! {
+        biased;
+        later = support::propose_by(&leader, put("queued", "1"), now + Duration::from_secs(3600)) => panic!("{later:?}"),
+        sooner = support::propose_by(&leader, put("queued", "1"), now + Duration::from_millis(100)) => {
+            assert_eq!(sooner, Err(ProposeError::TimedOut { proposed: false }));
+        }
+    }
     drop(leader);
     cluster.restart(others[0], ReplicaId(others[0].0)).await;
     cluster.put("d", "1").await;
@@ -377,12 +389,14 @@ async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
 async fn what_waits_behind_entries_that_no_majority_answers_is_refused_and_comes_through_later() {
     let (mut cluster, leader, others) = support::leader_alone().await;
     // Writes follow before the lease ends: they are in the log, and wait.
-    let late = tokio::time::Instant::now() + PATIENCE;
+    let late = tokio::time::Instant::now() + HANG_TIMEOUT;
+    let last = leader.status().last;
     let mut taken = Vec::new();
     for i in 0..2 {
         let leader = Arc::clone(&leader);
         let write = async move { support::propose_by(&leader, put(&format!("taken-{i}"), "1"), late).await };
         taken.push(tokio_util::task::TaskTracker::new().spawn(write));
+        eventually("the first write is in the log", || (leader.status().last > last).then_some(())).await;
         // Each is to be an entry of its own, so that no more are taken.
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
@@ -429,14 +443,14 @@ async fn a_node_of_another_cluster_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_whose_storage_fails_is_noticed_at_once_and_acknowledges_nothing() {
-    let cluster = Cluster::start(3, awake()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let context = &cluster.nodes[&NodeId(leader.replica().0)].context;
     context.log().close().await;
     let answer = leader.propose(put("b", "2")).await;
     assert!(matches!(answer, Err(ProposeError::OutcomeUnknown | ProposeError::Fatal(_))), "{answer:?}");
-    let reason = tokio::time::timeout(PATIENCE, context.failed()).await.unwrap();
+    let reason = tokio::time::timeout(HANG_TIMEOUT, context.failed()).await.unwrap();
     println!("told: {reason}");
     assert!(matches!(leader.propose(put("b", "2")).await, Err(ProposeError::Fatal(_))));
     assert!(matches!(leader.read(ReadMode::Linearizable).await, Err(ReadError::Fatal(_))));
@@ -445,16 +459,17 @@ async fn a_replica_whose_storage_fails_is_noticed_at_once_and_acknowledges_nothi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_takes_connections_and_never_answers_slows_nobody() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await.replica();
     let hung = NodeId(if leader == ReplicaId(3) { 2 } else { 3 });
     cluster.kill(hung).await;
     let hole = cluster.replace_by_a_hole(hung).await;
     let leader = cluster.leader().await;
+    let limit = kv_tier::limit(Duration::from_secs(1));
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
-        let written = tokio::time::timeout(Duration::from_secs(1), leader.propose(put("b", "2"))).await;
+        let written = tokio::time::timeout(limit, leader.propose(put("b", "2"))).await;
         assert!(matches!(written, Ok(Ok(_))), "{written:?}");
     }
     drop((hole, leader));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::support::{self, Cluster, SHARD, awake, eventually};
+use crate::support::{self, Cluster, SHARD, awake, eventually, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::replica::{MembershipError, Replica, Room};
 
@@ -19,7 +19,7 @@ async fn leader_and_successor(cluster: &Cluster) -> (Arc<Replica>, Arc<Replica>)
 /// alive, for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_heir_does_not_take_over_goes_on_in_its_term() {
-    let cluster = Cluster::start(3, awake()).await;
+    let cluster = Cluster::start(3, stable()).await;
     let (leader, successor) = leader_and_successor(&cluster).await;
     let term = leader.status().term;
     successor.stop().await;
@@ -32,7 +32,7 @@ async fn a_leader_whose_heir_does_not_take_over_goes_on_in_its_term() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_go_on_in_the_same_term_while_an_heir_is_cut_off() {
-    let cluster = Cluster::start(3, awake()).await;
+    let cluster = Cluster::start(3, stable()).await;
     let (leader, successor) = leader_and_successor(&cluster).await;
     let term = leader.status().term;
     cluster.isolate(NodeId(successor.replica().0));
@@ -46,7 +46,7 @@ async fn writes_go_on_in_the_same_term_while_an_heir_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_goes_to_nobody_who_cannot_use_it() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     let (leader, successor) = leader_and_successor(&cluster).await;
     let term = leader.status().term;
     leader.transfer_leader(leader.replica()).await.unwrap();
@@ -72,7 +72,7 @@ async fn leadership_goes_to_nobody_who_cannot_use_it() {
 /// leader after its restart, and the only one with every acknowledged entry never stood.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_leader_with_a_full_disk_that_alone_has_every_entry_is_elected() {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     let (leader, follower) = leader_and_successor(&cluster).await;
     let (led, behind) = (NodeId(leader.replica().0), NodeId(follower.replica().0));
     // Whoever holds a replica keeps its folder open.
@@ -84,6 +84,8 @@ async fn a_former_leader_with_a_full_disk_that_alone_has_every_entry_is_elected(
     for node in [other, led] {
         cluster.kill(node).await;
     }
+    // The rest waits for several election timeouts, and tolerates any election.
+    cluster.timing = awake();
     cluster.restart(behind, ReplicaId(behind.0)).await;
     cluster.start_node(led).await;
     cluster.nodes[&led].context.set_room(Room::Low);

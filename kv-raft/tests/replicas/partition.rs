@@ -3,20 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{self, Cluster, PATIENCE, awake, eventually, put_tagged};
+use crate::support::{self, Cluster, awake, eventually, hibernating, put_tagged, scaled, stable};
 use bytes::Bytes;
 use kv_proto::ids::{ClientId, NodeId, Sequence};
 use kv_raft::command::SessionTag;
 use kv_raft::replica::{ProposeError, ReadMode, Replica};
 use kv_raft::timing::Timing;
 use kv_raft::types::Role;
+use kv_tier::HANG_TIMEOUT;
 
 /// Consensus answers "not leader" also for an entry that was in the log of a leader that lost it. A client told that
 /// such a write was not applied sends it again under a new sequence, and if the entry survived after all it is applied
 /// twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
-    let cluster = Cluster::start(3, awake()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.put("before", "1").await;
     let old = cluster.leader().await;
     let (term, last) = (old.status().term, old.status().last);
@@ -25,7 +26,7 @@ async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
     let tag = SessionTag { client: ClientId(9), sequence: Sequence(1), lowest_unfinished: Sequence(1) };
     let lost = {
         let old = Arc::clone(&old);
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + HANG_TIMEOUT;
         let write = async move { support::propose_by(&old, put_tagged(Some(tag), "lost", "1"), deadline).await };
         tokio_util::task::TaskTracker::new().spawn(write)
     };
@@ -34,7 +35,7 @@ async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
     new.propose(support::put("after", "1")).await.unwrap();
     assert!(!lost.is_finished(), "nobody can know yet");
     cluster.heal();
-    let answer = tokio::time::timeout(PATIENCE, lost).await.unwrap().unwrap();
+    let answer = tokio::time::timeout(HANG_TIMEOUT, lost).await.unwrap().unwrap();
     assert_eq!(answer, Err(ProposeError::OutcomeUnknown));
     cluster.put("healed", "1").await;
     assert_eq!(cluster.get("lost").await, None);
@@ -45,9 +46,9 @@ async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
-    const BOUND: Duration = Duration::from_secs(3);
-    let mode = ReadMode::Stale { max_staleness: Some(BOUND) };
-    let cluster = Cluster::start(3, awake()).await;
+    let bound = Duration::from_secs(kv_tier::choose(8, 3));
+    let mode = ReadMode::Stale { max_staleness: Some(bound) };
+    let cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let follower = cluster.nodes.values().map(|node| node.replica()).find(|replica| !replica.is_leader()).unwrap();
@@ -58,18 +59,22 @@ async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
     let mut served = 0;
     loop {
         let begun = tokio::time::Instant::now();
-        match tokio::time::timeout(PATIENCE, follower.read(mode)).await.unwrap() {
+        match tokio::time::timeout(HANG_TIMEOUT, follower.read(mode)).await.unwrap() {
             Ok(view) if view.get(b"a").unwrap().unwrap().value == Bytes::from_static(b"1") => {
-                assert!(begun.duration_since(acknowledged) <= BOUND, "older than the bound");
+                assert!(begun.duration_since(acknowledged) <= bound, "older than the bound");
                 served += 1;
             }
             Ok(_) => panic!("it is cut off"),
             Err(_) => break,
         }
+        if !kv_tier::is_long() {
+            // Leaves the CPU to the tests that run beside this one.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
     assert!(served > 0, "what the leader told serves until the bound has passed");
     cluster.heal();
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + HANG_TIMEOUT;
     while follower.read(mode).await.is_err() {
         assert!(tokio::time::Instant::now() < deadline, "it serves again");
     }
@@ -80,7 +85,7 @@ async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_cut_off_serves_no_read_that_misses_what_the_others_wrote() {
-    let cluster = Cluster::start(3, awake()).await;
+    let cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let old = cluster.leader().await;
     let (term, alone) = (old.status().term, NodeId(old.replica().0));
@@ -88,7 +93,7 @@ async fn a_leader_cut_off_serves_no_read_that_misses_what_the_others_wrote() {
     let new = cluster.leader_after(term).await;
     new.propose(support::put("a", "2")).await.unwrap();
     for mode in [ReadMode::Linearizable, ReadMode::Lease, ReadMode::Stale { max_staleness: Some(Duration::MAX) }] {
-        let read = tokio::time::timeout(PATIENCE, old.read(mode)).await.unwrap();
+        let read = tokio::time::timeout(HANG_TIMEOUT, old.read(mode)).await.unwrap();
         assert!(read.is_err(), "{mode:?} by a leader that was replaced");
     }
     cluster.heal();
@@ -100,8 +105,8 @@ async fn a_leader_cut_off_serves_no_read_that_misses_what_the_others_wrote() {
 /// is idle must not take itself for a leader that could sleep.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_only_a_minority_answers_gives_way_to_one_that_reaches_a_majority() {
-    for timing in [awake(), Timing::default()] {
-        let cluster = Cluster::start(4, timing).await;
+    for hibernate_after in [None, Timing::default().hibernate_after.map(scaled)] {
+        let cluster = Cluster::start(4, Timing { hibernate_after, ..stable() }).await;
         cluster.put("a", "1").await;
         let old = cluster.leader().await;
         let (term, alone) = (old.status().term, NodeId(old.replica().0));
@@ -119,7 +124,7 @@ async fn a_leader_that_only_a_minority_answers_gives_way_to_one_that_reaches_a_m
 /// leadership when it comes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_sleeps_while_a_node_is_away_and_wakes_when_it_comes() {
-    let timing = Timing { hibernate_after: Some(Duration::from_millis(500)), ..Timing::default() };
+    let timing = hibernating(Duration::from_millis(500));
     let cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
@@ -128,7 +133,7 @@ async fn a_shard_sleeps_while_a_node_is_away_and_wakes_when_it_comes() {
     let away = cluster.nodes.values().map(|node| node.replica()).find(|replica| !replica.is_leader()).unwrap();
     let others = || cluster.nodes.values().map(|node| node.replica()).filter(|other| other.replica() != away.replica());
     // One that stands for no election sends nothing that wakes the others.
-    for stands in [false, true, true, true] {
+    for stands in kv_tier::choose(vec![false, true], vec![false, true, true, true]) {
         away.set_may_lead(stands);
         cluster.isolate(NodeId(away.replica().0));
         if !stands {

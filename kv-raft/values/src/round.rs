@@ -30,7 +30,8 @@ use crate::spec::Effect;
 const FULL: (usize, usize) = (BATCH_OPERATIONS_MAX / 4, BATCH_BYTES_MAX / 4);
 
 /// Nor once it has taken so long: those that it has are answered first.
-const LONG: Duration = Duration::from_millis(100);
+/// Unit tests assert which jobs share a round, which must not depend on the speed of the machine.
+const LONG: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_millis(100) };
 
 /// Rows that go ahead of a batch at once.
 const AHEAD_BYTES: usize = 1 << 20;

@@ -35,19 +35,6 @@ async fn write_on(mut log: LogStore, shard: usize, acknowledged: Acknowledged, m
     }
 }
 
-/// A copy as a crash would leave it: no file came, went or was used again while it was made.
-fn image(dir: &Path) -> tempfile::TempDir {
-    let started = Instant::now();
-    loop {
-        let image = tempfile::tempdir().unwrap();
-        let before = files(dir);
-        if copy(dir, image.path()).is_ok() && files(dir) == before {
-            return image;
-        }
-        assert!(started.elapsed() < DEADLINE, "the files never rest");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_made_mid_run_holds_everything_acknowledged_before_it_began() {
     let dir = tempfile::tempdir().unwrap();
@@ -63,7 +50,7 @@ async fn a_copy_made_mid_run_holds_everything_acknowledged_before_it_began() {
         rounds.send_replace(round);
         eventually("every shard goes on", || acknowledged.lock().iter().all(|(entries, _)| *entries >= begun(round)));
         let expected = acknowledged.lock().clone();
-        let image = image(dir.path());
+        let image = crash_image(dir.path());
         let engine = open(image.path());
         for (shard, (next, term)) in (0..).zip(expected) {
             let mut log = store(&engine, shard);
@@ -150,7 +137,7 @@ async fn the_end_of_the_log_cut_after_it_was_acknowledged_refuses_and_names_the_
 
 #[tokio::test]
 async fn a_last_record_without_the_zeros_that_fill_its_block_is_whole_and_the_log_goes_on_after_it() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = disk_folder();
     let engine = open(dir.path());
     append(&mut store(&engine, 1), entries(1, 0..4)).await;
     engine.close().await;

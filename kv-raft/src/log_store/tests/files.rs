@@ -113,8 +113,7 @@ async fn idle_shards_do_not_hold_old_segments_for_ever_and_lose_nothing() {
         }
         most = most.max(segments(dir.path()));
         if index % 25 == 0 {
-            let image = tempfile::tempdir().unwrap();
-            copy(dir.path(), image.path()).unwrap();
+            let image = crash_image(dir.path());
             assert_eq!(reopened(image.path(), 1).await.len(), 6, "in a copy made at {index}");
             assert_eq!(reopened(image.path(), 2).await.len(), 15, "in a copy made at {index}");
         }
@@ -142,8 +141,7 @@ async fn what_a_file_held_before_it_was_used_again_is_not_taken_for_records() {
     let mut used_again = 0;
     for index in 0..60 {
         append(&mut log, vec![entry(1, index, 9_000)]).await;
-        let image = tempfile::tempdir().unwrap();
-        copy(dir.path(), image.path()).unwrap();
+        let image = crash_image(dir.path());
         let newest = files(image.path()).into_iter().rfind(|path| is_segment(path)).unwrap();
         let bytes = std::fs::read(&newest).unwrap();
         used_again += usize::from(bytes[last_record(&bytes).end..].iter().any(|byte| *byte != 0));
@@ -155,7 +153,7 @@ async fn what_a_file_held_before_it_was_used_again_is_not_taken_for_records() {
 
 #[tokio::test]
 async fn an_entry_larger_than_a_segment_is_kept() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = disk_folder();
     let engine = open_small(dir.path());
     let large = vec![entry(1, 0, 200_000), entry(1, 1, 10), entry(1, 2, 300_000)];
     for entry in &large {
@@ -180,8 +178,7 @@ async fn entries_of_a_slow_shard_are_found_wherever_they_are_moved_to() {
             append(&mut slow, entries(1, index / 4..index / 4 + 1)).await;
         }
         if index % 50 == 49 {
-            let image = tempfile::tempdir().unwrap();
-            copy(dir.path(), image.path()).unwrap();
+            let image = crash_image(dir.path());
             let engine = open_small(image.path());
             let mut log = store(&engine, 1);
             let next = index / 4 + 1;

@@ -10,10 +10,11 @@ mod random;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kv_proto::ids::{ReplicaId, ShardId};
 use kv_proto::timestamp::Timestamp;
+use kv_tier::HANG_TIMEOUT;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
@@ -24,10 +25,8 @@ use super::options::Sizes;
 use super::record::{BLOCK_BYTES, FirstBlock, Record};
 use super::{LogEngine, LogMetrics, LogOptions, LogStore, OpenError};
 use crate::command::{Command, CommandBatch, EncodedCommand, Operation};
+use crate::direct::tests::disk_folder;
 use crate::types::{Entry, LeaderId, LogId, ShardRaft, Vote};
-
-/// Longest wait for anything that must happen.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Holds up or fails the writer.
 #[derive(Debug, Default)]
@@ -162,7 +161,7 @@ async fn reopened(dir: &Path, shard: u64) -> Vec<Entry> {
 fn eventually(what: &str, holds: impl Fn() -> bool) {
     let started = Instant::now();
     while !holds() {
-        assert!(started.elapsed() < DEADLINE, "in vain: {what}");
+        assert!(started.elapsed() < HANG_TIMEOUT, "in vain: {what}");
         std::thread::yield_now();
     }
 }
@@ -204,6 +203,19 @@ pub(crate) fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// A copy as a crash would leave it: no file came, went or was used again while it was made.
+fn crash_image(dir: &Path) -> tempfile::TempDir {
+    let started = Instant::now();
+    loop {
+        let image = tempfile::tempdir().unwrap();
+        let before = files(dir);
+        if copy(dir, image.path()).is_ok() && files(dir) == before {
+            return image;
+        }
+        assert!(started.elapsed() < HANG_TIMEOUT, "the files never rest");
+    }
 }
 
 /// Files of a folder with what they hold.

@@ -111,7 +111,7 @@ async fn where_chunks_are_cut_changes_nothing() {
 
 #[tokio::test]
 async fn a_clean_close_keeps_everything() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = crate::direct::tests::disk_folder();
     let entries = recorded(3, 50);
     let (engine, mut machine) = replica(dir.path(), HOUR);
     apply(&mut machine, &entries).await;

@@ -85,11 +85,14 @@ fn rocksdbs_threads_work_in_the_background() {
 
 #[test]
 fn tables_are_written_past_the_page_cache_where_the_folder_takes_that() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = crate::direct::tests::disk_folder();
     let _engine = open(dir.path());
     let written = files(dir.path(), "OPTIONS-").pop().unwrap();
     let direct = std::fs::read_to_string(written).unwrap().contains("use_direct_io_for_flush_and_compaction=true");
     assert_eq!(direct, crate::direct::takes_direct_writes(dir.path()));
+    if !direct {
+        kv_tier::skip("a build directory whose file system supports O_DIRECT").unwrap();
+    }
 }
 
 #[test]
@@ -311,7 +314,7 @@ async fn what_gathers_is_written_out_in_the_background() {
     for index in 1..=60_u64 {
         apply(&mut machine, &[batch(index, Timestamp::from_millis(index), &[put(&index.to_be_bytes(), &value)])]).await;
     }
-    tokio::time::timeout(Duration::from_secs(10), async {
+    tokio::time::timeout(kv_tier::HANG_TIMEOUT, async {
         while engine.store().unwritten().is_due() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

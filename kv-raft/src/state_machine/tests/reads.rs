@@ -9,7 +9,6 @@ use bytes::Bytes;
 use super::*;
 use crate::command::{Reply, Versioned};
 use crate::data_engine::{DataError, ReadView, ScanPage, ScanSpec, Turn, keys};
-use crate::log_store::tests::DEADLINE;
 
 /// State after each commit.
 pub(super) type Versions = BTreeMap<Timestamp, BTreeMap<Vec<u8>, Versioned>>;
@@ -284,10 +283,13 @@ fn point_reads_beside_a_writer_never_go_back() {
         let writer = scope.spawn(|| {
             let mut both = put(b"k", b"v");
             both.operations.push(Operation::Put { key: b"l", value: b"v" });
+            let entries_min = kv_tier::choose(5_000, 20_000);
             let begun = Instant::now();
             // Until a reader came between two writes as well, however few processors there are for all four.
-            let goes_on =
-                |index| index <= 20_000 || (remembered.load(Ordering::Relaxed) == 0 && begun.elapsed() < DEADLINE);
+            let goes_on = |index| {
+                index <= entries_min
+                    || (remembered.load(Ordering::Relaxed) == 0 && begun.elapsed() < kv_tier::HANG_TIMEOUT)
+            };
             for index in (1..).take_while(|index| goes_on(*index)) {
                 // The other one stays a version behind, every other time.
                 let command = if index % 2 == 0 { put(b"k", b"v") } else { both.clone() };

@@ -19,9 +19,12 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::pb::raft::v1::FrameKind;
 use kv_proto::pb::raft::v1::transport_service_server::TransportServiceServer;
 use kv_proto::timestamp::Timestamp;
+use kv_tier::HANG_TIMEOUT;
 use openraft::EntryPayload;
 use openraft::storage::RaftStateMachine as _;
 use parking_lot::{Mutex, RwLock};
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
@@ -44,8 +47,6 @@ use crate::types::{Entry, LeaderId, LogId, SnapshotMeta, Vote};
 
 const SHARDS: u64 = 6;
 const SHARD: ShardId = ShardId(1);
-/// Far longer than anything takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
 const LATEST_BYTES: u64 = 48 * VALUE_BYTES;
 const HISTORY_BYTES: u64 = 32 * VALUE_BYTES;
 const VALUE_BYTES: u64 = 64 << 10;
@@ -136,7 +137,7 @@ struct Waits {
     keep_for: Duration,
 }
 
-const LONG: Waits = Waits { resume_within: PATIENCE, keep_for: PATIENCE };
+const LONG: Waits = Waits { resume_within: HANG_TIMEOUT, keep_for: HANG_TIMEOUT };
 
 impl Node {
     /// With a replica of each shard.
@@ -167,7 +168,7 @@ impl Node {
             held.insert(shard, replica);
         }
         // A busy machine breaks no connection that is not to break.
-        let timing = Timing { election_max: PATIENCE / 3, ..Timing::default() };
+        let timing = Timing { election_max: Duration::from_secs(10), ..Timing::default() };
         let cluster_id = "test".to_owned();
         let Waits { resume_within, keep_for } = waits;
         let directory: Arc<dyn Directory> = Arc::<Other>::clone(&other);
@@ -209,8 +210,9 @@ impl Node {
 
     /// Writes keys, and some of them once more.
     async fn fill(&self) {
-        let random = || (0..VALUE_BYTES).map(|_| rand::random()).collect::<Vec<u8>>();
-        let entry = |index, keys: u64| {
+        let mut rng = SmallRng::seed_from_u64(kv_tier::seed());
+        let mut random = || (0..VALUE_BYTES / 8).flat_map(|_| rng.random::<u64>().to_le_bytes()).collect::<Vec<u8>>();
+        let mut entry = |index, keys: u64| {
             let values: Vec<_> = (0..keys).map(|key| (format!("key-{key}"), random())).collect();
             let operations = values.iter().map(|(key, value)| Operation::Put { key: key.as_bytes(), value }).collect();
             let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
@@ -259,5 +261,5 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, holds).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+    tokio::time::timeout(HANG_TIMEOUT, holds).await.unwrap_or_else(|_| panic!("not in time: {what}"));
 }

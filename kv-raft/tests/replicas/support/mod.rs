@@ -24,8 +24,10 @@ use kv_raft::replica::{
 };
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, Past, Registry, Transport, TransportConfig};
+use kv_tier::HANG_TIMEOUT;
 use parking_lot::RwLock;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,8 +35,8 @@ use tokio_util::task::TaskTracker;
 use self::far::Far;
 
 pub const SHARD: ShardId = ShardId(7);
-/// Far longer than anything takes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// How many times longer the timeouts of [`stable`] are in the gate than in production.
+const GATE_SLOWDOWN: u32 = 5;
 
 static INCARNATION: AtomicU64 = AtomicU64::new(1);
 
@@ -98,6 +100,8 @@ pub struct Cluster {
     /// Where nodes that are far away are reached.
     far: Addresses,
     ways: Vec<Far>,
+    /// Keep other processes from getting the port of a node that is down.
+    reserved_ports: Vec<TcpSocket>,
     cut: Cut,
     pub timing: Timing,
     pub nodes: BTreeMap<NodeId, TestNode>,
@@ -123,11 +127,31 @@ impl Cluster {
         let folder = tempfile::tempdir().unwrap();
         let sequence = AtomicU64::new(0);
         let (addresses, far, cut) = (Addresses::default(), Addresses::default(), Cut::default());
-        Self { folder, addresses, far, ways: Vec::new(), cut, timing, nodes: BTreeMap::new(), sequence }
+        Self {
+            folder,
+            addresses,
+            far,
+            ways: Vec::new(),
+            reserved_ports: Vec::new(),
+            cut,
+            timing,
+            nodes: BTreeMap::new(),
+            sequence,
+        }
     }
 
     pub fn path(&self, node: NodeId) -> PathBuf {
         self.folder.path().join(format!("node-{node}"))
+    }
+
+    /// Binds a socket that never listens. A listener can share its port, but the kernel assigns that port to no other socket.
+    fn reserve_port(&mut self) -> SocketAddr {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        let address = socket.local_addr().unwrap();
+        self.reserved_ports.push(socket);
+        address
     }
 
     pub async fn start_node(&mut self, id: NodeId) {
@@ -137,7 +161,7 @@ impl Cluster {
     pub async fn start_node_of(&mut self, cluster_id: &str, id: NodeId) {
         let path = self.path(id);
         let known = self.addresses.0.read().get(&id).copied();
-        let listener = listen(known.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)))).await;
+        let listener = listen(known.unwrap_or_else(|| self.reserve_port())).await;
         self.addresses.0.write().insert(id, listener.local_addr().unwrap());
         let metrics = Arc::new(RaftMetrics::new(&mut prometheus_client::registry::Registry::default()));
         let options = LogOptions { memory_bytes: 16 << 20, metrics: LogMetrics::unregistered() };
@@ -299,7 +323,7 @@ impl Cluster {
         let sequence = self.sequence.fetch_add(1, Ordering::SeqCst) + 1;
         let tag = SessionTag { client: ClientId(1), sequence: Sequence(sequence), lowest_unfinished: Sequence(1) };
         let command = put_tagged(Some(tag), key, value);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             let leader = self.leader().await;
             match tokio::time::timeout(Duration::from_secs(5), leader.propose(command.clone())).await {
@@ -314,7 +338,7 @@ impl Cluster {
 
     /// Reads from whoever leads.
     pub async fn get(&self, key: &str) -> Option<Bytes> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             match self.leader().await.read(ReadMode::Linearizable).await {
                 Ok(view) => return view.get(key.as_bytes()).unwrap().map(|found| found.value),
@@ -335,7 +359,7 @@ impl Cluster {
 }
 
 async fn listen(address: SocketAddr) -> tokio::net::TcpListener {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         match tokio::net::TcpListener::bind(address).await {
             Ok(listener) => return listener,
@@ -347,7 +371,7 @@ async fn listen(address: SocketAddr) -> tokio::net::TcpListener {
 
 /// Polls a condition until it gives a value.
 pub async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;
@@ -368,7 +392,7 @@ pub fn put(key: &str, value: &str) -> EncodedCommand {
 
 /// A leader whose followers went at once; its lease lasts on. And who they were.
 pub async fn leader_alone() -> (Cluster, Arc<Replica>, Vec<NodeId>) {
-    let mut cluster = Cluster::start(3, awake()).await;
+    let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let others: Vec<_> = [1, 2, 3].map(NodeId).into_iter().filter(|node| node.0 != leader.replica().0).collect();
@@ -384,7 +408,29 @@ pub async fn propose_by(replica: &Replica, command: EncodedCommand, deadline: to
     answers.only().await
 }
 
-/// Never sleeps.
+/// Production timeouts without hibernation, for tests that tolerate an election at any moment.
 pub fn awake() -> Timing {
     Timing { hibernate_after: None, ..Timing::default() }
+}
+
+/// A duration that keeps its proportion to the timeouts of [`stable`].
+pub fn scaled(duration: Duration) -> Duration {
+    duration * kv_tier::choose(GATE_SLOWDOWN, 1)
+}
+
+/// Like [`awake`], for tests that need their leader to stay: in the gate, a stall of a second causes no election and ends no lease.
+pub fn stable() -> Timing {
+    let timing = awake();
+    Timing {
+        heartbeat: scaled(timing.heartbeat),
+        election_min: scaled(timing.election_min),
+        election_max: scaled(timing.election_max),
+        ..timing
+    }
+}
+
+/// Like [`stable`], with hibernation: after `idle` in the long tier, and soon after the longest election timeout in the gate.
+pub fn hibernating(idle: Duration) -> Timing {
+    let idle = kv_tier::choose(scaled(Duration::from_millis(500)), idle);
+    Timing { hibernate_after: Some(idle), ..stable() }
 }

@@ -60,7 +60,7 @@ impl Hand {
     }
 
     async fn answer(&mut self) -> Result<Answer, Status> {
-        let answer = tokio::time::timeout(PATIENCE, self.answers.next()).await.unwrap();
+        let answer = tokio::time::timeout(HANG_TIMEOUT, self.answers.next()).await.unwrap();
         answer.expect("an answer").map(|answer| answer.part.expect("a part"))
     }
 
@@ -155,8 +155,11 @@ fn header_of_entry(index: u64) -> Bytes {
 
 #[tokio::test]
 async fn what_is_kept_goes_when_its_time_is_over() {
-    let to = Node::start(2, Waits { keep_for: Duration::from_millis(50), ..LONG }).await;
+    let to = Node::start(2, LONG).await;
     let first = interrupted(&to, SHARD, 5).await;
+    tokio::time::pause();
+    tokio::time::sleep(LONG.keep_for + Duration::from_secs(1)).await;
+    tokio::time::resume();
     eventually("nothing is left", || to.lying() == 0 && kept(&to) == 0).await;
     let ready = Hand::open(&to, SHARD, 5).await.unwrap().ready().await;
     assert!(ready.have.is_none() && ready.extent_id != first.extent_id);

@@ -118,7 +118,7 @@ async fn meanwhile<T>(
         sent = &mut sending => panic!("it ended too early: {sent:?}"),
         done = something => done,
     };
-    (tokio::time::timeout(PATIENCE, sending).await.unwrap(), done)
+    (tokio::time::timeout(HANG_TIMEOUT, sending).await.unwrap(), done)
 }
 
 fn assert_equal(from: &Node, to: &Node) {
@@ -128,7 +128,7 @@ fn assert_equal(from: &Node, to: &Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_whose_connection_breaks_again_and_again_comes_over_once() {
     let (from, to, wire) = two(LONG, vec![IN_SECOND_FILE, MIB / 2, MIB / 2, u64::MAX]).await;
-    let sent = tokio::time::timeout(PATIENCE, from.send()).await.unwrap();
+    let sent = tokio::time::timeout(HANG_TIMEOUT, from.send()).await.unwrap();
     assert_eq!(sent, Ok(vote(3)));
     assert_equal(&from, &to);
     let (carried, metrics) = (wire.carried(), &to.inner.metrics);
@@ -159,7 +159,7 @@ async fn a_sender_whose_receiver_began_another_snapshot_gives_up_and_the_next_at
     assert_eq!(to.inner.metrics.snapshots_resumed.get(), 0);
     drop(another);
     let before = to.inner.metrics.snapshot_bytes_received.get();
-    assert_eq!(tokio::time::timeout(PATIENCE, from.send()).await.unwrap(), Ok(vote(3)));
+    assert_eq!(tokio::time::timeout(HANG_TIMEOUT, from.send()).await.unwrap(), Ok(vote(3)));
     assert!(to.inner.metrics.snapshot_bytes_received.get() - before >= ALL);
     assert_equal(&from, &to);
     wire.stop().await;
@@ -171,7 +171,7 @@ async fn a_sender_whose_receiver_began_another_snapshot_gives_up_and_the_next_at
 async fn a_sender_whose_receiver_does_not_come_back_lets_go_of_its_view_and_its_place() {
     let waits = Waits { resume_within: Duration::from_millis(700), ..LONG };
     let (from, to, wire) = two(waits, vec![IN_SECOND_FILE]).await;
-    let sent = tokio::time::timeout(PATIENCE, from.send()).await.unwrap();
+    let sent = tokio::time::timeout(HANG_TIMEOUT, from.send()).await.unwrap();
     println!("{}", sent.unwrap_err());
     assert_eq!(from.lying(), 0);
     assert_eq!(from.inner.snapshots.sending.available_permits(), SENT_AT_ONCE);
@@ -210,7 +210,7 @@ async fn whoever_waits_for_a_place_holds_no_view_and_has_its_place_when_it_comes
     let mut network = Network::new(Arc::clone(&from.inner), address, Arc::default());
     let mut connection = network.new_client(2, &Member { node: 2 }).await;
     let taken: Vec<_> = std::iter::from_fn(|| from.inner.snapshots.free_place()).collect();
-    let option = || RPCOption::new(PATIENCE);
+    let option = || RPCOption::new(HANG_TIMEOUT);
 
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
     assert!(!machine.needed().keys().is_empty(), "the log after it is needed");
