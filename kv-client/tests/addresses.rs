@@ -1,28 +1,43 @@
 //! Addresses that lead nowhere, or to somebody else.
 
+mod clock;
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_client::admin::pb;
-use kv_client::{Client, ClientBuilder, Error, Outcome, ServiceError, ShardId};
+use kv_client::{ClientBuilder, Error, Outcome, ShardId};
 use kv_proto::errors as wire;
-use kv_spec::fake::{self, Act, Fake, Silent};
+use kv_spec::fake::{self, Act, Fake, NEVER, ReservedPort, Silent};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// What nothing here takes unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(20);
+use crate::clock::{SKIPPED_TIMEOUT, expire_after};
 
 /// Time given to a request that cannot succeed.
 const IN_VAIN: Duration = Duration::from_millis(600);
 
-/// A port of this machine that nobody listens at.
-fn closed() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
-    listener.local_addr().expect("it has an address").to_string()
+fn client_of(endpoints: &[&str]) -> ClientBuilder {
+    fake::patient_client(endpoints.iter().copied())
 }
 
-fn client_of(endpoints: &[&str]) -> ClientBuilder {
-    Client::builder().endpoints(endpoints.iter().copied()).timeout(PATIENCE)
+/// Does the work while the client's clock stands still, so that its fixed waits of 200 ms for a node do not run out.
+async fn with_clock_stopped<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::pause();
+    // A paused clock does not advance while a blocking task runs.
+    let (done, wait) = std::sync::mpsc::sync_channel::<()>(0);
+    let blocking = tokio::task::spawn_blocking(move || wait.recv_timeout(kv_tier::HANG_TIMEOUT).is_ok());
+    let output = work.await;
+    tokio::time::resume();
+    drop(done);
+    blocking.await.expect("it does not panic");
+    output
+}
+
+/// Three answers that ask for a short pause, and one that leaves no time for another attempt. A timeout could instead end a
+/// write while an attempt is in flight, with an unknown outcome.
+fn no_leader_until_given_up() -> [wire::ServiceError; 4] {
+    let pause = Duration::from_millis(20);
+    [pause, pause, pause, NEVER].map(|retry_after| wire::ServiceError::NoLeader { shard: ShardId(10), retry_after })
 }
 
 #[tokio::test]
@@ -30,9 +45,11 @@ async fn a_client_that_reaches_no_advertised_address_goes_on_through_its_endpoin
     let cluster = Fake::hashed(3, 3);
     let endpoint = cluster.address(1);
     let silent = Silent::start();
+    let closed = ReservedPort::bind();
     // As behind a tunnel: names that are not known here, or addresses that swallow what is sent.
     cluster.with(|inner| {
-        inner.addresses = [(1, closed()), (2, silent.address.clone()), (3, "nowhere..invalid:7001".to_owned())].into();
+        inner.addresses =
+            [(1, closed.address.clone()), (2, silent.address.clone()), (3, "nowhere..invalid:7001".to_owned())].into();
     });
     let client = client_of(&[&endpoint]).build().await.unwrap();
     for number in 0..50 {
@@ -51,9 +68,12 @@ async fn a_client_that_reaches_no_advertised_address_goes_on_through_its_endpoin
 async fn a_leader_that_can_be_reached_is_asked_itself() {
     let cluster = Fake::hashed(3, 3);
     let client = client_of(&[&cluster.address(1)]).build().await.unwrap();
-    for number in 0..50 {
-        client.put(format!("key {number}"), "").await.unwrap();
-    }
+    let writes = async {
+        for number in 0..50 {
+            client.put(format!("key {number}"), "").await.unwrap();
+        }
+    };
+    with_clock_stopped(writes).await;
     // One request may go around while its leader is being connected to.
     assert!(cluster.sent().iter().filter(|sent| sent.onward).count() <= 3);
 }
@@ -78,14 +98,17 @@ async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_meant() {
     let (cluster, other) = (Fake::hashed(1, 1), Fake::hashed(1, 1));
     other.with(|inner| inner.cluster = "other".to_owned());
     let (ours, theirs) = (cluster.address(1), other.address(1));
-    let error = client_of(&[&ours, &theirs]).build().await.unwrap_err().to_string();
+    let error = with_clock_stopped(client_of(&[&ours, &theirs]).build()).await.unwrap_err().to_string();
     for part in [format!("{ours} is of cluster {}", fake::CLUSTER), format!("{theirs} of cluster other")] {
         assert!(error.contains(&part), "{error}");
     }
     let create = pb::CreateKeyspaceRequest { name: "users".to_owned(), ..Default::default() };
     let undecided = client_of(&[&theirs, &ours]).build_lazy().unwrap();
-    assert!(undecided.admin().create_keyspace(create.clone()).await.is_err());
-    assert!(undecided.put("a", "1").await.is_err());
+    let refusals = async {
+        assert!(undecided.admin().create_keyspace(create.clone()).await.is_err());
+        assert!(undecided.put("a", "1").await.is_err());
+    };
+    with_clock_stopped(refusals).await;
 
     let client = client_of(&[&theirs, &ours]).cluster_id(fake::CLUSTER).build_lazy().unwrap();
     client.admin().create_keyspace(create).await.unwrap();
@@ -96,42 +119,49 @@ async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_meant() {
 
 #[tokio::test]
 async fn whoever_does_not_answer_is_named_with_what_the_network_says() {
-    let (one, other) = (closed(), closed());
+    let closed = [ReservedPort::bind(), ReservedPort::bind()];
+    let [one, other] = closed.each_ref().map(|port| port.address.clone());
     let expected = format!("nothing answers at {one} and {other}: connection refused");
     let error = client_of(&[&one, &other]).build().await.unwrap_err();
     assert_eq!(error.to_string(), expected);
     let client = client_of(&[&one, &other]).build_lazy().unwrap();
+    let error = client.admin().list_nodes(pb::ListNodesRequest {}).await.unwrap_err();
+    assert_eq!(error.to_string(), expected);
+    // The client knows of the refusals by now, however little it gets done within the timeout.
     let error = client.put("a", "1").timeout(IN_VAIN).await.unwrap_err();
     assert!(error.to_string().ends_with(&expected), "{error}");
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    let error = client.admin().list_nodes(pb::ListNodesRequest {}).await.unwrap_err();
-    assert_eq!(error.to_string(), expected);
 }
 
 #[tokio::test]
 async fn a_deadline_tells_the_cause_that_a_node_knows_not_the_last_attempt() {
     let mut cluster = Fake::hashed(2, 1);
-    let client = client_of(&[&cluster.address(1), &cluster.address(2)]).build().await.unwrap();
+    let client = cluster.client().await;
     let cause = "shard 10 has no quorum: nodes 2 and 3 do not answer";
     let no_leader = wire::ServiceError::NoLeader { shard: ShardId(10), retry_after: Duration::from_millis(20) };
-    cluster.script(1, std::iter::repeat_n(Act::Explain(no_leader.because(cause)), 1000));
+    cluster.script(1, [Act::Explain(no_leader.because(cause)), Act::Hold]);
     cluster.kill(2);
-    let error = client.put("a", "1").timeout(IN_VAIN).await.unwrap_err();
-    assert!(error.to_string().ends_with(cause), "{error}");
-    assert_eq!((error.service().unwrap().reason(), error.outcome()), ("NO_LEADER", Outcome::NotApplied));
-    assert!(error.service().unwrap().retry_after().is_some());
+    let expired = expire_after(&cluster, 2, client.get("a").timeout(SKIPPED_TIMEOUT)).await.unwrap_err();
+    assert!(matches!(expired, Error::DeadlineExceeded { .. }), "{expired}");
+    cluster.script(1, no_leader_until_given_up().map(|error| Act::Explain(error.because(cause))));
+    let given_up = client.put("a", "1").await.unwrap_err();
+    for error in [expired, given_up] {
+        assert!(error.to_string().ends_with(cause), "{error}");
+        assert_eq!((error.service().unwrap().reason(), error.outcome()), ("NO_LEADER", Outcome::NotApplied));
+        assert!(error.service().unwrap().retry_after().is_some());
+    }
 }
 
 #[tokio::test]
 async fn without_a_cause_the_nodes_that_do_not_answer_are_it() {
     let mut cluster = Fake::hashed(2, 1);
-    let client = client_of(&[&cluster.address(1), &cluster.address(2)]).build().await.unwrap();
-    let retry_after = Duration::from_millis(20);
-    let no_leader = ServiceError::NoLeader { shard: ShardId(10), retry_after };
-    cluster.script(1, std::iter::repeat_n(Act::Fail(no_leader), 1000));
-    client.put("b", "").timeout(IN_VAIN).await.unwrap_err();
+    let client = cluster.client().await;
+    let answers = || no_leader_until_given_up().map(|error| Act::Explain(error.into()));
+    cluster.script(1, answers());
+    client.put("b", "").await.unwrap_err();
     cluster.kill(2);
-    let error = client.put("a", "1").timeout(IN_VAIN).await.unwrap_err().to_string();
+    cluster.script(1, answers());
+    let error = client.put("a", "1").await.unwrap_err().to_string();
     let expected = format!("shard 10 has no leader; nothing answers at {}: ", cluster.address(2));
     assert!(error.contains(&expected), "{error}");
 }

@@ -10,19 +10,16 @@ use kv_client::Client;
 use kv_spec::fake::{Act, Fake};
 use tokio::time::timeout;
 
-/// What nothing here takes unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
-
 /// A request that is given up soon, so that its outcome is unknown where its answer is lost.
-async fn hasty(cluster: &Fake) -> Client {
+fn hasty(cluster: &Fake) -> Client {
     let client = Client::builder().endpoints(cluster.addresses()).timeout(Duration::from_millis(300));
-    client.build().await.expect("the fake answers")
+    client.build_lazy().expect("the endpoints are valid")
 }
 
 #[tokio::test]
 async fn a_payment_arrives_once_however_often_it_is_sent() {
     let cluster = Fake::hashed(1, 1);
-    let client = hasty(&cluster).await;
+    let client = hasty(&cluster);
     for (payment, balance) in [("one", 5), ("two", 10), ("one", 10), ("two", 10)] {
         cluster.script(1, [Act::DropBefore, Act::Hold, Act::DropAfter, Act::Hold]);
         let paid = async {
@@ -32,6 +29,6 @@ async fn a_payment_arrives_once_however_often_it_is_sent() {
                 }
             }
         };
-        assert_eq!(timeout(PATIENCE, paid).await.unwrap(), balance);
+        assert_eq!(timeout(kv_tier::HANG_TIMEOUT, paid).await.unwrap(), balance);
     }
 }

@@ -1,5 +1,7 @@
 //! What a request does when nodes refuse, break, stay silent or die.
 
+mod clock;
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -7,22 +9,27 @@ use futures::future::join_all;
 use kv_client::connection::{
     CallError, ConnectionError, ConnectionOptions, NodeConnection, NodePool, pipeline_call, pipeline_reply,
 };
-use kv_client::{CasResult, Client, Consistency, Error, Outcome, ServiceError};
+use kv_client::{CasResult, Consistency, Error, Outcome, ServiceError};
 use kv_proto::errors as wire;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1 as pb;
-use kv_spec::fake::{self, Act, Fake, Silent};
+use kv_spec::fake::{self, Act, Fake, NEVER, Silent, patient_client};
+use kv_tier::HANG_TIMEOUT;
 use std::future::IntoFuture as _;
 use tokio::time::Instant;
 
-/// Time given to a call that is never answered: enough for it to be sent, also on a busy machine.
-const UNANSWERED: Duration = Duration::from_secs(1);
-
-/// What nothing here takes unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(20);
+use crate::clock::{SKIPPED_TIMEOUT, expire_after, skip};
 
 fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(20)
+    Instant::now() + HANG_TIMEOUT
+}
+
+async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let deadline = soon();
+    while !holds() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
 
 async fn call(node: &NodeConnection, key: &str, deadline: Instant) -> Result<pipeline_reply::Response, CallError> {
@@ -45,6 +52,7 @@ fn get(cluster_id: String, key: &str) -> pipeline_call::Request {
 fn options(connect: Duration) -> ConnectionOptions {
     let mut options = ConnectionOptions::default();
     options.connect_timeout = connect;
+    options.keepalive_interval = NEVER;
     options
 }
 
@@ -54,7 +62,7 @@ async fn a_write_whose_answer_was_lost_is_applied_once() {
     let client = cluster.client().await;
     client.put("n", "0").await.unwrap();
     cluster.script(1, [Act::DropAfter]);
-    let result = client.compare_and_set("n").expect_value("0").set("1").timeout(Duration::from_secs(20)).await.unwrap();
+    let result = client.compare_and_set("n").expect_value("0").set("1").await.unwrap();
     assert!(matches!(result, CasResult::Applied { .. }), "the second attempt got the first one's reply");
     assert_eq!(cluster.with(|inner| inner.store.applied), 2);
     let sessions: Vec<_> = cluster.sent().into_iter().skip(1).map(|sent| sent.session).collect();
@@ -67,7 +75,7 @@ async fn a_write_that_was_sent_and_not_answered_in_time_has_an_unknown_outcome()
     let client = cluster.client().await;
     client.put("a", "0").await.unwrap();
     cluster.script(1, [Act::Hold]);
-    let error = client.put("a", "1").timeout(UNANSWERED).await.unwrap_err();
+    let error = expire_after(&cluster, 1, client.put("a", "1").timeout(SKIPPED_TIMEOUT)).await.unwrap_err();
     assert!(matches!(error, Error::DeadlineExceeded { attempts: 1, .. }), "{error}");
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
@@ -77,7 +85,7 @@ async fn a_read_that_failed_changed_nothing() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     cluster.script(1, [Act::Hold]);
-    let error = client.get("a").timeout(UNANSWERED).await.unwrap_err();
+    let error = expire_after(&cluster, 1, client.get("a").timeout(SKIPPED_TIMEOUT)).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied);
 }
 
@@ -86,7 +94,7 @@ async fn an_outcome_once_unknown_stays_so_whatever_the_last_attempt_says() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     cluster.script(1, [Act::DropBefore, Act::Fail(ServiceError::invalid("value", "too long"))]);
-    let error = client.put("a", "1").timeout(Duration::from_secs(20)).await.unwrap_err();
+    let error = client.put("a", "1").await.unwrap_err();
     assert!(matches!(error.service(), Some(ServiceError::Invalid { .. })), "{error}");
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
@@ -98,11 +106,20 @@ async fn a_node_that_waited_in_vain_is_heard_with_its_cause_before_it_is_given_u
     let cause = "shard 10 has no quorum: nodes 2 and 3 do not answer node 1";
     for (stage, outcome) in [("read", Outcome::NotApplied), ("propose", Outcome::Unknown)] {
         let late = wire::ServiceError::DeadlineExceeded { stage: stage.to_owned(), outcome }.because(cause);
-        cluster.script(1, vec![Act::Late(late); 20]);
-        let error = match outcome {
-            Outcome::NotApplied => client.get("a").timeout(UNANSWERED).await.unwrap_err(),
-            Outcome::Unknown => client.put("a", "1").timeout(UNANSWERED).await.unwrap_err(),
+        let request = async |timeout: Duration| match outcome {
+            Outcome::NotApplied => client.get("a").timeout(timeout).await.unwrap_err(),
+            Outcome::Unknown => client.put("a", "1").timeout(timeout).await.unwrap_err(),
         };
+        // An answer at the end of the node's time has 50 ms to reach the client, which only an idle machine keeps to.
+        let error = if kv_tier::is_long() {
+            cluster.script(1, vec![Act::Late(late); 20]);
+            request(Duration::from_secs(1)).await
+        } else {
+            cluster.script(1, [Act::Explain(late), Act::Hold]);
+            expire_after(&cluster, 2, request(SKIPPED_TIMEOUT)).await
+        };
+        let given_max = SKIPPED_TIMEOUT - Duration::from_millis(50);
+        assert!(cluster.sent().iter().all(|sent| sent.timeout <= given_max), "time is kept for the answer's way back");
         assert_eq!((error.service().map(ToString::to_string).as_deref(), error.outcome()), (Some(cause), outcome));
         assert_eq!(
             error.service().map(ServiceError::outcome),
@@ -117,7 +134,7 @@ async fn a_node_that_waited_in_vain_is_heard_with_its_cause_before_it_is_given_u
 async fn who_did_not_answer_in_time_is_named() {
     let silent = [Silent::start(), Silent::start()];
     let addresses = silent.each_ref().map(|silent| silent.address.clone());
-    let client = Client::builder().endpoints(addresses.clone()).build_lazy().unwrap();
+    let client = patient_client(addresses.clone()).build_lazy().unwrap();
     let error = client.get("a").timeout(Duration::from_millis(10)).await.unwrap_err();
     let expected = format!(": {} did not answer in time", addresses.join(" and "));
     assert!(error.to_string().ends_with(&expected), "{error}");
@@ -128,10 +145,12 @@ async fn a_write_that_no_node_could_be_sent_was_not_applied() {
     let mut cluster = Fake::hashed(2, 1);
     cluster.lead(2, 2);
     // The client has a connection to the first node only.
-    let client = Client::connect([cluster.address(1)]).await.unwrap();
+    let client = patient_client([cluster.address(1)]).build().await.unwrap();
     cluster.kill(2);
-    let error = client.put("a", "1").timeout(Duration::from_millis(200)).await.unwrap_err();
-    // Whether the time ran out or was too short for another attempt depends on how long it paused.
+    // The third answer leaves no time for another attempt. A timeout could end the write while an attempt is in flight.
+    let no_leader = ServiceError::NoLeader { shard: ShardId(10), retry_after: NEVER };
+    cluster.script(1, [Act::Serve, Act::Serve, Act::Fail(no_leader)]);
+    let error = client.put("a", "1").await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::NotApplied, "{error}");
 }
 
@@ -159,7 +178,7 @@ async fn a_write_survives_the_death_of_the_leader() {
     client.put("a", "1").await.unwrap();
     cluster.kill(1);
     cluster.lead(2, 1);
-    client.put("a", "2").timeout(Duration::from_secs(20)).await.unwrap();
+    client.put("a", "2").await.unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().value, "2");
 }
 
@@ -168,7 +187,7 @@ async fn a_write_waits_for_an_election_without_hammering() {
     let cluster = Fake::hashed(3, 1);
     let client = cluster.client().await;
     cluster.lead(0, 0);
-    let write = client.put("a", "1").timeout(Duration::from_secs(20)).into_future();
+    let write = client.put("a", "1").into_future();
     let elect = async {
         cluster.until(|inner| inner.sent.len() >= 6).await;
         cluster.lead(3, 0);
@@ -186,7 +205,7 @@ async fn a_node_that_comes_back_is_used_again() {
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     cluster.kill(1);
-    let write = client.put("a", "2").timeout(Duration::from_secs(20)).into_future();
+    let write = client.put("a", "2").into_future();
     let write = std::pin::pin!(write);
     let restart = async {
         cluster.restart(1);
@@ -199,10 +218,16 @@ async fn a_node_that_comes_back_is_used_again() {
 #[tokio::test]
 async fn a_silent_node_costs_one_timeout_and_then_is_refused_at_once() {
     let silent = Silent::start();
-    let pool = NodePool::new(options(Duration::from_millis(100)));
+    let pool = NodePool::new(options(SKIPPED_TIMEOUT));
     let node = pool.get(&silent.address);
     // All who wait at the same time share the one attempt.
-    for result in join_all((0..20).map(|_| call(&node, "a", soon()))).await {
+    let calls = join_all((0..20).map(|_| call(&node, "a", soon() + SKIPPED_TIMEOUT)));
+    let expire = async {
+        eventually("a connection", || silent.connections.load(Ordering::SeqCst) > 0).await;
+        skip(SKIPPED_TIMEOUT).await;
+    };
+    let (results, ()) = tokio::join!(calls, expire);
+    for result in results {
         assert!(matches!(result, Err(CallError::Connection(ConnectionError::Unreachable { .. }))), "{result:?}");
     }
     assert_eq!(silent.connections.load(Ordering::SeqCst), 1);
@@ -222,8 +247,8 @@ async fn requests_go_around_a_silent_node() {
     let silent = Silent::start();
     cluster.lead(2, 1);
     cluster.with(|inner| inner.addresses.insert(1, silent.address.clone()));
-    let client = Client::builder().endpoints(cluster.addresses()).connect_timeout(Duration::from_millis(100));
-    let client = client.timeout(Duration::from_secs(20)).build().await.unwrap();
+    let client = patient_client(cluster.addresses()).connect_timeout(Duration::from_millis(100));
+    let client = client.build().await.unwrap();
     for number in 0..50 {
         client.put("a", number.to_string()).await.unwrap();
     }
@@ -249,7 +274,7 @@ async fn answers_find_their_calls_in_any_order_and_calls_that_wait_together_shar
 #[tokio::test]
 async fn a_request_that_is_dropped_leaves_no_pending_call() {
     let cluster = Fake::hashed(1, 1);
-    let pool = NodePool::new(ConnectionOptions::default());
+    let pool = NodePool::new(options(NEVER));
     let node = pool.get(&cluster.address(1));
     cluster.script(1, [Act::Hold, Act::Hold]);
     for seen in 1..=2 {
@@ -267,12 +292,11 @@ async fn a_request_that_is_dropped_leaves_no_pending_call() {
 #[tokio::test]
 async fn each_call_has_its_own_deadline() {
     let cluster = Fake::hashed(1, 1);
-    let pool = NodePool::new(ConnectionOptions::default());
+    let pool = NodePool::new(options(NEVER));
     let node = pool.get(&cluster.address(1));
     call(&node, "a", soon()).await.unwrap();
     cluster.script(1, [Act::Hold]);
-    let ended = tokio::time::timeout(PATIENCE, call(&node, "a", Instant::now() + UNANSWERED)).await;
-    let error = ended.expect("the deadline is kept").unwrap_err();
+    let error = expire_after(&cluster, 1, call(&node, "a", Instant::now() + SKIPPED_TIMEOUT)).await.unwrap_err();
     assert!(matches!(error, CallError::Connection(ConnectionError::TimedOut { sent: true, .. })), "{error}");
     assert_eq!(node.pending(), 0);
     assert!(call(&node, "b", soon()).await.is_ok());
@@ -281,7 +305,7 @@ async fn each_call_has_its_own_deadline() {
 #[tokio::test]
 async fn a_deadline_is_kept_beside_calls_that_wait_longer() {
     let cluster = Fake::hashed(1, 1);
-    let pool = NodePool::new(ConnectionOptions::default());
+    let pool = NodePool::new(options(NEVER));
     let node = pool.get(&cluster.address(1));
     call(&node, "a", soon()).await.unwrap();
     cluster.script(1, [Act::Hold, Act::Hold, Act::Hold]);
@@ -291,14 +315,21 @@ async fn a_deadline_is_kept_beside_calls_that_wait_longer() {
             // Each begins when the reader already waits for the deadlines of those before.
             cluster.until(|inner| inner.sent.len() == 1 + begins).await;
             let deadline = Instant::now() + after;
-            let ended = tokio::time::timeout(PATIENCE, call(node, "a", deadline)).await;
-            let error = ended.expect("the deadline is kept").unwrap_err();
+            let error = call(node, "a", deadline).await.unwrap_err();
             assert!(matches!(error, CallError::Connection(ConnectionError::TimedOut { sent: true, .. })), "{error}");
             assert!(Instant::now() >= deadline, "it was given up early");
             deadline
         }
     };
-    let ended = tokio::join!(ends(0, 3 * UNANSWERED), ends(1, UNANSWERED), ends(2, 2 * UNANSWERED));
+    let step = 2 * HANG_TIMEOUT;
+    let expire = async {
+        cluster.until(|inner| inner.sent.len() == 4).await;
+        for left in [2, 1, 0] {
+            skip(step).await;
+            eventually("the earliest deadline is kept", || node.pending() == left).await;
+        }
+    };
+    let ended = tokio::join!(ends(0, 3 * step), ends(1, step), ends(2, 2 * step), expire);
     assert!(ended.1 < ended.2 && ended.2 < ended.0, "{ended:?}");
     assert_eq!(node.pending(), 0);
 }
@@ -309,10 +340,10 @@ async fn calls_name_the_cluster_until_one_is_served_on_each_stream_anew() {
     let client = cluster.client().await;
     let refused = ServiceError::NoLeader { shard: ShardId(0), retry_after: Duration::from_millis(1) };
     cluster.script(1, [Act::Fail(refused)]);
-    client.get("a").timeout(Duration::from_secs(20)).await.unwrap();
+    client.get("a").await.unwrap();
     client.get("a").await.unwrap();
     cluster.script(1, [Act::DropBefore]);
-    client.get("a").timeout(Duration::from_secs(20)).await.unwrap();
+    client.get("a").await.unwrap();
     client.get("a").await.unwrap();
     let named: Vec<bool> = cluster.sent().iter().map(|sent| sent.named).collect();
     assert_eq!(named, [true, true, false, false, true, false]);
@@ -321,7 +352,7 @@ async fn calls_name_the_cluster_until_one_is_served_on_each_stream_anew() {
 #[tokio::test]
 async fn a_broken_stream_fails_its_calls_as_sent_and_the_next_one_is_new() {
     let cluster = Fake::hashed(1, 1);
-    let pool = NodePool::new(ConnectionOptions::default());
+    let pool = NodePool::new(options(NEVER));
     let node = pool.get(&cluster.address(1));
     cluster.script(1, [Act::Hold, Act::DropBefore]);
     let held = call(&node, "a", soon());
@@ -339,7 +370,7 @@ async fn a_broken_stream_fails_its_calls_as_sent_and_the_next_one_is_new() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), again).await.expect("a new stream is opened");
+    tokio::time::timeout(HANG_TIMEOUT, again).await.expect("a new stream is opened");
 }
 
 #[tokio::test]
@@ -347,7 +378,7 @@ async fn a_call_too_large_for_a_message_fails_alone() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     cluster.script(1, [Act::Hold]);
-    let held = client.get("a").timeout(Duration::from_secs(20)).into_future();
+    let held = client.get("a").into_future();
     let large = async {
         cluster.until(|inner| inner.sent.len() == 1).await;
         let error = client.put("b", vec![0; 9 << 20]).await.unwrap_err();
@@ -363,7 +394,7 @@ async fn a_call_too_large_for_a_message_fails_alone() {
 #[tokio::test]
 async fn a_node_of_another_cluster_is_refused() {
     let cluster = Fake::hashed(1, 1);
-    let error = Client::builder().endpoints(cluster.addresses()).cluster_id("mine").build().await.unwrap_err();
+    let error = patient_client(cluster.addresses()).cluster_id("mine").build().await.unwrap_err();
     assert!(matches!(error.service(), Some(ServiceError::ClusterMismatch { .. })), "{error}");
 }
 
@@ -372,7 +403,7 @@ async fn connecting_fails_soon_if_no_endpoint_listens() {
     let mut cluster = Fake::hashed(1, 1);
     let addresses = cluster.addresses();
     cluster.kill(1);
-    let error = Client::connect(addresses).await.unwrap_err();
+    let error = patient_client(addresses).build().await.unwrap_err();
     assert!(matches!(error, Error::Connection { error: ConnectionError::Unreachable { .. }, .. }), "{error}");
 }
 
@@ -380,7 +411,7 @@ async fn connecting_fails_soon_if_no_endpoint_listens() {
 async fn one_of_several_endpoints_is_enough() {
     let mut cluster = Fake::hashed(3, 3);
     cluster.kill(1);
-    let client = Client::connect(cluster.addresses()).await.unwrap();
+    let client = patient_client(cluster.addresses()).build().await.unwrap();
     assert_eq!(client.cluster_id(), Some(fake::CLUSTER));
     cluster.lead(3, 3);
     client.put("a", "1").await.unwrap();
@@ -389,7 +420,7 @@ async fn one_of_several_endpoints_is_enough() {
 #[tokio::test]
 async fn many_who_need_routes_at_once_share_one_fetch() {
     let cluster = Fake::hashed(1, 6);
-    let client = Client::builder().endpoints(cluster.addresses()).build_lazy().unwrap();
+    let client = patient_client(cluster.addresses()).build_lazy().unwrap();
     let gets = (0..100).map(|number| client.get(format!("k{number}")).into_future());
     join_all(gets).await.into_iter().for_each(|result| drop(result.unwrap()));
     assert_eq!(cluster.with(|inner| inner.routes_asked), 1);
@@ -400,7 +431,7 @@ async fn the_lowest_unfinished_sequence_follows_the_slowest_write_of_the_shard()
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     cluster.script(1, [Act::Hold]);
-    let slow = client.put("a", "1").timeout(Duration::from_secs(20)).into_future();
+    let slow = client.put("a", "1").into_future();
     let others = async {
         cluster.until(|inner| inner.sent.len() == 1).await;
         client.put("b", "2").await.unwrap();

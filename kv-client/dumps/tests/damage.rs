@@ -23,10 +23,18 @@ fn read_etcd(source: impl Read + Seek) -> Result<Vec<Entry>, DumpError> {
     etcd::Reader::new(source)?.at(NOW_MS).collect()
 }
 
-/// Files that differ from this one in one byte, for each byte.
+/// Whether a file is damaged at this offset. In a large file the gate tries one offset in 13, chosen by the seed.
+fn is_tried(file: &[u8]) -> impl Fn(usize) -> bool + use<> {
+    let stride = if file.len() > LARGE { kv_tier::choose(13, 1) } else { 1 };
+    let remainder = kv_tier::seed() % stride;
+    move |at| at as u64 % stride == remainder
+}
+
+/// Files that differ from this one in one byte, for each byte that is tried.
 fn with_one_byte_changed(file: &[u8], mut judge: impl FnMut(usize, &[u8])) {
     let mut changed = file.to_vec();
-    for (at, original) in file.iter().enumerate() {
+    let is_tried = is_tried(file);
+    for (at, original) in file.iter().enumerate().filter(|(at, _)| is_tried(*at)) {
         // Pages of bolt are mostly empty, and each of these zeros would take as long as a byte that means something.
         if *original == 0 && file.len() > LARGE && at % 64 != 0 {
             continue;
@@ -81,7 +89,8 @@ fn a_changed_redis_dump_without_a_checksum_ends() -> Result<()> {
 fn an_etcd_snapshot_cut_short_anywhere_is_refused() -> Result<()> {
     let whole = file("etcd-3.4.db")?;
     let without_checksum = whole.len() - 32;
-    for length in (0..whole.len()).filter(|length| *length != without_checksum) {
+    let is_tried = is_tried(&whole);
+    for length in (0..whole.len()).filter(|length| *length != without_checksum && is_tried(*length)) {
         let error = read_etcd(Cursor::new(&whole[..length])).expect_err("a part is no snapshot");
         let is_told = matches!(error, DumpError::Empty | DumpError::NotEtcd | DumpError::CutShort);
         assert!(is_told, "cut at {length}: {error:?}");

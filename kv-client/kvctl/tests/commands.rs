@@ -30,9 +30,15 @@ impl Ran {
     }
 }
 
+/// The global option that keeps a slow machine from timing a request out in the gate; a subcommand's own option overrides it.
+fn timeout_option() -> [&'static str; 2] {
+    ["--timeout", kv_tier::choose("60s", "5s")]
+}
+
 async fn run_with(fake: &Fake, arguments: &[&str], input: &[u8]) -> Ran {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").args(["--endpoints", fake.address()]).args(arguments);
+    command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").args(["--endpoints", fake.address()]);
+    command.args(timeout_option()).args(arguments);
     run_command(command, input).await
 }
 
@@ -76,7 +82,7 @@ async fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count()
     let endpoints = format!(" {} ", fake.address());
     let with = |endpoints: &str, keyspace: &str, arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        command.env("KV_ENDPOINTS", endpoints).env("KV_KEYSPACE", keyspace).args(arguments);
+        command.env("KV_ENDPOINTS", endpoints).env("KV_KEYSPACE", keyspace).args(timeout_option()).args(arguments);
         command
     };
     for keyspace in ["", " ", " default\t"] {
@@ -414,10 +420,14 @@ async fn doctor_finds_nothing_wrong_with_a_healthy_node() {
     let fake = Fake::start().await;
     let well = run(&fake, &["doctor"]).await;
     assert_eq!((well.code, well.text()), (0, "nothing is wrong (1 node, 1 shard)\n"), "{well:?}");
-    let unreachable = run(&fake, &["doctor", "--endpoints", "127.0.0.1:1", "-o", "json"]).await;
+    // Bound without listening: it refuses connections, and no other process gets its port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed = socket.local_addr().unwrap().to_string();
+    let unreachable = run(&fake, &["doctor", "--endpoints", &closed, "--timeout", "5s", "-o", "json"]).await;
     assert_eq!(unreachable.code, 5);
     assert_eq!(unreachable.json()["findings"][0]["problem"], "cluster-unreachable");
-    let nobody = run(&fake, &["get", "a", "--endpoints", "127.0.0.1:1", "--timeout", "300ms"]).await;
+    let nobody = run(&fake, &["get", "a", "--endpoints", &closed, "--timeout", "300ms"]).await;
     assert_eq!(nobody.code, 3, "{nobody:?}");
 }
 

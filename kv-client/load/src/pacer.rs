@@ -95,15 +95,17 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_not_taken_in_time_is_counted_as_unsent() {
+        // The pacer is a thread, so this run takes real time. In the gate it outlasts a stall.
+        let millis = kv_tier::choose(3000, 100);
         let start = Instant::now();
-        let pacer = Pacer::start(1000.0, start, start + Duration::from_millis(100));
+        let pacer = Pacer::start(1000.0, start, start + Duration::from_millis(millis));
         for number in 0..10 {
             assert_eq!(pacer.next().await, Some(start + Duration::from_millis(number)));
         }
         while !pacer.due.is_closed() {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         assert_eq!(pacer.next().await, None, "a run that is over sends nothing more");
-        assert_eq!(pacer.unsent(), 90);
+        assert_eq!(pacer.unsent(), millis - 10);
     }
 }

@@ -206,7 +206,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn every_workload_runs_and_is_counted_by_its_kinds() {
         for workload in <Workload as clap::ValueEnum>::value_variants() {
             let target = Slow { takes: Duration::from_micros(10), ..Slow::default() };
@@ -227,7 +227,9 @@ mod tests {
     async fn an_open_loop_that_the_store_cannot_follow_shows_the_queue() {
         let slow = Slow { takes: Duration::from_millis(40), ..Slow::default() };
         let rate = Some(1000.0);
-        let report = run(Plan { rate, ..plan(Workload::Put, 2) }, &[slow], &[], |_, _| ()).await.unwrap();
+        // The pacer is a thread, so this run takes real time. In the gate it outlasts a stall.
+        let duration = Duration::from_millis(kv_tier::choose(3000, 400));
+        let report = run(Plan { rate, duration, ..plan(Workload::Put, 2) }, &[slow], &[], |_, _| ()).await.unwrap();
         let puts = report.results.get(&Kind::Put).unwrap();
         assert!(puts.latency.max() > 100_000, "the last ones waited for the others: {} us", puts.latency.max());
         assert!(report.unsent > 100, "most were never sent: {}", report.unsent);
@@ -246,7 +248,12 @@ mod tests {
             let target = Slow { takes: Duration::from_millis(5), ..Slow::default() };
             let plan = Plan { rate, duration: hour, ..plan(Workload::Put, 4) };
             let (targets, stop) = ([target.clone()], Notify::new());
-            let run = run_until(stop.notified(), plan, &targets, &[], |_, _| stop.notify_one());
+            let stop_once_begun = |_, _| {
+                if target.begun.load(Ordering::Relaxed) > 0 {
+                    stop.notify_one();
+                }
+            };
+            let run = run_until(stop.notified(), plan, &targets, &[], stop_once_begun);
             let report = run.await.unwrap();
             assert_eq!(report.results[&Kind::Put].latency.len(), target.begun.load(Ordering::Relaxed));
         }

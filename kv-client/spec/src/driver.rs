@@ -25,7 +25,7 @@ use tokio::time::timeout;
 const PATIENCE: Duration = Duration::from_secs(180);
 
 /// From the end of its input until the process has ended.
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+const ENDS_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
 
 /// The reason of a failure that no client told: the driver is at fault.
 pub const BROKEN: &str = "DRIVER_BROKEN";

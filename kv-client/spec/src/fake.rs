@@ -10,16 +10,18 @@ mod store;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_client::ServiceError;
+use kv_client::{Client, ClientBuilder, ServiceError};
 use kv_proto::errors as wire;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
 use kv_proto::pb::v1 as pb;
+use kv_tier::HANG_TIMEOUT;
 use parking_lot::Mutex;
+use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -28,8 +30,8 @@ pub use store::Store;
 pub const CLUSTER: &str = "fake-cluster";
 pub const KEYSPACE: KeyspaceId = KeyspaceId(2);
 
-/// Most time any condition may take; reached only by a failing test.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// A timeout that no test reaches, not even one that moves its clock ahead.
+pub const NEVER: Duration = Duration::from_secs(3600);
 
 /// What a node does with the next call instead of serving it.
 #[derive(Clone, Debug)]
@@ -63,6 +65,8 @@ pub struct Sent {
     pub lowest_unfinished: u64,
     pub began: u64,
     pub seen: u64,
+    /// How long the node was given to answer.
+    pub timeout: Duration,
     /// Whether it named the cluster.
     pub named: bool,
     /// Whether it was to be sent on.
@@ -139,6 +143,8 @@ impl Inner {
 pub struct Fake {
     pub state: Arc<State>,
     runtimes: BTreeMap<u64, Runtime>,
+    /// Keep other processes from getting the port of a node that was killed.
+    ports: Vec<ReservedPort>,
 }
 
 impl Fake {
@@ -188,9 +194,11 @@ impl Fake {
             met: BTreeSet::new(),
         };
         let state = Arc::new(State { inner: Mutex::new(inner), changed: watch::channel(0).0 });
-        let mut fake = Self { state, runtimes: BTreeMap::new() };
+        let mut fake = Self { state, runtimes: BTreeMap::new(), ports: Vec::new() };
         for node in 1..=nodes {
-            let (address, runtime) = node::start(node, "127.0.0.1:0", &fake.state);
+            let port = ReservedPort::bind();
+            let (address, runtime) = node::start(node, &port.address, &fake.state);
+            fake.ports.push(port);
             fake.state.inner.lock().addresses.insert(node, address);
             fake.runtimes.insert(node, runtime);
         }
@@ -223,7 +231,7 @@ impl Fake {
         let runtime = self.runtimes.remove(&node).unwrap();
         self.state.inner.lock().alive.remove(&node);
         // A runtime cannot be waited for inside of another one.
-        std::thread::spawn(move || runtime.shutdown_timeout(PATIENCE)).join().unwrap();
+        std::thread::spawn(move || runtime.shutdown_timeout(HANG_TIMEOUT)).join().unwrap();
     }
 
     /// The node goes on, but only other nodes reach it, as behind the network of containers.
@@ -263,11 +271,45 @@ impl Fake {
     pub async fn until(&self, condition: impl Fn(&Inner) -> bool) {
         let mut changes = self.state.changed.subscribe();
         let satisfied = changes.wait_for(|_| condition(&self.state.inner.lock()));
-        tokio::time::timeout(PATIENCE, satisfied).await.expect("the condition comes true").unwrap();
+        tokio::time::timeout(HANG_TIMEOUT, satisfied).await.expect("the condition comes true").unwrap();
     }
 
-    pub async fn client(&self) -> kv_client::Client {
-        kv_client::Client::connect(self.addresses()).await.unwrap()
+    /// A client that is connected to every running node.
+    ///
+    /// Once one endpoint has answered, a client waits only briefly for the others, and sends its calls around those that are late.
+    /// Such a client is replaced.
+    pub async fn client(&self) -> Client {
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        loop {
+            self.with(|inner| inner.met.clear());
+            let client = patient_client(self.addresses()).build().await.unwrap();
+            if self.with(|inner| self.runtimes.keys().all(|node| inner.met.contains(node))) {
+                return client;
+            }
+            client.close().await;
+            assert!(Instant::now() < deadline, "the client does not ask all of its endpoints when it connects");
+        }
+    }
+}
+
+/// Options with which a slow machine causes no second attempt and breaks no connection.
+pub fn patient_client<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> ClientBuilder {
+    let builder = Client::builder().endpoints(endpoints).timeout(kv_tier::limit(Duration::from_secs(20)));
+    builder.attempt_timeout(NEVER).connect_timeout(NEVER).keepalive(NEVER, NEVER)
+}
+
+/// A port that refuses connections unless a listener shares it. The kernel assigns it to no other socket.
+pub struct ReservedPort {
+    pub address: String,
+    _socket: TcpSocket,
+}
+
+impl ReservedPort {
+    pub fn bind() -> Self {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        Self { address: socket.local_addr().unwrap().to_string(), _socket: socket }
     }
 }
 

@@ -22,7 +22,10 @@ use crate::stage::{Stage, Words, node};
 pub const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 
 /// What no request takes unless it hangs.
-const PATIENCE_MS: u64 = 20_000;
+const PATIENCE_MS: u64 = kv_tier::HANG_TIMEOUT.as_secs() * 1000;
+
+/// How many times longer a `timeout=MS` is in the gate, where a busy client may need over a second to send a request.
+const GATE_SLOWDOWN: u64 = 4;
 
 /// No machine stands still while each of so many clients connects.
 const CONNECTS_MAX: usize = 10;
@@ -155,7 +158,8 @@ impl Player<'_> {
     }
 
     async fn request(&self, words: &Words<'_>) -> Result<Answer<String>> {
-        let timeout: u64 = words.option("timeout").map_or(Ok(PATIENCE_MS), str::parse)?;
+        let given: Option<u64> = words.option("timeout").map(str::parse).transpose()?;
+        let timeout = given.map_or(PATIENCE_MS, |ms| ms * kv_tier::choose(GATE_SLOWDOWN, 1));
         let (client, key) = (self.name, words.at(1));
         Ok(match words.at(0)? {
             "put" => {

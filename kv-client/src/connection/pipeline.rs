@@ -537,7 +537,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn calls_that_wait_for_room_end_by_their_deadlines_and_are_never_sent() {
         let (link, mut queue) = stuck();
         let begun = Instant::now();

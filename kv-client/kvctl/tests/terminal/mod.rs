@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kv_tier::HANG_TIMEOUT;
 use pty_process::{Command, Pty};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Child;
@@ -11,8 +12,6 @@ use crate::fake::{Fake, UNANSWERED};
 
 const CTRL_C: &str = "\x03";
 const CTRL_D: &str = "\x04";
-/// Of a step that waits for nothing but this machine.
-const WITHIN: Duration = Duration::from_secs(20);
 
 /// kvctl, its terminal, and what was shown there since the last step.
 struct Terminal {
@@ -34,7 +33,7 @@ impl Terminal {
         // At a Ctrl-C terminals drop what was not read yet, and with it what kvctl may have said already.
         let script = "stty noflsh; exec \"$0\" \"$@\"";
         let command = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_kvctl"), "--endpoints", address]);
-        let command = command.args(arguments);
+        let command = command.args(crate::timeout_option()).args(arguments);
         let command = command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").env("XDG_STATE_HOME", home.path());
         let command = command.env_remove("KVCTL_HISTORY").envs(variables.iter().copied());
         let kvctl = command.env("TERM", "xterm").kill_on_drop(true).spawn(terminal).unwrap();
@@ -47,7 +46,7 @@ impl Terminal {
 
     /// Waits until the terminal shows this; what it showed before.
     async fn reads(&mut self, text: &str) -> String {
-        let seen = timeout(WITHIN, async {
+        let seen = timeout(HANG_TIMEOUT, async {
             loop {
                 if let Some((before, after)) = self.shown.split_once(text) {
                     let (before, after) = (before.to_owned(), after.to_owned());
@@ -77,7 +76,7 @@ impl Terminal {
             while self.read().await {}
             self.kvctl.wait().await.unwrap().code().expect("no signal ended it")
         };
-        let code = timeout(WITHIN, end).await.expect("it ends");
+        let code = timeout(HANG_TIMEOUT, end).await.expect("it ends");
         (code, self.shown)
     }
 }
@@ -193,7 +192,12 @@ async fn a_bench_that_is_ended_leaves_nothing_behind() {
     fake.add_keyspace("mine");
     let mut terminal = Terminal::start(fake.address(), &[&["-k", "mine"], small.as_slice()].concat());
     terminal.reads("operations/s").await;
-    assert!(fake.keys() > 0);
+    let written = async {
+        while fake.keys() == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(HANG_TIMEOUT, written).await.expect("the bench writes keys");
     terminal.press(CTRL_C).await;
     let (code, shown) = terminal.ends().await;
     assert_eq!((code, fake.keys(), fake.keyspaces()), (130, 0, vec!["mine".to_owned()]), "{shown}");

@@ -122,6 +122,7 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
             lowest_unfinished: header.session.as_ref().map_or(0, |session| session.lowest_unfinished),
             began: header.began,
             seen: header.seen_timestamp,
+            timeout: Duration::from_millis(header.timeout_ms.into()),
             named,
             onward,
         });
