@@ -132,7 +132,10 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_at_an_address_and_no_address_are_told_in_words_for_people() {
-        let free = crate::listen::bind(([127, 0, 0, 1], 0).into()).await.unwrap().local_addr().unwrap();
+        // Bound without listening: it refuses connections, and no other process gets its port.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let free = socket.local_addr().unwrap();
         let why = async |address: &str| dial(address, Settings::default()).await.unwrap_err().to_string();
         assert_eq!(why(&free.to_string()).await, "connection refused");
         assert_eq!(why("a host").await, "not an address");

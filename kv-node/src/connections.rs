@@ -262,12 +262,20 @@ mod tests {
     use super::*;
 
     async fn within<F: Future>(future: F) -> F::Output {
-        tokio::time::timeout(Duration::from_secs(10), future).await.expect("it ends in time")
+        tokio::time::timeout(kv_tier::HANG_TIMEOUT, future).await.expect("it ends in time")
+    }
+
+    /// Awaits a future on a paused clock, which jumps to the next timer whenever the runtime is idle.
+    async fn fast_forward<F: Future>(future: F) -> F::Output {
+        tokio::time::pause();
+        let output = future.await;
+        tokio::time::resume();
+        output
     }
 
     #[tokio::test]
     async fn silent_and_surplus_connections_are_closed_and_others_served() {
-        let config = Config { connections_max: 2, handshake_timeout: Duration::from_millis(100), ..Config::default() };
+        let config = Config { connections_max: 2, handshake_timeout: Duration::from_secs(3600), ..Config::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let metrics = Arc::new(EdgeMetrics::new(&mut Registry::default(), &[]));
@@ -279,7 +287,7 @@ mod tests {
         speaks.write_all(b"P").await.unwrap();
         let served = within(connections.next()).await.unwrap().unwrap();
         let mut silent = TcpStream::connect(address).await.unwrap();
-        assert_eq!(within(silent.read(&mut [0])).await.unwrap(), 0, "the silent one is closed");
+        assert_eq!(fast_forward(silent.read(&mut [0])).await.unwrap(), 0, "the silent one is closed");
         assert!(connections.next().now_or_never().is_none());
 
         let mut second = TcpStream::connect(address).await.unwrap();
@@ -290,7 +298,7 @@ mod tests {
         // It may be a node's, and has a moment to say so.
         let mut late = within(connections.next()).await.unwrap().unwrap();
         let mut said = String::new();
-        within(late.read_to_string(&mut said)).await.unwrap();
+        fast_forward(late.read_to_string(&mut said)).await.unwrap();
         assert_eq!((said.as_str(), metrics.connections.get(), metrics.connections_refused.get()), ("P", 3, 1));
         drop(late);
         assert_eq!(within(surplus.read(&mut [0])).await.unwrap(), 0, "the surplus one is closed");

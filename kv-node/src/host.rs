@@ -346,7 +346,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn what_takes_for_ever_is_given_up_and_holds_no_more_places_than_there_are() {
         let begun = AtomicUsize::new(0);
         let act = |ends: bool| {

@@ -113,7 +113,7 @@ impl Reservations {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_key_is_held_until_its_owner_writes_or_for_a_moment() {
         let (held, key) = (Reservations::default(), Bytes::from_static(b"k"));
         let keys = || [b"k".as_slice()].into_iter();

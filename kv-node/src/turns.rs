@@ -110,7 +110,7 @@ mod tests {
         names.iter().map(|name| Bytes::from_static(name.as_bytes())).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn each_has_its_turn_in_its_order_and_those_who_share_nothing_at_once() {
         let turns = Turns::default();
         let soon = Instant::now() + Duration::from_secs(10);
@@ -126,7 +126,7 @@ mod tests {
         assert!(poll!(&mut fourth).is_ready());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn who_has_gone_holds_up_nobody_for_long() {
         let turns = Turns::default();
         assert!(turns.take(1, keys(&["a"]), Instant::now() + LONGEST).await);

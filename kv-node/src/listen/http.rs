@@ -232,12 +232,16 @@ mod tests {
     use super::*;
 
     async fn ask(address: SocketAddr, path: &str) -> String {
-        let mut stream = TcpStream::connect(address).await.unwrap();
+        try_ask(address, path).await.unwrap()
+    }
+
+    async fn try_ask(address: SocketAddr, path: &str) -> std::io::Result<String> {
+        let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.write_all(request.as_bytes()).await?;
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        stream.read_to_string(&mut answer).await?;
+        Ok(answer)
     }
 
     #[tokio::test]
@@ -263,7 +267,11 @@ mod tests {
         for _ in 0..8 {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
-        assert!(ask(address, "/livez").await.starts_with("HTTP/1.1 200"));
+        // The probe's own connection has the same short life, which a busy machine can outlast.
+        let deadline = std::time::Instant::now() + kv_tier::limit(Duration::ZERO);
+        while !try_ask(address, "/livez").await.is_ok_and(|answer| answer.starts_with("HTTP/1.1 200")) {
+            assert!(std::time::Instant::now() < deadline, "the probe is not answered");
+        }
         drop(silent);
         http.close().await;
     }

@@ -54,7 +54,7 @@ mod tests {
         Status::from_header_map(response.headers()).map(|status| ServiceError::from_status(&status))
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_call_that_nothing_answers_is_answered_before_its_caller_gives_up() {
         for millis in [3, 10, 100] {
             let (given, began) = (Duration::from_millis(millis), Instant::now());
@@ -65,7 +65,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn what_is_answered_when_it_is_due_is_told() {
         let given = Duration::from_millis(100);
         let serve = async {

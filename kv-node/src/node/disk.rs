@@ -176,7 +176,7 @@ mod tests {
             *told.lock() = Some((room, why));
             stop.cancel();
         });
-        tokio::time::timeout(Duration::from_secs(10), watching).await.unwrap();
+        tokio::time::timeout(kv_tier::HANG_TIMEOUT, watching).await.unwrap();
         let (room, why) = told.into_inner().unwrap();
         assert_eq!(room, Room::None);
         assert!(why.unwrap().contains("MiB are needed"));

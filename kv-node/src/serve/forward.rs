@@ -51,7 +51,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_forwarded_request_keeps_its_session_and_has_less_time() {
         let session = Session { client_id: vec![1; 16].into(), sequence: 9, lowest_unfinished: 8 };
         let header = RequestHeader { timeout_ms: 60_000, session: Some(session.clone()), ..Default::default() };

@@ -1,7 +1,6 @@
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_proto::pb::v1::{GetRequest, GetResponse};
@@ -125,7 +124,7 @@ async fn goes_on_reading(begun: &RefCell<Vec<usize>>, calls: usize) {
 }
 
 async fn within<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(Duration::from_secs(10), future).await.expect("it ends in time")
+    tokio::time::timeout(kv_tier::HANG_TIMEOUT, future).await.expect("it ends in time")
 }
 
 #[tokio::test]

@@ -223,8 +223,7 @@ fn spoil(random: &mut SmallRng, steps: &mut [Step<'static>]) {
 
 #[test]
 fn both_algorithms_agree_on_random_histories() {
-    let seed: u64 = rand::random();
-    println!("seed {seed}");
+    let seed = kv_tier::seed();
     let mut rng = SmallRng::seed_from_u64(seed);
     let names: Vec<String> = (0..9).map(|number| format!("v{number}")).collect();
     let (mut kept, mut violated) = (0, 0);
