@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::NodeState;
-use kv_tests::admin::Admin;
+use kv_tests::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use tonic::{Code, Request};
@@ -13,7 +13,7 @@ use tonic::{Code, Request};
 const WITHIN: Duration = Duration::from_secs(60);
 
 fn dry<T>(message: T, value: &'static str) -> Request<T> {
-    let mut request = Request::new(message);
+    let mut request = patient(message);
     request.metadata_mut().insert("kv-dry-run", tonic::metadata::MetadataValue::from_static(value));
     request
 }
@@ -62,11 +62,11 @@ async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() 
         let mut admin = Admin::to(&cluster.node(number).address()).await?;
         let zone = Some(format!("z{number}"));
         let asked = pb::UpdateNodeRequest { node_id: number as u64, zone: zone.clone(), weight: Some(200) };
-        let node = admin.service().update_node(asked).await?.into_inner().node.context("the node")?;
+        let node = admin.service().update_node(patient(asked)).await?.into_inner().node.context("the node")?;
         ensure!((Some(&node.zone), node.weight) == (zone.as_ref(), 200) && admin.node(number as u64).await? == node);
     }
     let mut admin = cluster.admin().await?;
-    ensure!(admin.service().set_balance(pb::SetBalanceRequest { paused: true }).await?.into_inner().paused);
+    ensure!(admin.service().set_balance(patient(pb::SetBalanceRequest { paused: true })).await?.into_inner().paused);
     cluster.join_node().await?;
     let leader = usize::try_from(admin.leader(1).await?)?;
     cluster.node_mut(leader).kill().await?;
@@ -87,7 +87,7 @@ async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() 
         })
         .await?;
     }
-    cluster.admin().await?.service().set_balance(pb::SetBalanceRequest { paused: false }).await?;
+    cluster.admin().await?.service().set_balance(patient(pb::SetBalanceRequest { paused: false })).await?;
     wait::until("the fourth node to be given replicas", WITHIN, || async {
         let shards = cluster.admin().await?.catalog().await?.shards;
         ensure!(shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node_id == 4), "{shards:?}");

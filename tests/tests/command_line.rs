@@ -6,21 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::cluster::Cluster;
+use kv_tests::gate::eventually;
 use kv_tests::kvctl::expect;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
-use kv_tier::{HANG_TIMEOUT, limit};
+use kv_tier::limit;
 use serde_json::Value;
 use tokio::time::timeout;
 
 /// Runs a check that must pass. The check reports a node that answers slowly, so the gate waits until it passes.
 async fn passes(endpoints: &[String], check: &str) -> Result<()> {
     let arguments = [check];
-    if kv_tier::is_long() {
-        expect(endpoints, &arguments, 0).await?;
-    } else {
-        wait::until(&format!("kvctl {check} to pass"), HANG_TIMEOUT, || expect(endpoints, &arguments, 0)).await?;
-    }
+    eventually(&format!("kvctl {check} to pass"), || expect(endpoints, &arguments, 0)).await?;
     Ok(())
 }
 
@@ -93,7 +90,7 @@ async fn doctor_names_a_dead_node_and_the_command_that_helps() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     cluster.node_mut(3).kill().await?;
-    wait::until("doctor to name the dead node", HANG_TIMEOUT, || async {
+    eventually("doctor to name the dead node", || async {
         let found = expect(&endpoints, &["doctor"], 5).await?.stdout;
         ensure!(found.contains("node 3"), "{found}");
         ensure!(found.contains("kv-node --data-dir"), "no command that helps: {found}");

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole, ShardListing};
 use kv_tests::cluster::Cluster;
+use kv_tests::gate::eventually;
 use kv_tests::kvctl::expect;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
@@ -37,7 +38,7 @@ async fn a_node_that_is_silent_for_too_long_is_replaced_and_serves_again_when_it
     })
     .await?;
     ensure!(cluster.admin().await?.node(3).await?.state() == NodeState::Active, "it stays a member");
-    wait::until("doctor to name the silent node", WITHIN, || async {
+    eventually("doctor to name the silent node", || async {
         let said = expect(&endpoints, &["doctor"], 5).await?.stdout;
         ensure!(said.contains("has not answered for") && said.contains("it holds no replica"), "{said}");
         Ok(())

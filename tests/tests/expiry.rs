@@ -8,10 +8,11 @@ use futures::TryStreamExt as _;
 use kv_client::{Client, Consistency, TimeToLive};
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tests::cluster::Cluster;
+use kv_tests::gate::eventually;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{replicas, wait};
-use kv_tier::{HANG_TIMEOUT, choose, limit};
+use kv_tier::{choose, limit};
 
 /// From the last write until keys with a TTL of [`BRIEF`] are removed, in the long tier.
 const REMOVED_WITHIN: Duration = Duration::from_secs(30);
@@ -72,7 +73,7 @@ async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> 
     let shards = admin.shards("default").await?;
     for shard in shards.iter().filter_map(|listing| listing.shard.as_ref()) {
         let leader = admin.leader(shard.shard_id).await?;
-        wait::until("the leader transfer", HANG_TIMEOUT, || async {
+        eventually("the leader transfer", || async {
             let request = TransferLeaderRequest { shard_id: shard.shard_id, to_node_id: leader % 3 + 1, epoch: 0 };
             Ok(admin.clone().service().transfer_leader(request).await?)
         })

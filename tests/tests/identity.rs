@@ -9,6 +9,7 @@ use kv_client::Client;
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole};
 use kv_tests::admin::Admin;
 use kv_tests::files::copy_folder;
+use kv_tests::gate::eventually;
 use kv_tests::kvctl::kvctl;
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
@@ -135,7 +136,7 @@ impl Cluster {
             .filter(|other| other.is_started() && other.number() != number)
             .map(NodeProcess::address)
             .collect();
-        wait::until("doctor to name the refused process", WITHIN, || async {
+        eventually("doctor to name the refused process", || async {
             let found = kvctl(&endpoints, &["doctor", "--quick"]).await?.stdout;
             ensure!(found.contains("is not taken for node") && found.contains(&node.address()), "doctor says: {found}");
             Ok(())

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::gate::eventually;
 use kv_tests::kvctl::expect;
 use kv_tests::node::binary;
 use kv_tests::ports::free_ports;
@@ -136,7 +137,7 @@ impl Local {
     /// What `status` says of a node: `running`, `paused`, `stopped`.
     async fn state(&self, node: usize) -> Result<String> {
         // The script calls kvctl with its default timeout, which a slow machine can exceed.
-        let said = wait::until("the status", HANG_TIMEOUT, || self.done(&["status"])).await?.stdout;
+        let said = eventually("the status", || self.done(&["status"])).await?.stdout;
         let line =
             said.lines().find(|line| line.starts_with(&format!("node {node} "))).context("no line of the node")?;
         Ok(line.split_whitespace().nth(2).unwrap_or_default().to_owned())

@@ -7,6 +7,7 @@ use kv_proto::errors::Explained;
 use kv_proto::pb::admin::v1::DrainNodeRequest;
 use kv_proto::pb::v1::{PutRequest, RequestHeader};
 use kv_tests::cluster::Cluster;
+use kv_tests::gate::eventually;
 use kv_tests::http;
 use kv_tests::kvctl::expect;
 use kv_tests::open_metrics::Exposition;
@@ -89,7 +90,7 @@ async fn everything_says_so(cluster: &Cluster, survivor: usize) -> Result<()> {
     ensure!(health.get("healthy") == Some(&Value::Bool(false)), "{health}");
     ensure!(array(&health, "no_quorum_shards")?.len() == cut_off, "{health}");
     // Without a quorum some of doctor's calls last until its timeout.
-    wait::until("doctor to name the lost quorum", WITHIN, || async {
+    eventually("doctor to name the lost quorum", || async {
         let doctor = json(&node, &["--timeout", "5s", "doctor", "--quick"], 5).await?;
         let named = |finding: &Value| finding.get("problem") == Some(&"no-quorum".into());
         ensure!(array(&doctor, "findings")?.iter().any(named), "{doctor}");
@@ -136,7 +137,7 @@ async fn all_is_well(cluster: &Cluster) -> Result<()> {
 
 async fn lose_two_and_get_one_back(mut cluster: Cluster) -> Result<()> {
     cluster.voters(3).await?;
-    let survivor = wait::until("every shard to have a leader", WITHIN, || busiest(&cluster)).await?;
+    let survivor = eventually("every shard to have a leader", || busiest(&cluster)).await?;
     let lost: Vec<usize> = (1..=3).filter(|node| *node != survivor).collect();
     for node in &lost {
         cluster.node_mut(*node).kill().await?;
