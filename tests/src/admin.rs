@@ -5,6 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
+use kv_tier::limit;
+use tonic::Request;
 use tonic::transport::Channel;
 
 use crate::raw;
@@ -15,6 +17,16 @@ const MERGE_TRIES: u32 = 5;
 
 /// A small shard is moved well within this on a loaded machine of two cores.
 const ACTION_WITHIN: Duration = Duration::from_secs(60);
+
+/// The time that a node gives a change if the request names none.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request for a change that must succeed. In the gate the node waits longer for it than it does by default.
+pub fn patient<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(limit(CHANGE_TIMEOUT));
+    request
+}
 
 /// A connection to one node's administration.
 #[derive(Clone, Debug)]
@@ -42,7 +54,7 @@ impl Admin {
     /// Makes the node know every change of the catalog that was made before, also one whose caller got no answer: it shows
     /// what an edit left, and this one of an active node leaves all as it is.
     pub async fn catch_up(&mut self, active_node: u64) -> Result<()> {
-        self.service.undrain_node(pb::UndrainNodeRequest { node_id: active_node }).await?;
+        self.service.undrain_node(patient(pb::UndrainNodeRequest { node_id: active_node })).await?;
         Ok(())
     }
 
@@ -78,8 +90,13 @@ impl Admin {
     /// Cuts a shard where its data is halved, or at a key, and waits until the catalog shows it.
     pub async fn cut(&mut self, shard: u64, at: &str) -> Result<pb::Action> {
         let request = pb::SplitShardRequest { shard_id: shard, at: at.to_owned().into(), epoch: 0 };
-        let action =
-            self.service.split_shard(request).await?.into_inner().action.context("the answer has no action")?;
+        let action = self
+            .service
+            .split_shard(patient(request))
+            .await?
+            .into_inner()
+            .action
+            .context("the answer has no action")?;
         self.done(Some(action.clone())).await?;
         Ok(action)
     }
@@ -89,7 +106,7 @@ impl Admin {
         let mut tries = 1;
         loop {
             let request = pb::MergeShardsRequest { shard_id: shard, epoch: 0 };
-            let action = self.service.merge_shards(request).await?.into_inner().action;
+            let action = self.service.merge_shards(patient(request)).await?.into_inner().action;
             match self.done(action).await {
                 Err(error) if tries < MERGE_TRIES && error.to_string().contains("transactions over several shards") => {
                     tries += 1
@@ -144,7 +161,7 @@ impl Admin {
     /// Creates a keyspace and waits until it serves.
     pub async fn create_keyspace(&mut self, request: pb::CreateKeyspaceRequest) -> Result<()> {
         let name = request.name.clone();
-        self.service.create_keyspace(request).await?;
+        self.service.create_keyspace(patient(request)).await?;
         let admin = self.clone();
         wait::until(&format!("keyspace {name} to be ready"), ACTION_WITHIN, || {
             let (mut admin, name) = (admin.clone(), name.clone());

@@ -11,13 +11,15 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_checkers::history::{self, Outcome, Versioned};
 use kv_client::{Client, Entry, Error, Transaction};
-use rand::RngExt as _;
+use kv_tier::limit;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::language::{Language, Read, Seen};
 use crate::recorder::Recorder;
 
 const EACH: i64 = 100;
-/// Time that one transaction gets, with all its runs.
+/// Time that one transaction gets, with all its runs. A timeout is recorded as an outcome, and fails no test.
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// Where the accounts of a bank are.
@@ -53,7 +55,7 @@ impl Bank {
             opened.iter().for_each(|(key, value)| t.put(key.clone(), value.clone()));
             async { Ok::<_, Error>(()) }
         });
-        let ((), version) = open.timeout(WITHIN * 4).versioned().await?;
+        let ((), version) = open.timeout(limit(WITHIN * 4)).versioned().await?;
         let (complete, outcome) = (Some(recorder.now()), Outcome::Written { version: version.0 });
         let begun = history::Transaction { process: 0, invoke, complete, reads: Vec::new(), writes, outcome };
         recorder.with(|history| history.transactions.push(begun));
@@ -82,8 +84,7 @@ impl Bank {
     }
 
     /// Between which accounts something is moved; none to look at all.
-    fn choose(&self) -> Option<(u64, u64)> {
-        let mut rng = rand::rng();
+    fn choose(&self, rng: &mut StdRng) -> Option<(u64, u64)> {
         let (from, to) = (rng.random_range(0..self.accounts), rng.random_range(0..self.accounts));
         (from != to && !rng.random_ratio(1, 4)).then_some((from, to))
     }
@@ -105,11 +106,12 @@ impl Bank {
     /// One transaction after the other, until told to stop.
     pub async fn work(self, client: Client, recorder: Arc<Recorder>, pace: Duration, stop: Arc<AtomicBool>) {
         let process = recorder.process();
+        let mut rng = StdRng::seed_from_u64(kv_tier::seed().wrapping_add(process));
         while !stop.load(Ordering::Relaxed) {
             let invoke = recorder.now();
             // What a run did whose outcome is not known is in here.
             let last = Arc::new(Mutex::new(Seen::default()));
-            let (kept, bank, payment) = (Arc::clone(&last), self.clone(), self.choose());
+            let (kept, bank, payment) = (Arc::clone(&last), self.clone(), self.choose(&mut rng));
             let transaction = client.transaction(move |t| {
                 let (kept, bank) = (Arc::clone(&kept), bank.clone());
                 async move {
@@ -142,8 +144,9 @@ impl Bank {
         stop: Arc<AtomicBool>,
     ) {
         let process = recorder.process();
+        let mut rng = StdRng::seed_from_u64(kv_tier::seed().wrapping_add(process));
         while !stop.load(Ordering::Relaxed) {
-            let (invoke, payment) = (recorder.now(), self.choose());
+            let (invoke, payment) = (recorder.now(), self.choose(&mut rng));
             let keys = payment.map_or_else(|| self.keys(), |(from, to)| vec![self.account(from), self.account(to)]);
             let pay = |reads: &[Read]| {
                 let moved = reads.iter().zip([-1, 1]).filter(|_| payment.is_some());

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use h2::RecvStream;
 use h2::client::SendRequest;
 use kv_proto::errors::ServiceError;
+use kv_tier::HANG_TIMEOUT;
 use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -19,9 +19,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, Request, Response};
-
-/// A step that takes longer is hung.
-const STEP: Duration = Duration::from_secs(30);
 
 /// A connection that gives the server no more room than it is told to.
 pub struct Bare {
@@ -108,5 +105,5 @@ pub fn status(headers: &HeaderMap) -> Option<ServiceError> {
 }
 
 async fn within<F: Future>(step: F) -> Result<F::Output> {
-    timeout(STEP, step).await.context("a step of a bare call hangs")
+    timeout(HANG_TIMEOUT, step).await.context("a step of a bare call hangs")
 }

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result};
 use futures::TryStreamExt as _;
 use kv_checkers::history::{Cache, Entry};
 use kv_client::{Cached, Client};
+use kv_tier::limit;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -61,7 +62,7 @@ async fn look(client: &Client, mut cache: Cache, stop: &AtomicBool) -> Result<Ca
         let _ = timeout(STILL, cached.changed()).await;
         sleep(LOOK).await;
     }
-    let until = Instant::now() + SAME_WITHIN;
+    let until = Instant::now() + limit(SAME_WITHIN);
     loop {
         cache.scanned = client.scan().prefix(&cache.prefix).stream().map_ok(listed).try_collect().await?;
         cache.scanned.sort_by(|one, other| one.key.cmp(&other.key));

@@ -76,9 +76,10 @@ impl Caller {
         Self::Client(keyspace)
     }
 
-    /// By unary calls that nodes forward to each other, or that they answer with a hint where to go.
+    /// By unary calls that nodes forward to each other, or that they answer with a hint where to go. `place` selects the node
+    /// that is asked first.
     #[must_use]
-    pub fn unary(nodes: Arc<Nodes>, keyspace: &str, wrong_node: pb::WrongNode) -> Self {
+    pub fn unary(nodes: Arc<Nodes>, place: usize, keyspace: &str, wrong_node: pb::WrongNode) -> Self {
         Self::Unary(Unary {
             nodes,
             keyspace: keyspace.to_owned(),
@@ -86,7 +87,7 @@ impl Caller {
             client_id: Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes()),
             sequence: AtomicU64::new(1),
             calls: AtomicU64::new(0),
-            place: AtomicUsize::new(rand::random_range(0..64)),
+            place: AtomicUsize::new(place),
         })
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kv_tier::limit;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -44,7 +45,9 @@ pub async fn exchange(address: &str, path: &str) -> Result<Answer> {
         stream.read_to_end(&mut answer).await?;
         anyhow::Ok(String::from_utf8_lossy(&answer).into_owned())
     };
-    let answer = timeout(Duration::from_secs(5), exchange).await.context("no answer over HTTP within 5 s")??;
+    let within = limit(Duration::from_secs(5));
+    let answer =
+        timeout(within, exchange).await.with_context(|| format!("no answer over HTTP within {within:?}"))??;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).context("no HTTP status")?;
     Ok(Answer { status, head: head.to_owned(), body: body.to_owned() })

@@ -44,5 +44,6 @@ pub mod disk;
 pub mod image;
 pub mod bad_disk;
 pub mod clock;
+pub mod gate;
 pub mod wait;
 pub mod runs;

@@ -37,13 +37,17 @@ pub struct Postgres {
 pub type Row = Vec<Option<String>>;
 
 impl Postgres {
-    /// Fails where it is not installed.
-    pub async fn start() -> Result<Self> {
+    /// None, with the test reported as skipped, where PostgreSQL is not installed.
+    pub async fn start() -> Result<Option<Self>> {
+        let Some(programs) = programs() else {
+            kv_tier::skip("PostgreSQL: run scripts/install, or put initdb and postgres on the PATH")?;
+            return Ok(None);
+        };
         let folder = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;
         if geteuid().is_root() {
             chown(folder.path(), Some(NOBODY), Some(NOBODY))?;
         }
-        let mut postgres = Self { programs: programs()?, folder, port: free_port()?, server: None };
+        let mut postgres = Self { programs, folder, port: free_port()?, server: None };
         let (data, password) = (postgres.path("data"), postgres.path("password"));
         fs::write(&password, PASSWORD)?;
         let mut create = postgres.command("initdb");
@@ -58,7 +62,7 @@ impl Postgres {
         let Ran { code, stderr, .. } = Ran::of(create.arg(password).arg("--pgdata").arg(data)).await?;
         ensure!(code == Some(0), "initdb: {stderr}");
         postgres.start_again().await?;
-        Ok(postgres)
+        Ok(Some(postgres))
     }
 
     fn path(&self, name: &str) -> String {
@@ -148,12 +152,10 @@ impl Drop for Postgres {
 }
 
 /// The folder of its programs: that of a path, or the newest of Debian's.
-fn programs() -> Result<PathBuf> {
+fn programs() -> Option<PathBuf> {
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut known: Vec<PathBuf> = debian.map(|version| version.path().join("bin")).collect();
     known.sort();
     known.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
-    let found =
-        known.into_iter().rev().find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file());
-    found.context("PostgreSQL is not installed: scripts/install does that, or put initdb and postgres on the PATH")
+    known.into_iter().rev().find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file())
 }

@@ -10,19 +10,23 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_tier::limit;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::secured;
 
-/// A call that takes longer is hung.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that [`header`] gives a node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A call that has no answer this long after its request's timeout is hung.
+const ANSWER_MARGIN: Duration = Duration::from_secs(20);
 
 /// The data interface of the node at an address.
 pub async fn kv(address: &str) -> anyhow::Result<KvServiceClient<Channel>> {
     // Above the server's limit, so that it is the server that refuses.
-    let limit = 8 * MESSAGE_BYTES_MAX;
-    Ok(KvServiceClient::new(channel(address).await?).max_decoding_message_size(limit).max_encoding_message_size(limit))
+    let bytes = 8 * MESSAGE_BYTES_MAX;
+    Ok(KvServiceClient::new(channel(address).await?).max_decoding_message_size(bytes).max_encoding_message_size(bytes))
 }
 
 /// The administration of the node at an address.
@@ -36,20 +40,21 @@ pub async fn channel(address: &str) -> anyhow::Result<Channel> {
         return channel_by(address, &secured.operator).await;
     }
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let endpoint = endpoint.connect_timeout(Duration::from_secs(2)).timeout(CALL_TIMEOUT);
+    let endpoint = endpoint.connect_timeout(limit(CONNECT_TIMEOUT)).timeout(limit(REQUEST_TIMEOUT) + ANSWER_MARGIN);
     endpoint.connect().await.with_context(|| format!("connecting to {address}"))
 }
 
 /// The same, secured by this.
 pub async fn channel_by(address: &str, tls: &Connector) -> anyhow::Result<Channel> {
-    let settings = Settings { within: Some(Duration::from_secs(2)), tls: Some(tls), ..Settings::default() };
+    let settings = Settings { within: Some(limit(CONNECT_TIMEOUT)), tls: Some(tls), ..Settings::default() };
     dial(address, settings).await.with_context(|| format!("connecting to {address}"))
 }
 
-/// A header for the default keyspace with ten seconds.
+/// A header for the default keyspace, with a timeout of 10 s, or 60 s in the gate. A test that expects a timeout sets a shorter one.
 #[must_use]
 pub fn header() -> Option<RequestHeader> {
-    Some(RequestHeader { timeout_ms: 10_000, ..RequestHeader::default() })
+    let timeout_ms = u32::try_from(limit(REQUEST_TIMEOUT).as_millis()).unwrap_or(u32::MAX);
+    Some(RequestHeader { timeout_ms, ..RequestHeader::default() })
 }
 
 /// The refusal, as the contract has it; an answer is a failure.

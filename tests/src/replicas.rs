@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_checkers::history::Replica;
-use kv_proto::pb::admin::v1::{CheckShardRequest, CheckShardResponse, ShardListing};
+use kv_proto::pb::admin::v1::{CheckShardRequest, CheckShardResponse, Shard, ShardListing};
 
 use crate::admin::Admin;
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
-use crate::wait;
+use crate::{gate, wait};
 
 /// Until every replica of a shard reported; one may still be taking a snapshot, on a loaded machine.
 const REPORTED_WITHIN: Duration = Duration::from_secs(60);
@@ -23,6 +23,26 @@ pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorde
     let shard = listing.shard.as_ref().context("a listing is of a shard")?;
     let request = CheckShardRequest { shard_id: shard.shard_id };
     let found = admin.service().check_shard(request).await?.into_inner();
+    record(shard, &found, recorder);
+    Ok(found)
+}
+
+/// Checks one shard, all of whose replicas must report. A node waits only seconds for them, so the gate repeats a check that
+/// lacks a report, and records only the complete one.
+pub async fn check_complete(admin: &Admin, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
+    let shard = listing.shard.as_ref().context("a listing is of a shard")?;
+    let found = gate::eventually(&format!("all replicas of shard {} to report", shard.shard_id), || async {
+        let request = CheckShardRequest { shard_id: shard.shard_id };
+        let found = admin.clone().service().check_shard(request).await?.into_inner();
+        ensure!(found.missing_replica_ids.is_empty(), "{found:?}");
+        Ok(found)
+    })
+    .await?;
+    record(shard, &found, recorder);
+    Ok(found)
+}
+
+fn record(shard: &Shard, found: &CheckShardResponse, recorder: &Recorder) {
     for report in &found.digests {
         // Replaced since the listing was made: nothing is known of where it is.
         let Some(replica) = shard.replicas.iter().find(|of| of.replica_id == report.replica_id) else { continue };
@@ -34,7 +54,6 @@ pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorde
             checksum: format!("{:016x}", report.digest),
         });
     }
-    Ok(found)
 }
 
 /// Checks every shard until all its replicas have reported of one index.

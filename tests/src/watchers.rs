@@ -18,6 +18,7 @@ use futures::TryStreamExt as _;
 use kv_checkers::feed_complete;
 use kv_checkers::history::{Change, Feed, History, News, Watched};
 use kv_client::{Client, Error, Event, WatchPosition};
+use kv_tier::limit;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -109,7 +110,7 @@ impl Watchers {
     /// Waits until they have been told of all that is in the history, or should have been, and enters what they were told.
     pub async fn finish(mut self, history: &mut History) -> Result<()> {
         self.ending.store(true, Ordering::Relaxed);
-        let until = Instant::now() + TOLD_WITHIN;
+        let until = Instant::now() + limit(TOLD_WITHIN);
         loop {
             history.feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let (_, missing) = feed_complete::check(history);

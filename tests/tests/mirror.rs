@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::Client;
 use kv_tests::bank::{Bank, Place};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
 use kv_tests::postgres::Postgres;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, kvctl, wait};
+use kv_tier::choose;
 use tokio::process::Child;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -56,10 +56,11 @@ fn mirror(cluster: &Cluster, postgres: &Postgres, options: &[&str]) -> Result<Ch
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other() -> Result<()> {
-    let (cluster, postgres) = (Cluster::start(Settings::default().shards(3)).await?, Postgres::start().await?);
+    let Some(postgres) = Postgres::start().await? else { return Ok(()) };
+    let cluster = Cluster::start(Settings::default().shards(3)).await?;
     let client = cluster.client().await?;
     let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
-    for group in 0..10 {
+    for group in 0..choose(1, 10) {
         let keys = (0..2000).map(|key| format!("other{group}/{key}"));
         for part in keys.fold(client.batch(), |batch, key| batch.put(key, "1")).spread().await? {
             part.result?;
@@ -68,7 +69,7 @@ async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other(
     let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..3 {
-        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));
     }
     let sum = "SELECT sum(split_part(value, ' ', 1)::int), max(version) FROM \"default\" WHERE key LIKE 'bank:%'";
     let (mut first, mut second) = (mirror(&cluster, &postgres, &[])?, mirror(&cluster, &postgres, &[])?);
@@ -78,10 +79,11 @@ async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other(
         Ok(())
     })
     .await?;
-    for _ in 0..6 {
+    for _ in 0..choose(2, 6) {
         let changes = timeout(FOLLOWED_WITHIN, async {
             let mut seen = BTreeSet::new();
             while seen.len() < 5 {
+                gate::throttle().await;
                 let rows = postgres.rows(sum).await?;
                 // Nothing is there before all is.
                 let [Some(sum), version] = rows.first().context("a row")?.as_slice() else { continue };
@@ -105,8 +107,9 @@ async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -> Result<()> {
+    let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let mut cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
-    let (client, postgres) = (cluster.client().await?, Postgres::start().await?);
+    let client = cluster.client().await?;
     let tables: Vec<_> = ["text", "json", "bytea"].into_iter().zip(NAMES).collect();
     postgres.rows("CREATE SCHEMA odd").await?;
     let mut mirrors = Vec::new();
@@ -126,6 +129,7 @@ async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -
         client.put(key, value).await?;
     }
     client.put("long".repeat(1000), "no row").await?;
+    let written = Instant::now();
     client.put("hour", "1").ttl(Duration::from_secs(3600)).await?;
     for table in &tables {
         mirrors.push(start(table)?);
@@ -152,8 +156,9 @@ async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -
     ensure!(postgres.value(&is_raw(json)).await?.as_deref() == Some(not_json));
     let name = "SELECT (value->>'name') || (value->'n'->>1) FROM json WHERE key = 'json'";
     ensure!(postgres.value(name).await?.as_deref() == Some("Ann0.10"));
-    let ends = "SELECT extract(epoch FROM expires_at - now())::int / 100 FROM json WHERE expires_at IS NOT NULL";
-    ensure!(matches!(postgres.value(ends).await?.as_deref(), Some("35" | "36")));
+    let ends = "SELECT extract(epoch FROM expires_at - now())::int FROM json WHERE expires_at IS NOT NULL";
+    let left: u64 = postgres.value(ends).await?.context("an expiry time")?.parse()?;
+    ensure!(left < 3700 && left + written.elapsed().as_secs() >= 3590, "{left} s of an hour are left");
 
     // Nobody knows what changed before all nodes were stopped, and nobody followed.
     mirrors.clear();
@@ -188,8 +193,9 @@ async fn is_there(postgres: &Postgres, rows: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_of_others_are_left_alone_and_a_server_that_failed_is_waited_for() -> Result<()> {
+    let Some(mut postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
-    let (client, mut postgres) = (cluster.client().await?, Postgres::start().await?);
+    let client = cluster.client().await?;
     let (endpoints, url) = (cluster.endpoints(), postgres.url());
     client.put("a", "1").await?;
     postgres

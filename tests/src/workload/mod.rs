@@ -44,6 +44,8 @@ pub const ORDERED: &str = "ordered";
 const CREW: usize = 3 * ROLES.len();
 /// Of a storm, as a rule.
 pub const CREWS: usize = 20;
+/// Of a storm in the gate: the fewest that write all keys that the storm's watchers follow.
+const GATE_CREWS: usize = 3;
 /// Of one workload: its history is held in memory, some 300 bytes each, until it is judged.
 const OPERATIONS_MAX: u64 = 2_000_000;
 
@@ -68,13 +70,13 @@ pub struct Workload {
 
 impl Workload {
     /// For a storm of this length: so many processes that operations go on while many of them wait for nodes that are
-    /// gone.
+    /// gone. The gate has fewer of them.
     #[must_use]
     pub fn of_storm(seed: u64, length: Duration) -> Self {
         let load = Self { crews: CREWS, pace: Duration::from_millis(80), seed, client: true, languages: Vec::new() };
         let processes = u32::try_from(load.crews * CREW).unwrap_or(u32::MAX);
         let least = (length * processes).div_f64(OPERATIONS_MAX as f64);
-        Self { pace: load.pace.max(least), ..load }
+        Self { crews: kv_tier::choose(GATE_CREWS, CREWS), pace: load.pace.max(least), ..load }
     }
 }
 
@@ -121,8 +123,8 @@ impl Workload {
                 let caller = |keyspace: &str| match (language, number / ROLES.len()) {
                     (Some(language), _) => Caller::Language(Arc::clone(language), keyspace.to_owned()),
                     (None, 0) if self.client => Caller::client(client.keyspace(keyspace)),
-                    (None, 1) => Caller::unary(nodes.clone(), keyspace, WrongNode::Redirect),
-                    (None, _) => Caller::unary(nodes.clone(), keyspace, WrongNode::Forward),
+                    (None, 1) => Caller::unary(nodes.clone(), turn, keyspace, WrongNode::Redirect),
+                    (None, _) => Caller::unary(nodes.clone(), turn, keyspace, WrongNode::Forward),
                 };
                 let process = recorder.process();
                 let process = Process {

@@ -1,0 +1,37 @@
+//! Helpers for tests that run in both tiers: they allow for the gate's slow machine, and change nothing in the long tier.
+//!
+//! Not here: which tier runs (kv-tier).
+
+use std::future::Future;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use kv_tier::{HANG_TIMEOUT, choose, is_long};
+use tokio::time::sleep;
+
+use crate::wait;
+
+/// Checks something that an idle machine shows at once. The long tier checks once; the gate waits until the check succeeds.
+pub async fn eventually<T, F, Fut>(what: &str, mut check: F) -> Result<T>
+where
+    F: FnMut() -> Fut,
+    Fut: Future<Output = Result<T>>,
+{
+    if is_long() {
+        return check().await.with_context(|| format!("expected at once: {what}"));
+    }
+    wait::until(what, HANG_TIMEOUT, check).await
+}
+
+/// The pause between two requests of a background load. The long tier has none; in the gate it leaves the CPU to other tests.
+#[must_use]
+pub fn pace() -> Duration {
+    choose(Duration::from_millis(30), Duration::ZERO)
+}
+
+/// Sleeps for [`pace`].
+pub async fn throttle() {
+    if !is_long() {
+        sleep(pace()).await;
+    }
+}
