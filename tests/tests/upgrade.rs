@@ -6,11 +6,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_checkers::verdict;
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, FinishUpgradeRequest, KeyspaceKind};
+use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{released, replicas, wait};
+use kv_tier::choose;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -35,7 +37,7 @@ async fn away(cluster: &mut Cluster, number: usize, loads: &[kv_tests::load::Run
     let had = last(kv_tests::admin::Admin::to(&cluster.node(number).address()).await?.node_status().await?);
     cluster.node_mut(number).stop().await?;
     for load in loads {
-        load.progress(200).await?;
+        load.progress(choose(100, 200)).await?;
     }
     wait::until("the log that it needs to be purged", WITHIN, || async {
         let has = last(cluster.admin().await?.node_status().await?);
@@ -91,6 +93,7 @@ async fn old_catches_up(cluster: &mut Cluster, number: usize, recorder: &Recorde
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds the first release"]
 async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_new_ones_meanwhile() -> Result<()> {
     let Some(old) = released::binaries(released::FIRST)? else { return Ok(()) };
     let mut settings = with_short_logs().expect(FLUSHED);
@@ -105,8 +108,7 @@ async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_n
     cluster.admin().await?.create_keyspace(history).await?;
     cluster.voters(3).await?;
     let client = cluster.client().await?;
-    // The old nodes are not optimised: under more load they fall behind the short logs without having been away.
-    let load = |keyspace: &str| Load { keyspace: keyspace.to_owned(), writers: 4, ..Load::default() }.start(&client);
+    let load = |keyspace: &str| Load { keyspace: keyspace.to_owned(), ..Load::default() }.start(&client);
     let loads = ["default", HISTORY].map(load);
     loads.iter().for_each(|load| load.fault(released::NO_TIME));
 
@@ -133,9 +135,7 @@ async fn nodes_of_the_first_release_are_replaced_one_by_one_and_replicate_with_n
     cluster.restart(2).await?;
     replicas::check_all(&cluster, &recorder).await?;
     for load in loads {
-        // How long the slowest took tells of the machine here: an old node alone may wait two seconds for its heir.
-        let figures = load.verify().await?;
-        ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
+        load.verify_unnoticed().await?;
     }
     let compared = verdict::judge(&recorder.take());
     let replicas = compared.judged.iter().find(|(property, _)| *property == "equal_replicas");
@@ -159,7 +159,7 @@ async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() 
     let mut cluster = Cluster::start(with_short_logs().expect(refused.clone())).await?;
     cluster.voters(3).await?;
     feature_level(&cluster, NEWEST).await?;
-    let loads = [Load::default().start(&cluster.client().await?)];
+    let loads = [Load { writers: choose(3, 12), ..Load::default() }.start(&cluster.client().await?)];
     let recorder = Recorder::new(0);
     // Forth, one of them back, and forth again.
     for (number, level) in [(1, Some(next)), (2, Some(next)), (2, None), (3, Some(next)), (2, Some(next))] {
@@ -169,7 +169,7 @@ async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() 
         replicas::check_all(&cluster, &recorder).await?;
     }
     feature_level(&cluster, NEWEST).await?;
-    cluster.admin().await?.service().finish_upgrade(FinishUpgradeRequest {}).await?;
+    cluster.admin().await?.service().finish_upgrade(patient(FinishUpgradeRequest {})).await?;
     feature_level(&cluster, next).await?;
     for load in loads {
         load.verify_unnoticed().await?;
