@@ -6,11 +6,11 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole};
-use kv_tests::admin::Admin;
+use kv_tests::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
-use kv_tests::{http, wait};
+use kv_tests::{gate, http, wait};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -32,7 +32,7 @@ async fn first_shard(admin: &mut Admin) -> Result<u64> {
 /// Four nodes on which only the test moves replicas: the balance would begin to fill the fourth after five seconds.
 async fn with_an_empty_node() -> Result<Cluster> {
     let mut cluster = Cluster::of_three().await?;
-    cluster.admin().await?.service().set_balance(pb::SetBalanceRequest { paused: true }).await?;
+    cluster.admin().await?.service().set_balance(patient(pb::SetBalanceRequest { paused: true })).await?;
     cluster.join_node().await?;
     Ok(cluster)
 }
@@ -46,7 +46,7 @@ async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() 
     let fourth = cluster.join_node().await? as u64;
 
     let mut admin = Admin::to(&cluster.node(2).address()).await?;
-    admin.service().drain_node(pb::DrainNodeRequest { node_id: 1, force: vec![] }).await?;
+    admin.service().drain_node(patient(pb::DrainNodeRequest { node_id: 1, force: vec![] })).await?;
     wait::until("node 1 to be drained", WITHIN, || {
         let mut admin = admin.clone();
         async move {
@@ -60,8 +60,12 @@ async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() 
         let on = voters(&mut admin, shard.shard_id).await?;
         ensure!(on == [2, 3, fourth], "shard {} has voters on {on:?}", shard.shard_id);
     }
-    admin.service().remove_node(pb::RemoveNodeRequest { node_id: 1, force: vec![] }).await?;
-    ensure!(admin.node(1).await?.state() == NodeState::Removed);
+    admin.service().remove_node(patient(pb::RemoveNodeRequest { node_id: 1, force: vec![] })).await?;
+    gate::eventually("node 1 to be shown as removed", || async {
+        ensure!(admin.clone().node(1).await?.state() == NodeState::Removed);
+        Ok(())
+    })
+    .await?;
     wait::until("the removed node to say that it is to be stopped", WITHIN, || async {
         let (status, said) = http::get(&cluster.node(1).http_address(), "/readyz").await?;
         ensure!(status == 503 && said.contains("removed from the cluster: stop it"), "{status}: {said}");
@@ -84,19 +88,19 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
     let shard = first_shard(&mut admin).await?;
     let before = voters(&mut admin, shard).await?;
     let free = (1..=4).find(|node| !before.contains(node)).context("one of four nodes has no replica")?;
+    let leader = admin.leader(shard).await?;
 
     // A learner, then a voter.
     let request = pb::AddLearnerRequest { shard_id: shard, node_id: free, epoch: 0 };
-    let action = admin.service().add_learner(request).await?.into_inner().action;
+    let action = admin.service().add_learner(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
     ensure!(voters(&mut admin, shard).await? == before, "a learner does not vote");
     let request = pb::PromoteLearnerRequest { shard_id: shard, node_id: free, epoch: 0 };
-    let action = admin.service().promote_learner(request).await?.into_inner().action;
+    let action = admin.service().promote_learner(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
     ensure!(voters(&mut admin, shard).await?.contains(&free), "it votes now");
 
     // It leads, and the one that led leaves.
-    let leader = admin.leader(shard).await?;
     wait::until("the new voter to lead", WITHIN, || {
         let mut admin = admin.clone();
         async move {
@@ -108,13 +112,13 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
     })
     .await?;
     let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: leader, epoch: 0, force: vec![] };
-    let action = admin.service().remove_replica(request).await?.into_inner().action;
+    let action = admin.service().remove_replica(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
     ensure!(!voters(&mut admin, shard).await?.contains(&leader), "it is gone");
 
     // And back, in one action, while it leads.
     let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: free, to_node_id: leader, epoch: 0 };
-    let action = admin.service().move_replica(request).await?.into_inner().action;
+    let action = admin.service().move_replica(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
     ensure!(voters(&mut admin, shard).await? == before, "as it was");
 
@@ -130,16 +134,17 @@ async fn what_would_lose_quorum_is_refused_with_the_reason_and_the_name_that_for
     let mut admin = cluster.admin().await?;
     let shard = first_shard(&mut admin).await?;
     let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: 2, epoch: 0, force: vec![] };
-    let status = admin.service().remove_replica(request).await.err().context("it was accepted")?;
+    let status = admin.service().remove_replica(patient(request)).await.err().context("it was accepted")?;
     let error = ServiceError::from_status(&status);
     let ServiceError::Refused { why, force } = &error else { anyhow::bail!("{error:?}") };
     ensure!(!why.is_empty() && !force.is_empty(), "{error:?}");
 
     let drain = pb::DrainNodeRequest { node_id: 2, force: vec![] };
-    let status = admin.service().drain_node(drain).await.err().context("three replicas do not fit on two nodes")?;
+    let status =
+        admin.service().drain_node(patient(drain)).await.err().context("three replicas do not fit on two nodes")?;
     ensure!(ServiceError::from_status(&status).reason() == "REFUSED", "{status:?}");
     let remove = pb::RemoveNodeRequest { node_id: 2, force: vec![] };
-    let status = admin.service().remove_node(remove).await.err().context("it is not drained")?;
+    let status = admin.service().remove_node(patient(remove)).await.err().context("it is not drained")?;
     ensure!(ServiceError::from_status(&status).reason() == "REFUSED", "{status:?}");
 
     ensure!(voters(&mut admin, shard).await? == [1, 2, 3], "nothing changed");
@@ -154,10 +159,10 @@ async fn a_change_planned_from_an_old_epoch_is_refused() -> Result<()> {
     let on = voters(&mut admin, shard).await?;
     let free = (1..=4).find(|node| !on.contains(node)).context("one of four nodes has no replica")?;
     let request = pb::AddLearnerRequest { shard_id: shard, node_id: free, epoch: 4711 };
-    let status = admin.service().add_learner(request).await.err().context("it was accepted")?;
+    let status = admin.service().add_learner(patient(request)).await.err().context("it was accepted")?;
     ensure!(ServiceError::from_status(&status).reason() == "CONFLICT", "{status:?}");
     let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: 0, epoch: 4711 };
-    let status = admin.service().transfer_leader(request).await.err().context("it was accepted")?;
+    let status = admin.service().transfer_leader(patient(request)).await.err().context("it was accepted")?;
     ensure!(ServiceError::from_status(&status).reason() == "CONFLICT", "{status:?}");
     cluster.finish().await
 }
@@ -176,7 +181,7 @@ async fn an_action_goes_on_after_the_leader_of_the_catalog_dies() -> Result<()> 
     let free = (1..=4).find(|node| !on.contains(node)).context("one of four nodes has no replica")?;
     let from = on.into_iter().find(|node| *node != driver as u64).context("three voters")?;
     let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: free, epoch: 0 };
-    let action = admin.service().move_replica(request).await?.into_inner().action;
+    let action = admin.service().move_replica(patient(request)).await?.into_inner().action;
     cluster.node_mut(driver).kill().await?;
     if free == driver as u64 {
         // The gaining node is the dead one: the action waits for it.

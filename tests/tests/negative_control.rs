@@ -31,7 +31,7 @@ async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     let load = Workload {
         crews: 3,
         pace: Duration::from_millis(1),
-        seed: rand::random(),
+        seed: kv_tier::seed(),
         client: false,
         languages: Vec::new(),
     };
@@ -54,6 +54,7 @@ async fn found(lie: Lie) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: needs tens of thousands of requests"]
 async fn one_lost_write_in_a_thousand_is_found() -> Result<()> {
     let found = found(Lie::Lost).await?;
     ensure!(found.contains(&"linearizability") || found.contains(&"nothing_lost"), "{found:?}");
@@ -61,6 +62,7 @@ async fn one_lost_write_in_a_thousand_is_found() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: needs tens of thousands of requests"]
 async fn one_stale_read_in_a_thousand_is_found() -> Result<()> {
     let found = found(Lie::Stale).await?;
     ensure!(found.contains(&"linearizability") || found.contains(&"exactly_once"), "{found:?}");
@@ -68,6 +70,7 @@ async fn one_stale_read_in_a_thousand_is_found() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: needs tens of thousands of requests"]
 async fn one_write_in_a_thousand_applied_again_is_found() -> Result<()> {
     let found = found(Lie::Again).await?;
     // A value written again at once is seen by its two timestamps only.

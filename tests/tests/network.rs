@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::{PutRequest, RequestHeader, WrongNode};
 use kv_tests::cluster::Cluster;
 use kv_tests::network::rules::{Party, Rule};
-use kv_tests::raw;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, raw, wait};
+use kv_tier::limit;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -25,9 +25,13 @@ async fn a_leader_cut_off_from_other_nodes_acknowledges_nothing_to_clients_on_it
     let mut admin = cluster.admin().await?;
     let shards = admin.shards("default").await?;
     let shard = shards.first().and_then(|listing| listing.shard.as_ref()).context("one shard")?.shard_id;
-    let leader = usize::try_from(admin.leader(shard).await?)?;
+    let leader = gate::eventually("the leader to take a write while nothing is cut", || async {
+        let leader = usize::try_from(admin.clone().leader(shard).await?)?;
+        put(cluster.node(leader).advertised(), WrongNode::Redirect).await?;
+        Ok(leader)
+    })
+    .await?;
     let other = leader % 3 + 1;
-    put(cluster.node(leader).advertised(), WrongNode::Redirect).await.context("nothing is cut yet")?;
 
     let rules = cluster.network().context("breakable")?.rules();
     let (it, others) = (Party::Node(leader), (1..=3).filter(|number| *number != leader).map(Party::Node));
@@ -37,10 +41,11 @@ async fn a_leader_cut_off_from_other_nodes_acknowledges_nothing_to_clients_on_it
         let put = put(cluster.node(leader).advertised(), WrongNode::Redirect).await;
         ensure!(put.is_err(), "a minority acknowledged a write: its links are not cut");
     }
-    wait::until("the others to serve", WITHIN, || put(cluster.node(other).advertised(), WrongNode::Forward)).await?;
+    wait::until("the others to serve", limit(WITHIN), || put(cluster.node(other).advertised(), WrongNode::Forward))
+        .await?;
 
     rules.end(fault);
-    wait::until("the node that was cut off to serve or forward", WITHIN, || {
+    wait::until("the node that was cut off to serve or forward", limit(WITHIN), || {
         put(cluster.node(leader).advertised(), WrongNode::Forward)
     })
     .await?;

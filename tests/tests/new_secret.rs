@@ -15,10 +15,15 @@ use kv_client::tls::secret::ClusterSecret;
 use kv_tests::cluster::Cluster;
 use kv_tests::secured::{self, Secured};
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, wait};
+use kv_tier::limit;
+use tokio::time::sleep;
 
 /// Nodes look at their files every ten seconds.
 const WITHIN: Duration = Duration::from_secs(30);
+
+/// Before each check of the nodes, which costs TLS handshakes.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 const PASSWORD: &str = "correct horse";
 
@@ -50,6 +55,7 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
     let (early, late) = (operator(&secret)?, operator(&ClusterSecret::parse_all(&first)?[0])?);
     let both = Connector::new(trust.clone(), None)?;
     let speaks = async |cluster: &Cluster, connector: &Connector| {
+        sleep(POLL_INTERVAL).await;
         for node in cluster.nodes() {
             let client = Client::builder().endpoints([node.address()]).tls(connector.clone()).build_lazy()?;
             client.admin().latest().get_caller(GetCallerRequest {}).await?;
@@ -57,25 +63,28 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
         anyhow::Ok(())
     };
 
-    let builder = Client::builder().endpoints(cluster.endpoints()).tls(both.clone());
+    let builder =
+        Client::builder().endpoints(cluster.endpoints()).tls(both.clone()).timeout(limit(Duration::from_secs(5)));
     let user = builder.credentials(Credentials::password("ann", PASSWORD)).build_lazy()?.keyspace("sealed");
-    wait::until("the keyspace to serve", WITHIN, async || Ok(user.put("first", "x").await?)).await?;
+    wait::until("the keyspace to serve", limit(WITHIN), async || Ok(user.put("first", "x").await?)).await?;
     let ends = AtomicBool::new(false);
     let writes = async {
         let mut count = 0_u64;
         while !ends.load(Ordering::Relaxed) {
             user.put(format!("{}", count % 64), "x").await?;
             count += 1;
+            gate::throttle().await;
         }
         anyhow::Ok(count)
     };
     let steps = async {
         fs::write(&old.file, format!("{first}\n{second}"))?;
-        wait::until("all nodes to believe the new one", WITHIN, async || speaks(&cluster, &early).await).await?;
+        wait::until("all nodes to believe the new one", limit(WITHIN), async || speaks(&cluster, &early).await).await?;
         fs::write(&old.file, format!("{second}\n{first}"))?;
-        wait::until("all nodes to use it", WITHIN, async || speaks(&cluster, &new.operator).await).await?;
+        wait::until("all nodes to use it", limit(WITHIN), async || speaks(&cluster, &new.operator).await).await?;
         fs::write(&old.file, &second)?;
-        wait::until("the old one to be of no use", WITHIN, async || {
+        wait::until("the old one to be of no use", limit(WITHIN), async || {
+            sleep(POLL_INTERVAL).await;
             for node in cluster.nodes() {
                 let client = Client::builder().endpoints([node.address()]).tls(late.clone()).build_lazy()?;
                 ensure!(client.admin().latest().get_caller(GetCallerRequest {}).await.is_err());
@@ -86,9 +95,8 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
         ends.store(true, Ordering::Relaxed);
         anyhow::Ok(())
     };
-    let (written, done) = tokio::join!(writes, steps);
-    done?;
-    ensure!(written? > 0);
+    let (written, ()) = tokio::try_join!(writes, steps)?;
+    ensure!(written > 0);
 
     // What was sealed, and the nodes' own keys, do not hang on the old one.
     cluster.endpoints().into_iter().for_each(|address| secured::register(address, new.clone()));

@@ -12,6 +12,7 @@ use kv_tests::node::NodeProcess;
 use kv_tests::raw::{self, header};
 use kv_tests::settings::Settings;
 use kv_tests::{logs, wait};
+use kv_tier::{choose, limit};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
@@ -44,12 +45,12 @@ async fn idle(address: &str, clients: usize) -> Vec<TcpStream> {
 async fn lone_node(folder: &std::path::Path, open_files: (u64, u64)) -> Result<NodeProcess> {
     // Small segments of the log and flushes all the time: both want new files.
     let lines = ["bootstrap = true", "default_shards = 1", "log_cache = \"1MiB\"", "flush_interval = \"200ms\""];
-    let idle_for_long = ["handshake_timeout = \"120s\"", "keepalive_interval = \"120s\""];
+    let idle_for_long = ["handshake_timeout = \"1h\"", "keepalive_interval = \"1h\""];
     let lines: Vec<String> = lines.iter().chain(&idle_for_long).map(ToString::to_string).collect();
     let mut node = NodeProcess::new(1, folder, &lines)?;
     node.limit_open_files(Some(open_files));
     node.start().await?;
-    wait::until("the first write", WITHIN, || async {
+    wait::until("the first write", limit(WITHIN), || async {
         raw::kv(&node.address()).await?.put(put(0)).await?;
         Ok(())
     })
@@ -64,11 +65,11 @@ async fn more_clients_than_files_may_be_open_leave_those_of_the_log_and_the_tabl
     let mut kv = raw::kv(&node.address()).await?;
     kv.put(put(1)).await?;
     let crowd = idle(&node.address(), 2 * usize::try_from(OPEN_FILES)?).await;
-    for number in 0..200 {
+    for number in 0..choose(50, 200) {
         kv.put(put(number)).await.with_context(|| format!("write {number} beside {} idle clients", crowd.len()))?;
     }
     ensure!(!node.has_ended()?, "it ended");
-    let refused = wait::until("a client to be told that there is no place", WITHIN, || async {
+    let refused = wait::until("a client to be told that there is no place", limit(WITHIN), || async {
         let refused = raw::refusal(raw::kv(&node.address()).await?.put(put(1)).await)?;
         ensure!(refused.retry_after().is_some(), "{refused:?}");
         Ok(refused)
@@ -77,7 +78,7 @@ async fn more_clients_than_files_may_be_open_leave_those_of_the_log_and_the_tabl
     ensure!(refused.to_string().contains("connections_max"), "{refused}");
     ensure!(logs::contains(&node.log(), "this process may open 256 files")?, "the limit is not told");
     drop(crowd);
-    wait::until("a new client to be served", WITHIN, || async {
+    wait::until("a new client to be served", limit(WITHIN), || async {
         raw::kv(&node.address()).await?.put(put(1)).await?;
         Ok(())
     })
@@ -102,14 +103,14 @@ async fn clients_that_take_all_places_do_not_keep_nodes_apart() -> Result<()> {
     let places = 40;
     let settings = Settings::default()
         .line(format!("connections_max = {places}"))
-        .line("handshake_timeout = \"120s\"")
-        .line("keepalive_interval = \"120s\"");
+        .line("handshake_timeout = \"1h\"")
+        .line("keepalive_interval = \"1h\"");
     let mut cluster = Cluster::start(settings).await?;
     let crowd = idle(&cluster.node(1).address(), places + 100).await;
     ensure!(crowd.len() >= places, "only {} clients connected", crowd.len());
     cluster.node_mut(2).kill().await?;
     cluster.node_mut(2).start().await?;
-    wait::until("node 2 to have its link to node 1", WITHIN, || async {
+    wait::until("node 2 to have its link to node 1", limit(WITHIN), || async {
         let status = Admin::to(&cluster.node(2).address()).await?.node_status().await?;
         let first = status.peers.iter().find(|peer| peer.node_id == 1).context("it does not know node 1")?;
         ensure!(first.connected, "it has none");

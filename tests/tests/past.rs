@@ -5,25 +5,30 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
-use kv_client::{Client, Commit, Event, WatchStream};
+use kv_client::{Client, Commit, Event, Snapshot, WatchStream};
+use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{replicas, wait};
+use kv_tier::{HANG_TIMEOUT, limit};
 use tokio::time::{Instant, sleep_until, timeout};
 
 const SOON: Duration = Duration::from_secs(20);
 
+/// Longer than any test runs.
+const HOUR: Duration = Duration::from_secs(3600);
+
 async fn next(changes: &mut WatchStream) -> Result<Commit> {
-    timeout(SOON, changes.try_next()).await.context("nothing is told")??.context("the watch ended")
+    timeout(limit(SOON), changes.try_next()).await.context("nothing is told")??.context("the watch ended")
 }
 
 /// Has `default` keep old versions for so long, once all of its shards do.
 async fn keep(cluster: &Cluster, client: &Client, seconds: u64) -> Result<()> {
     let name = "default".to_owned();
     let request = UpdateKeyspaceRequest { name, retention_seconds: Some(seconds), ..Default::default() };
-    cluster.admin().await?.service().update_keyspace(request).await?;
-    wait::until("old versions are kept", SOON, async || {
+    cluster.admin().await?.service().update_keyspace(patient(request)).await?;
+    wait::until("old versions are kept", limit(SOON), async || {
         let mut changes = client.watch().previous().await?;
         for key in 0..16 {
             client.put(format!("probe/{key}"), "old").await?;
@@ -45,7 +50,7 @@ async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("a", "1").await?;
-    let snapshot = client.snapshot().await?;
+    let snapshot = client.snapshot().keep(HOUR).await?;
     client.put("a", "2").await?;
     // A replica that reports has applied all that came before.
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
@@ -103,24 +108,40 @@ async fn a_watch_goes_on_after_all_nodes_were_away_and_tells_what_was_there_befo
     cluster.finish().await
 }
 
+/// A brief snapshot with `a` = 2 that was prolonged before it expired, and the time by which it would have expired.
+///
+/// If the machine is too slow to prolong it in time, another one is taken that lasts twice as long.
+async fn prolonged_snapshot(client: &Client) -> Result<(Snapshot, Instant)> {
+    let mut brief = Duration::from_secs(1);
+    loop {
+        client.put("a", "2").await?;
+        let asked = Instant::now();
+        let snapshot = client.snapshot().keep(brief).await?;
+        let unprolonged = Instant::now() + brief;
+        client.put("a", "3").await?;
+        let prolonged = client.snapshot().keep(HOUR).prolonging(&snapshot).await;
+        if asked.elapsed() < brief {
+            prolonged?;
+            return Ok((snapshot, unprolonged));
+        }
+        ensure!(brief < HANG_TIMEOUT, "no snapshot was prolonged within {brief:?}");
+        brief *= 2;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_can_be_read_for_as_long_as_it_is_prolonged() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(3)).await?;
     let client = cluster.client().await?;
-    // The second one has to be prolonged before its time is over, also if the machine stands still meanwhile.
-    let brief = Duration::from_secs(4);
-    let take = || client.snapshot().keep(brief);
     client.put("a", "1").await?;
-    let first = take().await?;
-    client.put("a", "2").await?;
-    let second = take().await?;
-    let unprolonged = Instant::now() + brief;
-    for number in 3..6 {
+    let first = client.snapshot().keep(Duration::from_secs(1)).await?;
+    let (second, unprolonged) = prolonged_snapshot(&client).await?;
+    for number in 4..6 {
         client.put("a", number.to_string()).await?;
-        take().keep(Duration::from_secs(60)).prolonging(&second).await?;
+        client.snapshot().keep(HOUR).prolonging(&second).await?;
     }
     sleep_until(unprolonged).await;
-    wait::until("the first one to end", SOON * 2, async || {
+    wait::until("the first one to end", limit(SOON * 2), async || {
         client.put("a", "later").await?;
         ensure!(first.get("a").await.is_err(), "it can be read");
         Ok(())

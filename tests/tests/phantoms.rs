@@ -14,6 +14,8 @@ use kv_client::{Entry, Error, Keyspace, Transaction};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
+use kv_tests::{gate, wait};
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::task::JoinSet;
 
 /// Longer than an election and what a dead coordinator leaves behind.
@@ -44,6 +46,16 @@ async fn sit(room: Transaction, seat: String) -> Result<usize, Error> {
     Ok(taken.len())
 }
 
+/// Waits until the room was found full several more times.
+async fn fills(full: &AtomicU64) -> Result<()> {
+    let goal = full.load(Ordering::Relaxed) + choose(5, 30);
+    wait::until(&format!("the room to be full {goal} times"), HANG_TIMEOUT, || async {
+        ensure!(full.load(Ordering::Relaxed) >= goal, "it was full {full:?} times");
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_joins_a_range_unseen_that_others_went_by() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default()).await?;
@@ -56,23 +68,28 @@ async fn nobody_joins_a_range_unseen_that_others_went_by() -> Result<()> {
             while !ended.load(Ordering::Relaxed) {
                 let number = numbers.fetch_add(1, Ordering::Relaxed);
                 let letter = char::from(b'a' + u8::try_from(number * 7 % 26)?);
-                let taken = room.transaction(move |t| sit(t, format!("{letter}{number}"))).timeout(WITHIN).await?;
+                let taken =
+                    room.transaction(move |t| sit(t, format!("{letter}{number}"))).timeout(limit(WITHIN)).await?;
                 ensure!(taken <= SEATS, "{taken} people sit in {SEATS} seats");
                 full.fetch_add(u64::from(taken == SEATS), Ordering::Relaxed);
+                gate::throttle().await;
             }
             Ok(())
         });
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.node_mut(1).kill().await?;
-    cluster.restart(1).await?;
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    let filled = async {
+        fills(&full).await?;
+        cluster.node_mut(1).kill().await?;
+        cluster.restart(1).await?;
+        fills(&full).await
+    }
+    .await;
     ended.store(true, Ordering::Relaxed);
     while let Some(one) = people.join_next().await {
         one??;
     }
-    let full = full.load(Ordering::Relaxed);
-    ensure!(full > 2, "the room was full {full} times only");
+    // After the tasks' errors, which may be its cause.
+    filled?;
     cluster.finish().await
 }
 
@@ -97,7 +114,7 @@ async fn two_keys_that_take_turns_are_never_both_gone() -> Result<()> {
     while looks < 60 || moved.load(Ordering::Relaxed) < 50 {
         looks += 1;
         let look = |t: Transaction| async move { Ok::<_, Error>((t.get("turn/0").await?, t.get("turn/1").await?)) };
-        let (one, other) = client.transaction(look).timeout(WITHIN).await?;
+        let (one, other) = client.transaction(look).timeout(limit(WITHIN)).await?;
         ensure!(one.is_some() != other.is_some(), "{one:?} {other:?}");
     }
     ended.store(true, Ordering::Relaxed);
@@ -107,11 +124,11 @@ async fn two_keys_that_take_turns_are_never_both_gone() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_job_of_a_queue_is_taken_once() -> Result<()> {
-    const JOBS: u64 = 100;
+    let jobs: u64 = choose(30, 100);
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
     let client = cluster.client().await?;
     let job = |number: u64| format!("{{jobs}}:{number:03}");
-    (0..JOBS).fold(client.batch(), |batch, number| batch.put(job(number), "")).await?;
+    (0..jobs).fold(client.batch(), |batch, number| batch.put(job(number), "")).await?;
     let take = |queue: Transaction| async move {
         let first = queue.scan().prefix("{jobs}:").limit(1).await?.pop();
         first.iter().for_each(|job| queue.delete(job.key.clone()));
@@ -119,13 +136,13 @@ async fn each_job_of_a_queue_is_taken_once() -> Result<()> {
     };
     let workers = (0..4).map(|_| async {
         let mut taken = Vec::new();
-        while let Some(job) = client.transaction(take).timeout(WITHIN).await? {
+        while let Some(job) = client.transaction(take).timeout(limit(WITHIN)).await? {
             taken.push(job.key);
         }
         Ok::<_, Error>(taken)
     });
     let taken = try_join_all(workers).await?.concat();
-    let expected: BTreeSet<_> = (0..JOBS).map(|number| job(number).into_bytes()).collect();
+    let expected: BTreeSet<_> = (0..jobs).map(|number| job(number).into_bytes()).collect();
     ensure!(taken.len() == expected.len() && taken.iter().all(|job| expected.contains(&job[..])), "{taken:?}");
     cluster.finish().await
 }

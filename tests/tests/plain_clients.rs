@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::{
     ANSWER_BYTES_MAX, BATCH_GET_BYTES_MAX, CLIENT_BYTES_MAX, KEY_BYTES_MAX, PAGE_ENTRIES_MAX, VALUE_BYTES_MAX,
@@ -138,7 +139,7 @@ print(*ProtoReflectionDescriptorDatabase(grpc.insecure_channel(sys.argv[1])).get
 fn with_a_list(program: &str, addresses: &[String]) -> String {
     let ask = "
 from kv.v1 import kv_pb2 as kv, kv_pb2_grpc
-found = kv_pb2_grpc.KvServiceStub(channel).Get(kv.GetRequest(key=b'user:1'), timeout=5)
+found = kv_pb2_grpc.KvServiceStub(channel).Get(kv.GetRequest(key=b'user:1'), timeout=60)
 print(found.entry.value.decode())
 ";
     let program = program.replace("10.0.0.1:7001,10.0.0.2:7001", &addresses.join(","));
@@ -156,6 +157,10 @@ async fn the_programs_that_the_docs_show_do_what_they_say() -> Result<()> {
     cluster.voters(3).await?;
     // The first one that the example asks.
     cluster.node_mut(1).kill().await?;
+    if !kv_tier::is_long() {
+        // A scan waits until every shard has a leader again, which may take longer here than the example waits.
+        cluster.client().await?.scan().stream().try_collect::<Vec<_>>().await?;
+    }
     let endpoints: Vec<String> = cluster.nodes().map(NodeProcess::address).collect();
     let printed = python.run(example, &endpoints).await?;
     ensure!(printed == "renamed\nuser:1 Ada Lovelace\n", "{printed}");

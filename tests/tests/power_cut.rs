@@ -14,11 +14,12 @@ use kv_tests::campaign::{Campaign, setting};
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
+use kv_tier::choose;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
-/// In a run of all tests.
-const CUTS: u64 = 4;
-/// By `just proof`.
-const PROOF_CUTS: u64 = 20;
+const GATE_CUTS: u64 = 2;
+const LONG_CUTS: u64 = 20;
 
 /// Flushes and purges all the time, so that a cut meets those too, and segments of the log that begin, go and are used again.
 fn settings() -> Settings {
@@ -26,22 +27,24 @@ fn settings() -> Settings {
     lines.into_iter().fold(Settings::default().mains(), Settings::line)
 }
 
-/// Counters and keys written once, as fast as they are answered.
+/// Counters and keys written once, as fast as they are answered; fewer in the gate.
 fn load() -> Load {
-    Load { writers: 24, pace: Duration::from_millis(1), ..Load::default() }
+    Load { writers: choose(6, 24), pace: Duration::from_millis(choose(20, 1)), ..Load::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_cut_of_all_disks_at_once_loses_nothing_acknowledged() -> Result<()> {
     let mut cluster = Cluster::start(settings()).await?;
     if !cluster.has_mains() {
+        // The harness has reported the skip.
         return cluster.discard().await;
     }
     let mut campaign = Campaign::new("power-cut");
-    for cut in 1..=setting("POWER_CUTS", CUTS, PROOF_CUTS) {
+    let mut random = StdRng::seed_from_u64(kv_tier::seed());
+    for cut in 1..=setting("POWER_CUTS", GATE_CUTS, LONG_CUTS) {
         let client = cluster.client().await?;
         let load = load().start(&client);
-        load.progress(100 + rand::random_range(0..2_000)).await?;
+        load.progress(100 + random.random_range(0..choose(300_usize, 2_000))).await?;
         cluster.cut_power().await?;
         campaign.fault("power of all disks");
         // Fails if a node refuses its disk.
@@ -55,9 +58,11 @@ async fn a_power_cut_of_all_disks_at_once_loses_nothing_acknowledged() -> Result
 
 /// The cut itself is proved: were fsync to do nothing, the same cut would show it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: a negative control under full load"]
 async fn a_power_cut_of_disks_that_lie_about_fsync_is_seen_to_lose_writes() -> Result<()> {
     let mut cluster = Cluster::start(settings()).await?;
     if !cluster.has_mains() {
+        // The harness has reported the skip.
         return cluster.discard().await;
     }
     let folder = tempfile::tempdir()?;

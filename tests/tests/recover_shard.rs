@@ -14,12 +14,16 @@ use kv_tests::cluster::Cluster;
 use kv_tests::files::files_below;
 use kv_tests::kvctl::expect;
 use kv_tests::ran::Ran;
-use kv_tests::{http, wait};
+use kv_tests::{gate, http, wait};
+use kv_tier::choose;
 
 const WITHIN: Duration = Duration::from_secs(90);
-const KEYS: usize = 200;
 /// The node whose disk is left.
 const LEFT: usize = 3;
+
+fn keys() -> usize {
+    choose(40, 200)
+}
 
 /// The command, as doctor names it but for the shard, on the data folder of a node.
 async fn recover(cluster: &Cluster, arguments: &[&str]) -> Result<Ran> {
@@ -44,7 +48,7 @@ async fn shards(cluster: &Cluster) -> Result<Vec<u64>> {
 async fn write_and_settle(cluster: &Cluster) -> Result<()> {
     cluster.voters(3).await?;
     let client = cluster.client().await?;
-    for n in 0..KEYS {
+    for n in 0..keys() {
         client.put(format!("key{n}"), format!("value{n}")).await?;
     }
     wait::until("the node to have everything", WITHIN, || async {
@@ -61,11 +65,21 @@ async fn write_and_settle(cluster: &Cluster) -> Result<()> {
 
 async fn everything_is_there(cluster: &Cluster) -> Result<()> {
     let client = cluster.client().await?;
-    for n in 0..KEYS {
+    for n in 0..keys() {
         let entry = client.get(format!("key{n}")).await?.with_context(|| format!("key{n} is gone"))?;
         ensure!(entry.value == format!("value{n}"), "key{n} is {:?}", entry.value);
     }
     Ok(())
+}
+
+/// The report of `kvctl doctor`, which must find problems and contain all these parts.
+async fn doctor_says(endpoints: &[String], parts: &[&str]) -> Result<String> {
+    gate::eventually(&format!("doctor to say {parts:?}"), || async {
+        let said = expect(endpoints, &["--timeout", "5s", "doctor"], 5).await?.stdout;
+        ensure!(parts.iter().all(|part| said.contains(*part)), "{said}");
+        Ok(said)
+    })
+    .await
 }
 
 /// The files of a folder with what is in them.
@@ -86,8 +100,12 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
 
     // Doctor names the command; it is followed to the letter.
     let left = [cluster.node(LEFT).address()];
-    let said = expect(&left, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
-    ensure!(said.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir FOLDER"), "{said}");
+    gate::eventually("doctor to name the command", || async {
+        let said = expect(&left, &["--timeout", "5s", "-o", "json", "doctor", "--quick"], 5).await?.stdout;
+        ensure!(said.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir FOLDER"), "{said}");
+        Ok(())
+    })
+    .await?;
     ensure!(cluster.node_mut(LEFT).stop().await?.success());
     for shard in &all {
         let ran = recover(&cluster, &["--shard", &shard.to_string(), "--accept-data-loss"]).await?;
@@ -153,8 +171,7 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
     cluster.node_mut(LEFT).start().await?;
     let left = [cluster.node(LEFT).address()];
     wait::until("the shards to be served again", WITHIN, || expect(&left, &["put", "after", "x"], 0)).await?;
-    let said = expect(&left, &["doctor"], 5).await?.stdout;
-    ensure!(said.contains("was given up") && said.contains("kvctl node remove 2 --force not-drained"), "{said}");
+    let said = doctor_says(&left, &["was given up", "kvctl node remove 2 --force not-drained"]).await?;
     ensure!(!said.contains(&format!("--listen {}", cluster.node(2).address())), "{said}");
     cluster.node_mut(2).start().await?;
     for lost in [1, 2] {
@@ -164,8 +181,7 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
             Ok(())
         })
         .await?;
-        let said = expect(&left, &["doctor"], 5).await?.stdout;
-        ensure!(said.contains(&format!("is not taken for node {lost}")), "{said}");
+        doctor_says(&left, &[&format!("is not taken for node {lost}")]).await?;
         cluster.node_mut(lost).kill().await?;
     }
     expect(&left, &["get", "after"], 0).await?;

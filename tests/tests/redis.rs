@@ -1,6 +1,6 @@
 //! The types of Redis are linearizable under a storm, for clients of the crate `redis` that send nothing twice.
 //!
-//! `REDIS_STORM=SEED` repeats one. Not here: each command beside a real Redis, and whole applications (tests/redis).
+//! `TEST_SEED=SEED` repeats one. Not here: each command beside a real Redis, and whole applications (tests/redis).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -14,10 +14,14 @@ use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
+use kv_tier::{choose, is_long};
 use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use redis::{Cmd, Connection, RedisError, RedisResult, Script, cmd};
 
-const LENGTH: Duration = Duration::from_secs(45);
+/// The fewest operations on each object that are worth judging.
+const OPERATIONS_MIN: usize = 10;
 /// A client gives a node up sooner than that gives a command up, so that some outcomes stay unknown.
 const PATIENCE: Duration = Duration::from_secs(3);
 const WITHIN: Duration = Duration::from_secs(90);
@@ -44,11 +48,25 @@ struct Seen {
     is_over: AtomicBool,
 }
 
+impl Seen {
+    /// How many operations there were on the counter, the list, the stream, the lock and the accounts.
+    fn counts(&self) -> [usize; 5] {
+        [
+            self.counter.lock().len(),
+            self.list.lock().len(),
+            self.stream.lock().len(),
+            self.lock.lock().len(),
+            self.sums.lock().len(),
+        ]
+    }
+}
+
 struct Client {
     number: u64,
     addresses: Vec<String>,
     connection: Option<Connection>,
     seen: Arc<Seen>,
+    random: StdRng,
 }
 
 fn now() -> u64 {
@@ -62,8 +80,9 @@ fn element(text: &str) -> u64 {
 }
 
 impl Client {
-    fn connect(&self) -> RedisResult<Connection> {
-        let address = self.addresses.get(rand::random_range(0..self.addresses.len())).map_or("", String::as_str);
+    fn connect(&mut self) -> RedisResult<Connection> {
+        let node = self.random.random_range(0..self.addresses.len());
+        let address = self.addresses.get(node).map_or("", String::as_str);
         let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(PATIENCE)?;
         connection.set_read_timeout(Some(PATIENCE))?;
         Ok(connection)
@@ -128,7 +147,7 @@ impl Client {
     /// Whether both were found empty.
     fn consume(&mut self) -> Option<bool> {
         // To a key of another slot, or without one.
-        let pop = match rand::random_range(0..3) {
+        let pop = match self.random.random_range(0..3) {
             0 => cmd("LPOP").arg("list").clone(),
             1 => cmd("LMOVE").arg(&["list", "taken", "LEFT", "RIGHT"]).clone(),
             _ => cmd("BLMOVE").arg(&["list", "{list}taken", "LEFT", "RIGHT", "0.1"]).clone(),
@@ -162,7 +181,7 @@ impl Client {
     }
 
     fn bank(&mut self) -> Option<()> {
-        let [from, to] = [(); 2].map(|()| ACCOUNTS.get(rand::random_range(0..ACCOUNTS.len())).copied());
+        let [from, to] = [(); 2].map(|()| ACCOUNTS.get(self.random.random_range(0..ACCOUNTS.len())).copied());
         self.ask(|connection| TRANSFER.arg(from).arg(to).invoke::<i64>(connection));
         self.ask(|connection| {
             cmd("WATCH").arg(from).exec(connection)?;
@@ -184,8 +203,8 @@ impl Client {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Result<()> {
-    let seed = std::env::var("REDIS_STORM").map_or(Ok(rand::random::<u32>()), |seed| seed.parse())?;
-    let schedule = Schedule::random(seed.into(), 4, LENGTH);
+    let seed = kv_tier::seed();
+    let schedule = Schedule::random(seed, 4, Duration::from_secs(choose(15, 45)));
     println!("{schedule}");
     let (mut cluster, mut addresses) = (Cluster::start(storm::settings(schedule.nodes)).await?, Vec::new());
     for number in 1..=schedule.nodes {
@@ -195,7 +214,13 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
         cluster.restart(number).await?;
     }
     let seen = Arc::new(Seen::default());
-    let client = |number| Client { number, addresses: addresses.clone(), connection: None, seen: Arc::clone(&seen) };
+    let client = |number: u64| Client {
+        number,
+        addresses: addresses.clone(),
+        connection: None,
+        seen: Arc::clone(&seen),
+        random: StdRng::seed_from_u64(seed.wrapping_add(number)),
+    };
     wait::until("a stream with a group", WITHIN, || async {
         let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut client(0).connect()?);
         Ok(made.or_else(|error| if error.code() == Some("BUSYGROUP") { Ok(()) } else { Err(error) })?)
@@ -208,12 +233,20 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
         thread::spawn(move || {
             while !client.seen.is_over.load(Ordering::Relaxed) {
                 habit(&mut client);
-                thread::sleep(Duration::from_millis(rand::random_range(0..20)));
+                thread::sleep(Duration::from_millis(client.random.random_range(0..choose(60_u64, 20))));
             }
         })
     };
-    let clients: Vec<_> = (1..).zip(habits.repeat(3)).map(work).collect();
+    let clients: Vec<_> = (1..).zip(habits.repeat(choose(2, 3))).map(work).collect();
     let weathered = storm::weather(&mut cluster, &schedule).await;
+    if weathered.is_ok() && !is_long() {
+        // If this wait fails, `judge` reports it, after any violation that explains it.
+        let _ = wait::until("enough operations to judge", WITHIN, || async {
+            ensure!(seen.counts().iter().all(|count| *count >= OPERATIONS_MIN));
+            Ok(())
+        })
+        .await;
+    }
     seen.is_over.store(true, Ordering::Relaxed);
     let (faults, mut last) = (weathered?, client(0));
     tokio::task::block_in_place(|| {
@@ -228,9 +261,9 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
 }
 
 fn judge(seen: &Seen, faults: usize) -> Result<()> {
+    let done = seen.counts();
     let (counted, list, stream, held, sums) =
         (seen.counter.lock(), seen.list.lock(), seen.stream.lock(), seen.lock.lock(), seen.sums.lock());
-    let done = [counted.len(), list.len(), stream.len(), held.len(), sums.len()];
     println!("{faults} faults; of the counter, the list, the stream, the lock and the accounts {done:?} operations");
     let wrong_sums = sums.iter().filter(|sum| **sum != 0).map(|sum| format!("accounts that sum to {sum}")).collect();
     let found = [
@@ -246,6 +279,6 @@ fn judge(seen: &Seen, faults: usize) -> Result<()> {
         "{:#?}",
         found.map(|mut found| found.drain(..).take(5).collect::<Vec<_>>())
     );
-    ensure!(done.iter().all(|count| *count >= 10), "too little was done to judge: {done:?}");
+    ensure!(done.iter().all(|count| *count >= OPERATIONS_MIN), "too little was done to judge: {done:?}");
     Ok(())
 }

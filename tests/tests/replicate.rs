@@ -3,25 +3,30 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, TimeToLive, Timestamp};
 use kv_mirror::state::State;
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
+use kv_tests::admin::patient;
 use kv_tests::bank::{Bank, Place};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, kvctl, wait};
+use kv_tier::{choose, is_long};
 use serde_json::Value;
 use tokio::process::Child;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 /// Another process takes over, nodes elect, and all of it is on two cores.
 const WITHIN: Duration = Duration::from_secs(60);
+
+/// Before each poll of the target's status, which starts a process.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clusters: the one that is followed, and the one that follows.
 struct Sites {
@@ -45,6 +50,7 @@ impl Sites {
     }
 
     async fn status(&self) -> Result<Value> {
+        sleep(POLL_INTERVAL).await;
         status(&self.target).await
     }
 
@@ -75,7 +81,7 @@ fn keyspace(told: &Value) -> Result<&Value> {
 /// Ties a keyspace to the one of another cluster, as whoever brings changes or switches does.
 async fn tie(cluster: &Cluster, name: &str, link: KeyspaceLink) -> Result<KeyspaceLink> {
     let request = UpdateKeyspaceRequest { name: name.into(), link: Some(link), ..UpdateKeyspaceRequest::default() };
-    let changed = cluster.admin().await?.service().update_keyspace(request).await?.into_inner();
+    let changed = cluster.admin().await?.service().update_keyspace(patient(request)).await?.into_inner();
     Ok(changed.keyspace.and_then(|keyspace| keyspace.link).unwrap_or_default())
 }
 
@@ -96,9 +102,9 @@ struct Writers {
     acknowledged: AtomicUsize,
 }
 
-/// Waits until some hundred more are counted.
-async fn more(count: &AtomicUsize, what: &str) -> Result<()> {
-    let goal = count.load(Ordering::Relaxed) + 200;
+/// Waits until `count` has grown by `increase`.
+async fn more(count: &AtomicUsize, increase: usize, what: &str) -> Result<()> {
+    let goal = count.load(Ordering::Relaxed) + increase;
     wait::until(&format!("{goal} {what}"), WITHIN, || async {
         ensure!(count.load(Ordering::Relaxed) >= goal, "there are {count:?}");
         Ok(())
@@ -109,17 +115,24 @@ async fn more(count: &AtomicUsize, what: &str) -> Result<()> {
 /// Writes new keys until it is told to stop, or refused; the versions of those that were acknowledged.
 async fn write(client: Client, writer: usize, writers: Arc<Writers>) -> BTreeMap<String, Timestamp> {
     let mut acknowledged = BTreeMap::new();
-    for number in 0.. {
-        let key = format!("{writer}/{number}");
-        let written = client.put(key.clone(), key.clone()).await;
-        match written {
-            Ok(version) => drop(acknowledged.insert(key, version)),
-            Err(_) => break,
+    let writing = async {
+        for number in 0_u64.. {
+            let key = format!("{writer}/{number}");
+            let Ok(version) = client.put(key.clone(), key.clone()).await else { break };
+            acknowledged.insert(key, version);
+            writers.acknowledged.fetch_add(1, Ordering::Relaxed);
+            gate::throttle().await;
         }
-        writers.acknowledged.fetch_add(1, Ordering::Relaxed);
-        if writers.stop.load(Ordering::Relaxed) {
-            break;
+    };
+    // A write to a cluster that is gone would wait for its whole timeout.
+    let stopped = async {
+        while !writers.stop.load(Ordering::Relaxed) {
+            sleep(Duration::from_millis(50)).await;
         }
+    };
+    tokio::select! {
+        () = writing => {}
+        () = stopped => {}
     }
     acknowledged
 }
@@ -132,7 +145,7 @@ async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_die
     let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..3 {
-        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));
     }
     let mut first = sites.run(&[])?;
     sites.caught_up(&client).await?;
@@ -143,17 +156,18 @@ async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_die
             bank.check(&there.snapshot().await?.batch_get(bank.keys()).await?)
                 .context("half a transaction is there")?;
             moments.fetch_add(1, Ordering::Relaxed);
+            gate::throttle().await;
         }
         Ok::<_, anyhow::Error>(())
     };
     let faults = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sites.caught_up(&client).await?;
         sites.source.node_mut(2).kill().await?;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sites.caught_up(&client).await?;
         first.kill().await?;
         sites.source.restart(2).await?;
         // Only the other process can bring this.
-        let done = tokio::try_join!(sites.caught_up(&client), more(&moments, "moments"));
+        let done = tokio::try_join!(sites.caught_up(&client), more(&moments, choose(30, 200), "moments"));
         ended.store(true, Ordering::Relaxed);
         done
     };
@@ -211,7 +225,7 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
     for writer in 0..8 {
         writing.spawn(write(client.clone(), writer, Arc::clone(&writers)));
     }
-    more(&writers.acknowledged, "writes").await?;
+    more(&writers.acknowledged, 200, "writes").await?;
     sites.caught_up(&client).await?;
     kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from], 0).await?;
     let mut acknowledged = BTreeMap::new();
@@ -259,10 +273,10 @@ async fn a_cluster_that_takes_over_alone_has_all_up_to_the_moment_that_it_names_
     for writer in 0..8 {
         writing.spawn(write(client.clone(), writer, Arc::clone(&writers)));
     }
-    more(&writers.acknowledged, "writes").await?;
+    more(&writers.acknowledged, 200, "writes").await?;
     // Those are in the copy, and the last of the next ones not yet.
     sites.caught_up(&client).await?;
-    more(&writers.acknowledged, "writes").await?;
+    more(&writers.acknowledged, 200, "writes").await?;
     sites.source.kill_all().await?;
     writers.stop.store(true, Ordering::Relaxed);
     let asked = kvctl::expect(&endpoints, &["replicate", "promote"], 2).await?;
@@ -279,7 +293,8 @@ async fn a_cluster_that_takes_over_alone_has_all_up_to_the_moment_that_it_names_
             *(if version <= at { &mut before } else { &mut after }) += 1;
         }
     }
-    ensure!(before > 100 && after > 0, "{before} before and {after} after");
+    // If this process stalls before the kill, the copy may get all writes.
+    ensure!(before > 100 && (after > 0 || !is_long()), "{before} before and {after} after");
     there.put("mine", "x").await?;
     sites.source.discard().await?;
     sites.target.finish().await
@@ -294,6 +309,7 @@ async fn keys_end_and_go_as_they_do_in_the_source_which_wins_where_others_write(
         .await?;
     client.put("gone", "x").await?;
     client.put("both", "first").await?;
+    let written = Instant::now();
     client.put("brief", "x").ttl(Duration::from_secs(3600)).await?;
     there.put("mine", "x").await?;
     let refused =
@@ -302,7 +318,8 @@ async fn keys_end_and_go_as_they_do_in_the_source_which_wins_where_others_write(
     let mut running = sites.run(&["--conflicts", "overwrite", "--overwrite"])?;
     sites.caught_up(&client).await?;
     let ttl = there.ttl("brief").await?;
-    ensure!(matches!(ttl, Some(TimeToLive::Left(left)) if left.as_secs() > 3500 && left.as_secs() <= 3600), "{ttl:?}");
+    let least = 3590_u64.saturating_sub(written.elapsed().as_secs());
+    ensure!(matches!(ttl, Some(TimeToLive::Left(left)) if (least..=3600).contains(&left.as_secs())), "{ttl:?}");
     ensure!(there.get("mine").await?.is_some(), "the source did not change it");
     there.put("both", "here").await?;
     there.put("gone", "here").await?;
@@ -373,7 +390,8 @@ async fn a_switch_that_was_cut_short_harms_neither_the_next_one_nor_is_harmed_by
     let first = tie(&sites.source, "default", link(LinkRole::HandedOver, id)).await?;
     // The second cluster lacks the last write, and has not taken over yet.
     let _back = kvctl::start(&here, &["replicate", "run", "--from", &endpoints.join(","), "--interval", "300ms"])?;
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // Time for a wrong copy to do harm. A correct one shows nothing to wait for.
+    sleep(Duration::from_secs(3)).await;
     ensure!(client.get("last").await?.is_some(), "an acknowledged write is lost");
     kvctl::expect(&endpoints, &["replicate", "switch", "--from", &sites.from], 0).await?;
     ensure!(there.get("last").await?.is_some(), "an acknowledged write is lost");

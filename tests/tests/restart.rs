@@ -7,12 +7,13 @@ use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
+use kv_tier::{choose, is_long};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_cluster_starts_again_from_disk_with_everything() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let load = Load::default().start(&cluster.client().await?);
-    load.progress(1_000).await?;
+    load.progress(choose(300, 1_000)).await?;
     let load = load.stop().await?;
     for number in [1, 2, 3] {
         let status = cluster.node_mut(number).stop().await?;
@@ -29,21 +30,27 @@ async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
     let without_election = Duration::from_secs(5);
     let mut cluster = Cluster::start(Settings::default().rare_elections()).await?;
     let load = Load::default().start(&cluster.client().await?);
-    load.progress(300).await?;
+    load.progress(choose(100, 300)).await?;
+    let mut handed_over = false;
     for number in [1, 2, 3] {
         let status = cluster.node_mut(number).stop().await?;
         ensure!(status.success(), "node {number} stopped with {status}");
-        load.progress(200).await?;
+        let log = std::fs::read_to_string(cluster.node(number).log())?;
+        let (_, stopping) = log.rsplit_once("stopping: handing leadership over").context("the stop is not logged")?;
+        handed_over |= stopping.contains("handing leadership over");
+        load.progress(choose(100, 200)).await?;
         cluster.restart(number).await?;
         load.progress(100).await?;
     }
     let report = load.verify().await?;
     ensure!(report.not_applied + report.unknown == 0, "requests failed: {report}");
-    ensure!(report.slowest < without_election, "a request waited for an election: {:?}", report.slowest);
+    ensure!(handed_over, "no node began to hand a leadership over when it stopped");
+    ensure!(!is_long() || report.slowest < without_election, "a request waited for an election: {:?}", report.slowest);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: must observe the node during a handover of two seconds"]
 async fn a_stopping_node_takes_no_connection_while_it_still_looks_for_heirs() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     // Its successors answer nothing, so that handing over takes as long as it may.

@@ -17,6 +17,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::raw;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::limit;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::transport::Channel;
@@ -44,7 +45,7 @@ fn by<T>(message: T, shown: &str) -> Result<Request<T>> {
     if !shown.is_empty() {
         request.metadata_mut().insert("authorization", format!("Bearer {shown}").parse()?);
     }
-    request.set_timeout(Duration::from_secs(10));
+    request.set_timeout(limit(Duration::from_secs(10)));
     Ok(request)
 }
 
@@ -128,7 +129,7 @@ async fn tokens_outlive_restarts_and_a_user_that_went_while_a_node_was_away_is_g
     for number in 1..=3 {
         cluster.node_mut(number).start().await?;
     }
-    wait::until("the user to be gone on every node, and the other one not", WITHIN, async || {
+    wait::until("the user to be gone on every node, and the other one not", limit(WITHIN), async || {
         for number in 1..=3 {
             ensure!(knows(&cluster, number, &tokens[0]).await?.is_ok(), "node {number} forgot ann");
             let ben = knows(&cluster, number, &tokens[1]).await?;
@@ -204,7 +205,7 @@ async fn many_logins_at_once_keep_nobody_waiting() -> Result<()> {
     };
     let reads = async {
         for _ in 0..50 {
-            client.get("a").timeout(Duration::from_secs(2)).await?;
+            client.get("a").timeout(limit(Duration::from_secs(2))).await?;
         }
         anyhow::Ok(())
     };

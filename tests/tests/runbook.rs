@@ -40,8 +40,11 @@ async fn run(cluster: &Cluster, folder: &Path, script: &str) -> Result<Ran> {
     let kvctl = binary("kvctl")?;
     let tools = kvctl.parent().context("a folder")?.display().to_string();
     let path = format!("{tools}:{}", std::env::var("PATH").unwrap_or_default());
+    let timeout = kv_tier::HANG_TIMEOUT.as_secs();
+    let alias =
+        kv_tier::choose(format!("shopt -s expand_aliases\nalias kvctl='kvctl --timeout {timeout}s'\n"), String::new());
     // What runs on in the background ends with the test's own process, and says nothing.
-    let script = format!("set -eo pipefail\n{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
+    let script = format!("set -eo pipefail\n{alias}{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
     let mut command = Command::new("bash");
     command.arg("-c").arg(script).current_dir(folder).env("PATH", path);
     let ran = Ran::of(command.env("KV_ENDPOINTS", cluster.endpoints().join(",")).env_remove("KV_KEYSPACE")).await?;

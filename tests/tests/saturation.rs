@@ -2,7 +2,7 @@
 //! nothing is lost, replicas stay equal.
 //!
 //! openraft#2116: a purge that met an apply killed the group's core at 16,000 writes a second on two cores. By hand:
-//! `SATURATION_SECONDS=600 cargo test --release -p kv-tests --test nodes saturation`.
+//! `SATURATION_SECONDS=600 cargo test --release -p kv-tests --test nodes saturation -- --ignored`.
 //!
 //! Not here: that a panic ends the process at once (failpoints).
 
@@ -19,10 +19,9 @@ use kv_tests::settings::Settings;
 use kv_tests::{http, logs, wait};
 use tokio::time::{Instant, sleep};
 
-/// In a run of all tests.
+/// When run by hand.
 const SECONDS: u64 = 60;
-/// By `just proof`.
-const PROOF_SECONDS: u64 = 600;
+const LONG_SECONDS: u64 = 600;
 /// Writers at once: far more than the shards commit in one round.
 const WRITERS: u64 = 256;
 /// Each key is overwritten, so that the data stays small.
@@ -74,18 +73,21 @@ async fn equal(cluster: &Cluster, client: &Client) -> Result<()> {
     .await
 }
 
-/// The last value of each key of a writer that wrote so many rounds.
-async fn verify(client: &Client, writer: u64, rounds: u64) -> Result<()> {
+/// Compares the last value of each key of a writer that wrote so many rounds; returns how many values it compared.
+async fn verify(client: &Client, writer: u64, rounds: u64) -> Result<u64> {
+    let mut compared = 0;
     for round in rounds.saturating_sub(KEYS_OF_A_WRITER)..rounds {
         let key = format!("{writer}-{}", round % KEYS_OF_A_WRITER);
         let found = client.keyspace("default").get(key.clone()).await?.map(|entry| entry.value);
         let is_right = found.as_deref() == Some(format!("{round:>VALUE_BYTES$}").as_bytes());
         ensure!(is_right, "{key} is {found:?}, not {round}");
+        compared += 1;
     }
-    Ok(())
+    Ok(compared)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long tier: saturates the machine for minutes"]
 async fn full_load_with_constant_purging_kills_no_replica_and_loses_nothing() -> Result<()> {
     let lines =
         ["flush_interval = \"100ms\"", "log_entries_kept = 20", "log_bytes_kept = \"1KiB\"", "check_interval = \"5s\""];
@@ -94,7 +96,7 @@ async fn full_load_with_constant_purging_kills_no_replica_and_loses_nothing() ->
     let mut campaign = Campaign::new("saturation");
     let pids: Vec<_> = cluster.nodes().map(|node| node.pid()).collect();
     let (until, pauses) =
-        (Instant::now() + Duration::from_secs(setting("SATURATION_SECONDS", SECONDS, PROOF_SECONDS)), Cell::new(0));
+        (Instant::now() + Duration::from_secs(setting("SATURATION_SECONDS", SECONDS, LONG_SECONDS)), Cell::new(0));
     let writers = stream::iter(0..WRITERS).map(|writer| write(&client, writer, until));
     let written = writers.buffer_unordered(WRITERS as usize).try_collect::<Vec<(u64, u64)>>();
     let (written, ()) = tokio::try_join!(written, pause(&cluster, until, &pauses))?;
@@ -105,8 +107,9 @@ async fn full_load_with_constant_purging_kills_no_replica_and_loses_nothing() ->
         ensure!(!logs::contains(&node.log(), "panicked")?, "node {} panicked", node.number());
     }
     ensure!(cluster.nodes().map(|node| node.pid()).collect::<Vec<_>>() == pids, "a process is another");
+    let mut read_back = 0;
     for (writer, rounds) in &written {
-        verify(&client, *writer, *rounds).await?;
+        read_back += verify(&client, *writer, *rounds).await?;
     }
     equal(&cluster, &client).await?;
     let shards = cluster.admin().await?.shards("default").await?;
@@ -115,7 +118,7 @@ async fn full_load_with_constant_purging_kills_no_replica_and_loses_nothing() ->
     ensure!(purged > 0, "nothing was purged");
 
     (0..pauses.get()).for_each(|_| campaign.fault("pause"));
-    campaign.found_again(written.iter().map(|(_, rounds)| rounds).sum());
+    campaign.read_back(written.iter().map(|(_, rounds)| rounds).sum(), read_back);
     campaign.finish()?;
     cluster.finish_storm().await
 }

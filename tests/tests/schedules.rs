@@ -5,10 +5,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest};
+use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl;
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::{choose, is_long};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -32,13 +34,13 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     client.put("before", "1").await?;
     let refused = kvctl::expect(&endpoints, &["backup", "schedule", "create", "x", "/elsewhere"], 2).await?.stderr;
     ensure!(refused.contains("only below") && refused.contains("backup_folder"), "{refused}");
-    // One is due at once, and the next in a minute.
+    // One is due at once. Only the long tier waits for the next, which is due in a minute there.
     let now_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let schedule = BackupSchedule {
         name: "often".to_owned(),
         target: folder.join("often").display().to_string(),
         first_ms: now_ms - 5_000,
-        every_seconds: 60,
+        every_seconds: choose(3600, 60),
         full_every_seconds: 3600,
         keep_seconds: 3600,
         archive: true,
@@ -46,7 +48,7 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     };
     let target = schedule.target.clone();
     let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
-    cluster.admin().await?.service().create_backup_schedule(request).await?;
+    cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
     wait::until("the first backup", PATIENCE, || async {
         let state = state(&cluster, "often").await?;
         ensure!(!state.done_id.is_empty() && state.archived_ms > 0, "{state:?}");
@@ -56,6 +58,8 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     let first = state(&cluster, "often").await?;
     client.put("between", "2").await?;
     let restored = async |keys: &[&str]| {
+        // A restore is too costly to be polled without a pause.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         let restore = [
             "backup",
             "restore",
@@ -77,18 +81,23 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
         .await?;
     ensure!(state(&cluster, "often").await?.done_id == first.done_id, "it may have come from another backup");
     let leader = cluster.admin().await?.leader(SYSTEM_SHARD.0).await?;
-    ensure!(leader == first.node_id, "{first:?} was made elsewhere than on node {leader}");
+    ensure!(!is_long() || leader == first.node_id, "{first:?} was made elsewhere than on node {leader}");
     let number = usize::try_from(leader)?;
     cluster.node_mut(number).kill().await?;
-    wait::until("a backup by another node", PATIENCE, || async {
-        let state = state(&cluster, "often").await?;
-        ensure!(state.done_id != first.done_id && state.node_id != leader, "{state:?}");
-        Ok(())
-    })
-    .await?;
+    let successor = cluster.admin().await?.leader(SYSTEM_SHARD.0).await?;
+    ensure!(successor != leader, "node {leader} leads after its death");
+    if is_long() {
+        wait::until("a backup by another node", PATIENCE, || async {
+            let state = state(&cluster, "often").await?;
+            ensure!(state.done_id != first.done_id && state.node_id != leader, "{state:?}");
+            Ok(())
+        })
+        .await?;
+    }
     cluster.restart(number).await?;
     let listed = kvctl::expect(&endpoints, &["backup", "list", &target], 0).await?.stdout;
-    ensure!(listed.matches("done").count() == 2 && listed.contains("COMPLETES"), "{listed}");
+    ensure!(listed.matches("done").count() == choose(1, 2), "{listed}");
+    ensure!(!is_long() || listed.contains("COMPLETES"), "{listed}");
     client.put("after", "3").await?;
     wait::until("the archive to have the last write", PATIENCE, || restored(&["before", "between", "after"])).await?;
     kvctl::expect(&endpoints, &["backup", "schedule", "delete", "often"], 0).await?;

@@ -14,6 +14,7 @@ use kv_tests::files::files_below;
 use kv_tests::kvctl::{expect, kvctl, start};
 use kv_tests::settings::Settings;
 use kv_tests::wait;
+use kv_tier::limit;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -176,7 +177,8 @@ async fn a_sealed_file_that_was_changed_cut_or_swapped_is_named() -> Result<()> 
 
 async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
     let tls = cluster.secured().context("it is closed")?.stranger()?;
-    Ok(Client::builder().endpoints(cluster.endpoints()).tls(tls).credentials(credentials).build_lazy()?)
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(limit(Duration::from_secs(5)));
+    Ok(client.tls(tls).credentials(credentials).build_lazy()?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,6 +24,7 @@ use kv_tests::node::NodeProcess;
 use kv_tests::secured;
 use kv_tests::settings::Settings;
 use kv_tests::{raw, wait};
+use kv_tier::{HANG_TIMEOUT, is_long, limit};
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -47,7 +48,8 @@ async fn user(cluster: &Cluster, name: &str, add: Vec<NamedGrant>) -> Result<()>
 
 async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
     let tls = cluster.secured().expect("it is closed").stranger()?;
-    Ok(Client::builder().endpoints(cluster.endpoints()).tls(tls).credentials(credentials).build_lazy()?)
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(limit(Duration::from_secs(5)));
+    Ok(client.tls(tls).credentials(credentials).build_lazy()?)
 }
 
 fn told(error: kv_client::Error) -> Told {
@@ -74,7 +76,7 @@ async fn a_closed_cluster_answers_nobody_who_does_not_say_who_it_is() -> Result<
     ensure!(matches!(told(stranger.get("a").await.unwrap_err()), Told::Unauthenticated { .. }));
     let ran = kvctl(
         &cluster.endpoints(),
-        &["--tls-ca", &format!("sha256:{}", "0".repeat(64)), "--cluster-secret", "", "get", "a"],
+        &["--timeout", "5s", "--tls-ca", &format!("sha256:{}", "0".repeat(64)), "--cluster-secret", "", "get", "a"],
     )
     .await?;
     ensure!(ran.code != Some(0), "{}", ran.stdout);
@@ -115,6 +117,29 @@ async fn a_user_may_do_what_its_roles_allow_and_nothing_else() -> Result<()> {
     cluster.finish().await
 }
 
+/// Keys of every shard, so of every node.
+fn keys() -> impl Iterator<Item = String> {
+    (0..32).map(|number| format!("{number}"))
+}
+
+/// Checks that a change of rights holds on every node as soon as it is answered.
+///
+/// The answer names the nodes that did not confirm the change within a second. The long tier allows none; the gate waits for them.
+async fn refused_everywhere(client: &Client, why: &str, unreached: &[u64]) -> Result<()> {
+    let refused = || async {
+        for key in keys() {
+            let answer = client.get(key.clone()).await;
+            ensure!(answer.is_err_and(|error| told(error).to_string().contains(why)), "{key} is still read");
+        }
+        anyhow::Ok(())
+    };
+    if unreached.is_empty() {
+        return refused().await;
+    }
+    ensure!(!is_long(), "nodes {unreached:?} did not confirm the change");
+    wait::until("the change to reach every node", HANG_TIMEOUT, refused).await
+}
+
 #[tokio::test]
 async fn a_right_that_is_taken_away_is_gone_on_every_node_also_on_open_streams() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed()).await?;
@@ -123,31 +148,20 @@ async fn a_right_that_is_taken_away_is_gone_on_every_node_also_on_open_streams()
     let key = admin.create_key(CreateKeyRequest { user: "app".into(), ..Default::default() }).await?;
     let by_key = client(&cluster, Credentials::bearer(&key.key)).await?;
     let by_password = client(&cluster, Credentials::password("app", PASSWORD)).await?;
-    // Of every shard, so of every node.
-    let keys = || (0..32).map(|number| format!("{number}"));
     for key in keys() {
         by_key.put(key.clone(), "x").await?;
         by_password.put(key, "x").await?;
     }
-    let refused = async |client: &Client, why: &str| {
-        for key in keys() {
-            let answer = client.get(key.clone()).await;
-            ensure!(answer.is_err_and(|error| told(error).to_string().contains(why)), "{key} is still read");
-        }
-        Ok(())
-    };
-    // Each change holds everywhere once it is answered.
     let gone = admin.delete_key(DeleteKeyRequest { key_id: key.key_id }).await?;
-    ensure!(gone.unreached_node_ids.is_empty());
-    refused(&by_key, "there is no such key").await?;
+    refused_everywhere(&by_key, "there is no such key", &gone.unreached_node_ids).await?;
     by_password.get("1").await?;
     let remove = vec![grant(&[Verb::Read], "", "")];
-    admin.save_role(SaveRoleRequest { name: "app".into(), create: false, add: vec![], remove }).await?;
-    refused(&by_password, "may not read").await?;
+    let saved = admin.save_role(SaveRoleRequest { name: "app".into(), create: false, add: vec![], remove }).await?;
+    refused_everywhere(&by_password, "may not read", &saved.unreached_node_ids).await?;
     by_password.put("1", "y").await?;
     let password = Some("another horse".to_owned());
-    admin.save_user(SaveUserRequest { name: "app".into(), password, ..Default::default() }).await?;
-    refused(&by_password, "password").await?;
+    let saved = admin.save_user(SaveUserRequest { name: "app".into(), password, ..Default::default() }).await?;
+    refused_everywhere(&by_password, "password", &saved.unreached_node_ids).await?;
     cluster.finish().await
 }
 
@@ -212,7 +226,7 @@ async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
     node.start().await?;
     secured::register(node.address(), cluster.secured().expect("it is closed"));
     let is_member = async |node: &NodeProcess, id| {
-        wait::until("the node to be a member", WITHIN, async || {
+        wait::until("the node to be a member", limit(WITHIN), async || {
             ensure!(Admin::to(&node.address()).await?.node_status().await?.node_id == id);
             Ok(())
         })
@@ -247,7 +261,7 @@ async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
     ensure!(app.put("other", "x").await.is_err());
     let wrong = client(&cluster, Credentials::password("app", "wrong horse")).await?;
     ensure!(wrong.get("app/1").await.is_err());
-    wait::until("all of it to be recorded", WITHIN, async || {
+    wait::until("all of it to be recorded", limit(WITHIN), async || {
         let found = expect(&endpoints, &["audit", "query", "app"], 0).await?.stdout;
         for part in ["SaveRole", "SaveUser", "Login", "user or password is wrong", "may not write"] {
             ensure!(found.contains(part), "{part} is missing:\n{found}");

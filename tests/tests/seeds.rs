@@ -10,6 +10,7 @@ use kv_proto::pb::admin::v1::{GetNodeStatusRequest, ReplicaRole};
 use kv_tests::admin::Admin;
 use kv_tests::node::NodeProcess;
 use kv_tests::{http, raw, wait};
+use kv_tier::limit;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -50,7 +51,8 @@ async fn member(node: &NodeProcess) -> Result<(String, u64)> {
 }
 
 async fn client(nodes: &[NodeProcess]) -> Result<Client> {
-    let client = Client::builder().endpoints(nodes.iter().map(NodeProcess::address)).timeout(Duration::from_secs(10));
+    let client =
+        Client::builder().endpoints(nodes.iter().map(NodeProcess::address)).timeout(limit(Duration::from_secs(10)));
     Ok(client.connect().await?)
 }
 

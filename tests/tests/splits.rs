@@ -3,20 +3,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_checkers::verdict;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SplitShardRequest};
-use kv_tests::admin::Admin;
+use kv_tests::admin::{Admin, patient};
 use kv_tests::bank::{Bank, Place};
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
 use kv_tests::workload::{self, ORDERED, Workload};
+use kv_tests::{gate, wait};
+use kv_tier::{choose, is_long};
 use tokio::task::JoinSet;
 
 async fn ordered(admin: &mut Admin) -> Result<()> {
@@ -25,48 +26,59 @@ async fn ordered(admin: &mut Admin) -> Result<()> {
     admin.create_keyspace(request).await
 }
 
+/// The gate stops at four shards.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     ordered(&mut admin).await?;
-    let loads = ["default", "ordered"]
-        .map(|keyspace| Load { keyspace: keyspace.to_owned(), writers: 6, ..Load::default() }.start(&client));
+    let halvings: u32 = choose(2, 4);
+    let shards = 2_usize.pow(halvings);
+    let loads = ["default", "ordered"].map(|keyspace| {
+        Load { keyspace: keyspace.to_owned(), writers: choose(2, 6), ..Load::default() }.start(&client)
+    });
     for load in &loads {
-        load.progress(300).await?;
+        load.progress(choose(100, 300)).await?;
     }
     for keyspace in ["default", "ordered"] {
-        for _ in 0..4 {
+        for _ in 0..halvings {
             for shard in admin.shard_ids(keyspace).await? {
                 admin.cut(shard, "").await?;
             }
         }
-        ensure!(admin.shard_ids(keyspace).await?.len() == 16);
+        ensure!(admin.shard_ids(keyspace).await?.len() == shards);
     }
     for load in &loads {
-        load.progress(300).await?;
+        load.progress(choose(100, 300)).await?;
     }
     for keyspace in ["default", "ordered"] {
         let first = *admin.shard_ids(keyspace).await?.first().context("it has shards")?;
-        for _ in 1..16 {
+        for _ in 1..shards {
             admin.join(first).await?;
         }
         ensure!(admin.shard_ids(keyspace).await? == [first]);
     }
     for load in loads {
-        load.progress(300).await?;
+        load.progress(choose(100, 300)).await?;
         load.verify_unnoticed().await?;
     }
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: needs more than ten thousand requests"]
 async fn keys_that_are_written_together_are_read_together_by_snapshots_after_a_cut_between_them() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     workload::prepare(admin.clone()).await?;
     let recorder = Arc::new(Recorder::new(0));
-    let load = Workload { crews: 1, pace: Duration::from_millis(15), seed: 0, client: true, languages: Vec::new() };
+    let load = Workload {
+        crews: 1,
+        pace: Duration::from_millis(15),
+        seed: kv_tier::seed(),
+        client: true,
+        languages: Vec::new(),
+    };
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
     let first = *admin.shard_ids(ORDERED).await?.first().context("it has shards")?;
     // In the middle of the second batch group, which the workload uses up before it begins the third.
@@ -123,12 +135,10 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..4 {
-        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));
     }
     let keys = client.keyspace("ordered");
-    for number in 0..400 {
-        keys.put(format!("{number:03}"), "there").await?;
-    }
+    (0..400).fold(keys.batch(), |batch, number| batch.put(format!("{number:03}"), "there")).await?;
     let (scanned, stop) = (keys.clone(), Arc::clone(&ended));
     // Shards are not joined as long as one of them keeps a moment that the other one has not.
     let joining = Arc::new(AtomicBool::new(false));
@@ -138,20 +148,27 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     scans.spawn(async move {
         let mut count = 0;
         while !stop.load(Ordering::Relaxed) {
-            let found = scanned.scan().page_size(7).stream().try_collect::<Vec<_>>().await?;
+            let found = scanned.scan().page_size(choose(23, 7)).stream().try_collect::<Vec<_>>().await?;
             ensure!(found.len() == 400 && found.is_sorted_by(|one, next| one.key < next.key), "{}", found.len());
             let found = hashed.scan().stream().try_collect::<Vec<_>>().await?.len();
             ensure!(found == accounts, "{found} of {accounts} accounts");
             if !joins.load(Ordering::Relaxed) {
-                let snapshot = scanned.snapshot().keep(Duration::from_secs(5)).await?;
-                let kept = snapshot.scan().stream().try_collect::<Vec<_>>().await?;
-                ensure!(kept.len() == 400, "{} keys at one moment", kept.len());
+                // Brief, because merges wait for it to expire. On a slow machine it may expire before it is read.
+                let keep = Duration::from_secs(5);
+                let asked = Instant::now();
+                let snapshot = scanned.snapshot().keep(keep).await?;
+                let kept = snapshot.scan().stream().try_collect::<Vec<_>>().await;
+                if kept.is_ok() || is_long() || asked.elapsed() < keep {
+                    let kept = kept?;
+                    ensure!(kept.len() == 400, "{} keys at one moment", kept.len());
+                }
             }
             count += 1;
+            gate::throttle().await;
         }
         Ok(count)
     });
-    for number in [200, 100, 300, 50, 150, 250, 350, 25, 75, 125] {
+    for number in [200, 100, 300, 50, 150, 250, 350, 25, 75, 125].into_iter().take(choose(4, 10)) {
         let key = format!("{number:03}");
         let listings = admin.shards("ordered").await?.into_iter().filter_map(|listing| listing.shard);
         // Encoded keys begin with the keyspace.
@@ -181,7 +198,7 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     wait::until("transactions to commit", Duration::from_secs(60), || async {
         let committed =
             recorder.with(|history| history.transactions.iter().filter(|one| one.outcome.written().is_some()).count());
-        ensure!(committed > 200, "{committed} have");
+        ensure!(committed > choose(50, 200), "{committed} have");
         Ok(())
     })
     .await?;
@@ -189,7 +206,8 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     while let Some(one) = running.join_next().await {
         one?;
     }
-    ensure!(scans.join_next().await.context("somebody scanned")??? > 0);
+    let rounds: u32 = scans.join_next().await.context("somebody scanned")???;
+    ensure!(rounds > choose(0, 10), "only {rounds} rounds of scans were made");
     let parted = recorder.with(|history| format!("{:?}", history.transactions).contains("CROSS_SHARD"));
     ensure!(!parted, "a transaction was told that its keys lie in several shards");
     let verdict = kv_checkers::verdict::judge(&recorder.take());
@@ -206,7 +224,7 @@ async fn what_cannot_be_cut_is_refused_with_the_reason() -> Result<()> {
     let shard = *admin.shard_ids("ordered").await?.first().context("there is one")?;
     let refusal = async |admin: &mut Admin, shard_id, at: &str| {
         let request = SplitShardRequest { shard_id, at: at.to_owned().into(), epoch: 0 };
-        let refused = admin.service().split_shard(request).await;
+        let refused = admin.service().split_shard(patient(request)).await;
         refused.err().map(|status| status.message().to_owned()).unwrap_or_default()
     };
     for (shard, at, why) in

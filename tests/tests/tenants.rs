@@ -12,11 +12,14 @@ use kv_client::latest::access::{
 };
 use kv_client::latest::admin::CreateKeyspaceRequest;
 use kv_client::{CasResult, Keyspace, TimeToLive};
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::{GetRequest, RequestHeader};
 use kv_tests::cluster::Cluster;
 use kv_tests::files::files_below;
 use kv_tests::kvctl::expect;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, raw, wait};
+use kv_tier::{HANG_TIMEOUT, choose, is_long, limit};
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -32,7 +35,7 @@ async fn tenant(cluster: &Cluster, request: SaveTenantRequest, keyspace: &str, a
         CreateKeyspaceRequest { name: keyspace.into(), tenant: name, audit: audit.into(), ..Default::default() };
     admin.create_keyspace(request).await?;
     let keyspace = client.keyspace(keyspace);
-    wait::until("the keyspace to serve", WITHIN, async || Ok(keyspace.get("x").await?)).await?;
+    wait::until("the keyspace to serve", limit(WITHIN), async || Ok(keyspace.get("x").await?)).await?;
     Ok(keyspace)
 }
 
@@ -66,7 +69,7 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
         keys.batch().put(format!("{round}/a"), value(1)).put(format!("{round}/b"), value(2)).await?;
         cluster.node_mut(round + 1).kill().await?;
         cluster.restart(round + 1).await?;
-        let rotated = wait::until("every node to take a new key", WITHIN, async || {
+        let rotated = wait::until("every node to take a new key", limit(WITHIN), async || {
             let request = RotateTenantKeyRequest { name: "acme".into(), ..Default::default() };
             Ok(admin.rotate_tenant_key(request).await?)
         });
@@ -89,7 +92,7 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
     // In another keyspace the same value is found, so the search finds what there is.
     let client = cluster.client().await?;
     client.put("plain", "plaintext-of-nobody").await?;
-    wait::until("the other value to be on disk", WITHIN, async || {
+    wait::until("the other value to be on disk", limit(WITHIN), async || {
         ensure!(!holding(&cluster, "plaintext-of-nobody")?.is_empty());
         Ok(())
     })
@@ -97,10 +100,14 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
     let found = holding(&cluster, MARK)?;
     ensure!(found.is_empty(), "{found:?}");
 
-    let erased = admin.erase_tenant(EraseTenantRequest { name: "acme".into() }).await?;
-    ensure!(erased.confirmed_node_ids == [1, 2, 3] && erased.unreached_node_ids.is_empty(), "{erased:?}");
-    let refused = keys.get("0/7").await.unwrap_err().to_string();
-    ensure!(refused.contains("was erased"), "{refused}");
+    gate::eventually("every node to confirm the erasure and to refuse reads", || async {
+        let erased = admin.erase_tenant(EraseTenantRequest { name: "acme".into() }).await?;
+        ensure!(erased.confirmed_node_ids == [1, 2, 3] && erased.unreached_node_ids.is_empty(), "{erased:?}");
+        let read = keys.get("0/7").await;
+        ensure!(read.as_ref().is_err_and(|error| error.to_string().contains("was erased")), "{read:?}");
+        Ok(())
+    })
+    .await?;
     cluster.finish_storm().await
 }
 
@@ -114,10 +121,14 @@ async fn a_node_that_was_away_destroys_the_keys_of_an_erased_tenant_when_it_retu
     let before = fs::metadata(&ring)?.len();
     cluster.node_mut(3).kill().await?;
     let admin = cluster.client().await?.admin().latest();
-    let erased = admin.erase_tenant(EraseTenantRequest { name: "acme".into() }).await?;
-    ensure!(erased.unreached_node_ids == [3], "{erased:?}");
+    gate::eventually("the other nodes to confirm the erasure", || async {
+        let erased = admin.erase_tenant(EraseTenantRequest { name: "acme".into() }).await?;
+        ensure!(erased.unreached_node_ids == [3], "{erased:?}");
+        Ok(())
+    })
+    .await?;
     cluster.restart(3).await?;
-    wait::until("the keys to be gone there", WITHIN, async || {
+    wait::until("the keys to be gone there", limit(WITHIN), async || {
         ensure!(fs::metadata(&ring)?.len() < before);
         Ok(())
     })
@@ -125,12 +136,8 @@ async fn a_node_that_was_away_destroys_the_keys_of_an_erased_tenant_when_it_retu
     cluster.finish_storm().await
 }
 
-#[tokio::test]
-async fn a_limit_holds_over_all_nodes_and_says_how_long_to_wait() -> Result<()> {
-    let cluster = Cluster::start(Settings::default()).await?;
-    let request = SaveTenantRequest { name: "busy".into(), operations_per_second: Some(200), ..Default::default() };
-    let keys = tenant(&cluster, request, "busy", AuditLevel::Off).await?;
-    let free = cluster.client().await?;
+/// Writes as fast as possible to a keyspace whose tenant may do 200 operations a second, and checks the rate that is served.
+async fn serves_at_its_limit(keys: &Keyspace) -> Result<()> {
     let (begin, lasts) = (Instant::now(), Duration::from_secs(5));
     let write = async |worker: usize| {
         let (mut served, mut refused) = (0_u32, 0_u32);
@@ -155,9 +162,48 @@ async fn a_limit_holds_over_all_nodes_and_says_how_long_to_wait() -> Result<()> 
     let refused: u32 = done.iter().map(|(_, refused)| refused).sum();
     // Five seconds' worth, and what nodes serve before they know of each other.
     ensure!((500..=2000).contains(&served) && refused > 0, "{served} served, {refused} refused");
+    Ok(())
+}
+
+/// Sends a burst of reads to one node, which must refuse some for the limit of tenant `busy` and say how long to wait.
+async fn refuses_a_burst(address: &str, reads: u64) -> Result<()> {
+    let kv = raw::kv(address).await?;
+    let header = raw::header().map(|header| RequestHeader { keyspace: "busy".into(), ..header });
+    let read = |_| {
+        let mut kv = kv.clone();
+        let request = GetRequest { header: header.clone(), key: "x".into(), read: None };
+        async move { kv.get(request).await.err().map(|status| ServiceError::from_status(&status)) }
+    };
+    let errors: Vec<ServiceError> = join_all((0..reads).map(read)).await.into_iter().flatten().collect();
+    let is_limit = |error: &ServiceError| {
+        matches!(error, ServiceError::Overloaded { queue, .. } if queue.contains("\"busy\""))
+            && error.retry_after().is_some_and(|wait| !wait.is_zero())
+    };
+    ensure!(errors.iter().any(is_limit), "none of {reads} reads was refused for the limit: {errors:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_limit_holds_over_all_nodes_and_says_how_long_to_wait() -> Result<()> {
+    let cluster = Cluster::start(Settings::default()).await?;
+    let rate = choose(10, 200);
+    let request = SaveTenantRequest { name: "busy".into(), operations_per_second: Some(rate), ..Default::default() };
+    let keys = tenant(&cluster, request, "busy", AuditLevel::Off).await?;
+    let free = cluster.client().await?;
+    if is_long() {
+        serves_at_its_limit(&keys).await?;
+    }
+    for address in cluster.endpoints() {
+        wait::until("a node to enforce the limit", HANG_TIMEOUT, || refuses_a_burst(&address, 2 * rate)).await?;
+    }
     free.put("other", "x").await?;
-    let listed = free.admin().latest().list_tenants(ListTenantsRequest {}).await?.tenants;
-    ensure!(listed[0].used_operations_per_second > 0, "{listed:?}");
+    gate::eventually("the tenant's use to be listed", || async {
+        keys.get("x").await?;
+        let listed = free.admin().latest().list_tenants(ListTenantsRequest {}).await?.tenants;
+        ensure!(listed.first().is_some_and(|tenant| tenant.used_operations_per_second > 0), "{listed:?}");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
 
@@ -175,7 +221,7 @@ async fn reads_and_writes_are_recorded_where_a_keyspace_asks_for_it() -> Result<
         ensure!(!found.contains("order/"), "keys stand there by their hashes alone: {found}");
         Ok(found.matches("\"keyspace\"").count())
     };
-    wait::until("both writes to be recorded", WITHIN, async || {
+    wait::until("both writes to be recorded", limit(WITHIN), async || {
         ensure!(count(&[]).await? == 2 && count(&["--key", "order/1"]).await? == 1);
         Ok(())
     })

@@ -6,19 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
-use kv_checkers::history::Transaction;
+use kv_checkers::history::History;
 use kv_checkers::verdict;
 use kv_client::{Entry, Snapshot};
 use kv_tests::bank::{Bank, Place};
 use kv_tests::cluster::Cluster;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, wait};
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::task::JoinSet;
 
 const PROCESSES: usize = 8;
-/// Transactions that must have committed while leaders died and after.
-const ENOUGH: usize = 200;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_within_a_shard_are_strictly_serializable_while_leaders_die() -> Result<()> {
@@ -39,7 +38,7 @@ async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
     let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..4 {
-        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));
     }
     let (writer, stop) = (client.clone(), Arc::clone(&ended));
     running.spawn(async move {
@@ -49,15 +48,18 @@ async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
                     return;
                 }
             }
+            gate::throttle().await;
         }
     });
     let mut first = None;
-    for number in 0..20 {
-        if number == 10 {
+    let snapshots = choose(10, 20);
+    for number in 0..snapshots {
+        if number == snapshots / 2 {
             cluster.node_mut(2).kill().await?;
             cluster.restart(2).await?;
         }
-        let snapshot = client.snapshot().timeout(Duration::from_secs(20)).await?;
+        let snapshot =
+            client.snapshot().keep(Duration::from_secs(3600)).timeout(limit(Duration::from_secs(20))).await?;
         // Later writes are not in it, however late it is read.
         tokio::time::sleep(Duration::from_millis(20)).await;
         bank.check(&snapshot.batch_get(bank.keys()).await?)?;
@@ -82,7 +84,7 @@ async fn whoever_was_told_of_a_transaction_finds_all_of_it() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
     let client = cluster.client().await?;
     let keys = || (0..6).map(|number| format!("told/{number}"));
-    for round in 0..200 {
+    for round in 0..choose(40_u32, 200) {
         let value = round.to_string();
         keys().fold(client.batch(), |batch, key| batch.put(key, &*value)).await?;
         let (one, many, scanned) = tokio::join!(
@@ -140,6 +142,21 @@ async fn steps(snapshot: &Snapshot) -> Result<Vec<u64>> {
     found.into_iter().map(number).collect()
 }
 
+fn commits(history: &History) -> usize {
+    history.transactions.iter().filter(|one| one.outcome.written().is_some()).count()
+}
+
+/// Waits until a further share of transactions has committed.
+async fn more_commits(recorder: &Recorder) -> Result<()> {
+    let committed = || recorder.with(|history| commits(history));
+    let goal = committed() + choose(50, 300);
+    wait::until(&format!("{goal} transactions to commit"), HANG_TIMEOUT, || async {
+        ensure!(committed() >= goal, "{} have", committed());
+        Ok(())
+    })
+    .await
+}
+
 async fn are_serializable(settings: Settings, place: Place) -> Result<()> {
     let mut cluster = Cluster::start(settings).await?;
     let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(0)));
@@ -147,26 +164,20 @@ async fn are_serializable(settings: Settings, place: Place) -> Result<()> {
     let bank = Bank::open(&client, &recorder, place, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..PROCESSES {
-        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), Duration::ZERO, Arc::clone(&ended)));
+        running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));
     }
     for number in [1, 2, 3] {
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        more_commits(&recorder).await?;
         cluster.node_mut(number).kill().await?;
         cluster.restart(number).await?;
     }
-    let is_committed = |one: &&Transaction| one.outcome.written().is_some();
-    wait::until("enough of them to commit", Duration::from_secs(60), || async {
-        let committed = recorder.with(|history| history.transactions.iter().filter(is_committed).count());
-        ensure!(committed > ENOUGH, "{committed} have");
-        Ok(())
-    })
-    .await?;
+    more_commits(&recorder).await?;
     ended.store(true, Ordering::Relaxed);
     while let Some(one) = running.join_next().await {
         one?;
     }
     let history = recorder.take();
-    let committed = history.transactions.iter().filter(is_committed).count();
+    let committed = commits(&history);
     let verdict = verdict::judge(&history);
     println!("{committed} of {} transactions committed", history.transactions.len());
     ensure!(verdict.judged("serializability") >= committed, "{verdict}");

@@ -9,6 +9,7 @@ use futures::TryStreamExt as _;
 use kv_client::{Client, TimeToLive};
 use kv_tests::cluster::Cluster;
 use kv_tests::kvctl::expect;
+use kv_tests::settings::Settings;
 
 /// More than are sent at a time.
 const ENTRIES: u32 = 5000;
@@ -24,7 +25,7 @@ async fn entries(client: &Client, keyspace: &str) -> Result<Entries> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_line_on() -> Result<()> {
-    let cluster = Cluster::of_three().await?;
+    let cluster = Cluster::start(Settings::default().nodes(kv_tier::choose(1, 3))).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let mut batch = client.batch();
     for number in 0..ENTRIES {

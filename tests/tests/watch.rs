@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,12 +10,12 @@ use futures::TryStreamExt as _;
 use kv_client::{Client, Commit, Event, WatchStream};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
-use kv_tests::wait;
+use kv_tests::{gate, wait};
+use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-const WRITERS: u64 = 8;
 const KEYS: u64 = 16;
 
 /// For what was written to be told, also after an election.
@@ -25,7 +25,7 @@ const SOON: Duration = Duration::from_secs(30);
 type Numbers = BTreeMap<String, u64>;
 
 /// Counts each key up until it is told to stop; every fifth number deletes the key and writes it again.
-async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>) -> Result<Numbers> {
+async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>, puts: Arc<AtomicU64>) -> Result<Numbers> {
     let mut numbers = Numbers::new();
     while !ended.load(Ordering::Relaxed) {
         for key in 0..KEYS {
@@ -33,9 +33,11 @@ async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>) -> Result<Nu
             let number = numbers.entry(key.clone()).or_default();
             *number += 1;
             if number.is_multiple_of(5) {
-                client.delete(&key).timeout(SOON).await?;
+                client.delete(&key).timeout(limit(SOON)).await?;
             }
-            client.put(&key, number.to_string()).timeout(SOON).await?;
+            client.put(&key, number.to_string()).timeout(limit(SOON)).await?;
+            puts.fetch_add(1, Ordering::Relaxed);
+            gate::throttle().await;
         }
     }
     Ok(numbers)
@@ -57,7 +59,7 @@ fn take_in(commit: &Commit, seen: &mut Numbers) -> Result<()> {
 async fn follow(changes: &mut WatchStream, mut seen: Numbers, last: &Numbers) -> Result<Numbers> {
     let is_all = |seen: &Numbers| last.iter().all(|(key, number)| seen.get(key).is_some_and(|seen| seen >= number));
     while !is_all(&seen) {
-        let next = timeout(SOON, changes.try_next()).await.context("nothing more is told")?;
+        let next = timeout(limit(SOON), changes.try_next()).await.context("nothing more is told")?;
         take_in(&next?.context("the watch ended")?, &mut seen)?;
     }
     Ok(seen)
@@ -71,8 +73,9 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
     // A shard is cut between keys that it has.
     (0..32).fold(client.batch(), |batch, key| batch.put(format!("other/{key}"), "")).await?;
     let mut writers = JoinSet::new();
-    for writer in 0..WRITERS {
-        writers.spawn(count(client.clone(), writer, Arc::clone(&ended)));
+    let puts = Arc::new(AtomicU64::new(0));
+    for writer in 0..choose(4, 8) {
+        writers.spawn(count(client.clone(), writer, Arc::clone(&ended), Arc::clone(&puts)));
     }
     let (mut follower, (tell, mut told)) = (JoinSet::new(), oneshot::channel::<Numbers>());
     follower.spawn(async move {
@@ -96,7 +99,13 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
         admin.cut(first, "").await?;
         let node = round + 1;
         cluster.node_mut(node).kill().await?;
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        // More than one put for each key, so every shard takes writes without the node.
+        let goal = puts.load(Ordering::Relaxed) + choose(100, 2_000);
+        wait::until("writes to go on without the node", HANG_TIMEOUT, || async {
+            ensure!(puts.load(Ordering::Relaxed) >= goal, "{puts:?} of {goal} puts were made");
+            Ok(())
+        })
+        .await?;
         cluster.start_missing().await?;
         cluster.ready().await?;
         admin = cluster.admin().await?;
@@ -122,7 +131,7 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
     let mut changes = client.watch().key("a").await?;
     client.put("a", "1").await?;
     client.put("b", "other").await?;
-    let told = timeout(SOON, changes.try_next()).await??.context("it ended")?;
+    let told = timeout(limit(SOON), changes.try_next()).await??.context("it ended")?;
     ensure!(matches!(&told.events[..], [Event::Put(entry)] if entry.value == "1"), "{told:?}");
     let position = changes.position();
     drop(changes);
@@ -141,7 +150,7 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
         cluster.restart(node).await?;
     }
     let client = cluster.client().await?;
-    wait::until("the position to be refused", SOON, || async {
+    wait::until("the position to be refused", limit(SOON), || async {
         match client.watch().key("a").after(position.clone()).await {
             Err(error) if error.is_position_collected() => Ok(()),
             Err(error) => bail!("{error}"),
@@ -164,7 +173,7 @@ async fn what_is_watched_for_a_client_that_went_is_followed_no_more() -> Result<
     }
     ensure!(cluster.counted(watches).await? >= 50);
     drop(all);
-    wait::until("the watches to end", SOON, || async {
+    wait::until("the watches to end", limit(SOON), || async {
         let left = cluster.counted(watches).await?;
         ensure!(left == 0, "{left} go on");
         Ok(())
@@ -190,7 +199,7 @@ async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
         cluster.restart(node).await?;
         client.put(format!("set/{node}"), "3").await?;
     }
-    timeout(SOON, async {
+    timeout(limit(SOON), async {
         while !cached.with_prefix("").iter().map(|entry| &entry.key).eq(["set/1", "set/2", "set/3", "set/b"]) {
             cached.changed().await;
         }
@@ -198,7 +207,7 @@ async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
     .await
     .with_context(|| format!("it keeps {:?}", cached.with_prefix("")))?;
     ensure!(cached.get("set/b").is_some_and(|entry| entry.value == "2"));
-    wait::until("it to follow again", SOON, || async {
+    wait::until("it to follow again", limit(SOON), || async {
         ensure!(cached.behind().is_none(), "it is behind");
         Ok(())
     })

@@ -1,6 +1,7 @@
 //! Writes and reads from any node: served, forwarded or redirected, as the request asks.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -14,6 +15,8 @@ use kv_proto::slot::Slot;
 use kv_tests::cluster::Cluster;
 use kv_tests::load::Load;
 use kv_tests::raw::{self, header, refusal};
+use kv_tests::wait;
+use kv_tier::{choose, limit};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_written_is_read_back_in_every_way() -> Result<()> {
@@ -69,7 +72,7 @@ async fn a_range_keyspace_scans_in_key_order_across_its_shards() -> Result<()> {
 async fn load_on_a_quiet_cluster_fails_nowhere() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let load = Load::default().start(&cluster.client().await?);
-    load.progress(2_000).await?;
+    load.progress(choose(500, 2_000)).await?;
     let report = load.verify().await?;
     ensure!(report.not_applied + report.unknown == 0, "{report}");
     cluster.finish().await
@@ -113,7 +116,7 @@ async fn a_node_that_does_not_lead_redirects_to_the_leader_when_asked_to() -> Re
     let key = Bytes::from_static(b"redirected");
     let route = route_of(&cluster, &key).await?;
     // Leaders go home right after the start: for a moment a node may know none.
-    kv_tests::wait::until("every node to serve or to name the leader", std::time::Duration::from_secs(30), || async {
+    wait::until("every node to serve or to name the leader", limit(Duration::from_secs(30)), || async {
         let leader = cluster.admin().await?.leader(route.shard_id).await?;
         for node in cluster.nodes() {
             let mut kv = raw::kv(&node.address()).await?;
@@ -151,7 +154,7 @@ async fn a_follower_serves_stale_reads_itself() -> Result<()> {
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     kv.put(PutRequest { header: header(), key: key.clone(), value: key.clone(), ..Default::default() }).await?;
     for node in cluster.nodes().filter(|node| node.number() as u64 != leader) {
-        kv_tests::wait::until("the follower to have applied it", std::time::Duration::from_secs(10), || async {
+        wait::until("the follower to have applied it", limit(Duration::from_secs(10)), || async {
             let mut kv = raw::kv(&node.address()).await?;
             for max_staleness_ms in [0, 2000] {
                 let stale = ReadOptions { consistency: Consistency::Stale.into(), ..ReadOptions::default() };

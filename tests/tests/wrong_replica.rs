@@ -12,8 +12,6 @@ use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{http, logs, replicas, wait};
 
-const KEYS: u32 = 200;
-
 /// Detection takes a moment; the replacement is three changes of the group, on a loaded machine.
 const REPLACED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -41,7 +39,7 @@ fn flip_a_bit(data_dir: &Path) -> Result<()> {
 }
 
 async fn check(cluster: &Cluster, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
-    replicas::check(&mut cluster.admin().await?, listing, recorder).await
+    replicas::check_complete(&cluster.admin().await?, listing, recorder).await
 }
 
 fn replica_on(listing: &ShardListing, node: u64) -> Option<u64> {
@@ -56,7 +54,8 @@ async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right
     let mut cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
     let users = client.keyspace("default");
-    for i in 0..KEYS {
+    let keys: u32 = kv_tier::choose(50, 200);
+    for i in 0..keys {
         users.put(format!("key-{i}"), format!("value-{i}")).await?;
     }
     let recorder = Recorder::new(0);
@@ -95,7 +94,7 @@ async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right
         ensure!(new > old, "replica {old} is still there");
         let status = now.replicas.iter().find(|status| status.replica_id == new).context("it does not answer")?;
         ensure!(status.role == "follower" || status.role == "leader", "it is {}", status.role);
-        let found = check(&cluster, now, &recorder).await?;
+        let found = replicas::check(&mut cluster.admin().await?, now, &recorder).await?;
         ensure!(found.equal_replica_ids.len() == 3, "{found:?}");
         Ok(())
     })
@@ -107,7 +106,7 @@ async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right
         Ok(())
     })
     .await?;
-    for i in 0..KEYS {
+    for i in 0..keys {
         let found = users.get(format!("key-{i}")).await?.map(|entry| entry.value);
         assert_eq!(found.as_deref(), Some(format!("value-{i}").as_bytes()), "key-{i}");
     }
