@@ -18,11 +18,13 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 )
 
-// deadAddress was ours a moment ago.
+// deadAddress refuses connections. It is the local end of a connection, so no other server gets its port during the test.
 func deadAddress(t *testing.T) string {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	succeeds(t, listener.Close())
-	return listener.Addr().String()
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}}
+	conn := must(dialer.Dial("tcp", listener.Addr().String()))
+	t.Cleanup(func() { succeeds(t, errors.Join(conn.Close(), listener.Close())) })
+	return conn.LocalAddr().String()
 }
 
 func TestACancelledWriteHasAnUnknownOutcomeAndFreesItsSequence(t *testing.T) {
@@ -57,7 +59,7 @@ func TestNothingIsSentUnderAContextThatHasEnded(t *testing.T) {
 
 func TestTheDeadlineOfAContextTakesThePlaceOfTheClients(t *testing.T) {
 	f := startFake(t, "1")
-	client := must(kv.New(f.endpoints, kv.WithTimeout(time.Millisecond)))
+	client := must(kv.New(f.endpoints, patient(kv.WithTimeout(time.Millisecond))...))
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
@@ -123,7 +125,7 @@ func TestBadSettingsAreRefusedWithWhatIsWrong(t *testing.T) {
 
 func TestConnectNamesAllThatDoNotAnswer(t *testing.T) {
 	dead := []string{deadAddress(t), deadAddress(t)}
-	err := errorOf(kv.Connect(t.Context(), dead))
+	err := errorOf(kv.Connect(t.Context(), dead, patient()...))
 	fails(t, err, kv.ErrUnreachable, kv.NotApplied)
 	equal(t, strings.Contains(err.Error(), dead[0]) && strings.Contains(err.Error(), dead[1]), true)
 }

@@ -21,7 +21,7 @@ func TestEndpointsOfTwoClustersAreRefused(t *testing.T) {
 	both := endpoints(startNode(t, "ours"), startNode(t, "theirs"))
 	// The second has only a moment to answer, which a busy machine may let pass.
 	eventually(t, func() bool {
-		client, err := kv.Connect(t.Context(), both, kv.WithConnectTimeout(patience), kv.WithTimeout(patience))
+		client, err := kv.Connect(t.Context(), both, patient()...)
 		if err == nil {
 			client.Close()
 			return false
@@ -33,7 +33,7 @@ func TestEndpointsOfTwoClustersAreRefused(t *testing.T) {
 
 func TestAClientThatNamesItsClusterTakesNoOther(t *testing.T) {
 	theirs := endpoints(startNode(t, "theirs"))
-	err := errorOf(kv.Connect(t.Context(), theirs, kv.WithClusterID("ours"), kv.WithConnectTimeout(patience), kv.WithTimeout(patience)))
+	err := errorOf(kv.Connect(t.Context(), theirs, patient(kv.WithClusterID("ours"))...))
 	fails(t, err, kv.ErrClusterMismatch, kv.NotApplied)
 	equal(t, connect(t, append(theirs, endpoints(startNode(t, "ours"))...), kv.WithClusterID("ours")).ClusterID(), "ours")
 }

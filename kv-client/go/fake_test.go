@@ -16,7 +16,7 @@ import (
 )
 
 // patience is reached only by a test that fails.
-const patience = 30 * time.Second
+const patience = 60 * time.Second
 
 type fake struct {
 	t         *testing.T
@@ -53,11 +53,15 @@ func (f *fake) tell(command string) (answer fakeAnswer) {
 	return answer
 }
 
-// connect leaves a busy machine no way to make a request fail, or be sent twice.
+// patient leaves a busy machine no way to make a request fail, or be sent twice. The given options override it.
+func patient(options ...kv.Option) []kv.Option {
+	timeouts := []kv.Option{kv.WithTimeout(patience), kv.WithAttemptTimeout(patience), kv.WithConnectTimeout(patience), kv.WithKeepalive(patience, patience)}
+	return append(timeouts, options...)
+}
+
 func connect(t *testing.T, endpoints []string, options ...kv.Option) *kv.Client {
 	t.Helper()
-	patient := []kv.Option{kv.WithTimeout(patience), kv.WithAttemptTimeout(patience), kv.WithConnectTimeout(patience), kv.WithKeepalive(patience, patience)}
-	client, err := kv.Connect(t.Context(), endpoints, append(patient, options...)...)
+	client, err := kv.Connect(t.Context(), endpoints, patient(options...)...)
 	succeeds(t, err)
 	t.Cleanup(client.Close)
 	return client

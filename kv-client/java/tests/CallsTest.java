@@ -9,7 +9,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
 import java.net.InetAddress;
-import java.net.ServerSocket;
+import java.net.InetSocketAddress;
+import java.net.Socket;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -190,14 +191,13 @@ final class CallsTest {
 
     @Test
     void connectingToNobodySaysWhoWasAsked() throws IOException {
-        String dead;
-        try (ServerSocket socket = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
-            dead = "127.0.0.1:" + socket.getLocalPort();
+        // A bound socket that does not listen refuses connections, and no other server gets its port.
+        try (Socket socket = new Socket()) {
+            socket.bind(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0));
+            String dead = "127.0.0.1:" + socket.getLocalPort();
+            KvException error = assertThrows(KvException.Unreachable.class, Fake.patient(dead)::connect);
+            assertTrue(error.getMessage().contains(dead), error::getMessage);
         }
-        String message = assertThrows(
-                        KvException.Unreachable.class, () -> Fake.patient(dead).connect())
-                .getMessage();
-        assertTrue(message.contains(dead), message);
     }
 
     @Test
@@ -309,7 +309,7 @@ final class CallsTest {
 
     @Test
     void aThreadThatIsInterruptedStillReleasesItsLock() {
-        try (Lock lock = kv.lock("a")) {
+        try (Lock lock = kv.lock(LockRequest.named("a").ttl(Duration.ofHours(1)))) {
             assertEquals(lock.token(), kv.claims("a").get(0).token());
             assertEquals(Optional.empty(), kv.tryLock("a", Duration.ZERO));
             Thread.currentThread().interrupt();

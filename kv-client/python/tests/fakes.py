@@ -1,5 +1,6 @@
 """The fake cluster of kv-spec, and what else the tests share."""
 
+import atexit
 import json
 import os
 import socket
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from kv_client import AsyncClient, Client
+from kv_client._connection import wire
 
 PATIENT = 60.0
 """Seconds. A busy machine is no reason for a test to fail."""
@@ -55,9 +57,18 @@ def eventually(holds: Callable[[], object]) -> None:
 
 
 def dead_address() -> str:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{taken.getsockname()[1]}"
+    """Refuses connections. The port stays bound, so that no other server gets it."""
+    taken = socket.socket()
+    atexit.register(taken.close)
+    taken.bind(("127.0.0.1", 0))
+    return f"127.0.0.1:{taken.getsockname()[1]}"
+
+
+def relax_pings() -> None:
+    """In the gate, keeps the connection to a fake node that waits for a busy CPU. No option of the client does that."""
+    if os.environ.get("TEST_TIER") != "long":
+        timeouts = dict.fromkeys(["grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms"], int(PATIENT * 1000))
+        vars(wire)["_OPTIONS"] = tuple((dict(wire._OPTIONS) | timeouts).items())
 
 
 def python(*arguments: str | Path) -> subprocess.CompletedProcess[str]:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import kv_client as kv
-from fakes import LIMITS, eventually
+from fakes import LIMITS, eventually, relax_pings
 
 
 def in_child(work: Callable[[], object]) -> None:
@@ -101,4 +101,5 @@ def closing(endpoint: str) -> None:
 
 
 if __name__ == "__main__":
+    relax_pings()
     globals()[sys.argv[1]](sys.argv[2])

@@ -212,7 +212,7 @@ def test_an_error_of_the_caller_is_not_told_if_nobody_can_say_that_its_reads_hel
 
 
 def test_a_lock_that_is_left_by_an_interrupt_is_released(client: kv.Client) -> None:
-    with pytest.raises(KeyboardInterrupt), client.lock("a", wait=0):
+    with pytest.raises(KeyboardInterrupt), client.lock("a", ttl=3600, wait=0):
         raise KeyboardInterrupt
     assert client.claims("a") == []
 
@@ -222,7 +222,7 @@ def test_a_task_that_is_cancelled_while_it_waits_for_a_lock_leaves_no_claim(fake
         async with fake.async_client() as other:
             fake.tell("reply n1 serve")
             fake.tell("reply n1 hold")
-            waiting = asyncio.create_task(other.lock("a"))
+            waiting = asyncio.create_task(other.lock("a", ttl=3600))
             await asyncio.to_thread(fake.sent, 2)
             waiting.cancel()
             await asyncio.wait([waiting])

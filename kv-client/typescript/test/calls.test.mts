@@ -173,8 +173,8 @@ test("bad arguments are named, and break the stream of nobody", async (t) => {
     assert.deepEqual(await sent(1), ["send n1 put shard=10 epoch=1 client=0 seq=1"]);
 });
 
-test("bad endpoints and options say what to write instead, and repeat no secret", async () => {
-    const dead = await deadAddress();
+test("bad endpoints and options say what to write instead, and repeat no secret", async (t) => {
+    const dead = await deadAddress(t);
     const faults: [string | string[], ConnectOptions, RegExp][] = [
         [[], {}, /at least one/],
         [" , ", {}, /at least one/],

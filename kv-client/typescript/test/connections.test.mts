@@ -18,8 +18,8 @@ test("import and require give the same classes", () => {
     assert.equal(createRequire(import.meta.url)("kv-client").KvError, KvError);
 });
 
-test("where nothing listens, each endpoint is named with its cause", async () => {
-    const dead = [await deadAddress(), await deadAddress()];
+test("where nothing listens, each endpoint is named with its cause", async (t) => {
+    const dead = [await deadAddress(t), await deadAddress(t)];
     const message = new RegExp(dead.map((address) => `(?=.*${address}: connect ECONNREFUSED)`).join(""));
     await assert.rejects(connect(dead, PATIENT), { name: "UnreachableError", reason: "UNREACHABLE", message });
 });
@@ -110,7 +110,7 @@ test("a port that speaks another protocol is suspected of that", async (t) => {
 });
 
 test("a certificate of another authority is told as a node that is not trusted", async (t) => {
-    const address = await deadAddress();
+    const address = await deadAddress(t);
     const channel = new Channel(address, { tls: undefined, pingTimeoutMs: 1000 });
     t.after(() => channel.close());
     for (const details of ["self-signed certificate in certificate chain", "unable to verify the first certificate"]) {

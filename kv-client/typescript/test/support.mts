@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { type AddressInfo, createServer, type Server, type Socket } from "node:net";
+import { type AddressInfo, createConnection, createServer, type Server, type Socket } from "node:net";
 import { createInterface } from "node:readline";
 import type { TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
@@ -54,12 +54,13 @@ async function listen(server: Server): Promise<string> {
     return `127.0.0.1:${(server.address() as AddressInfo).port}`;
 }
 
-/** An address that was ours, where nothing listens any more. */
-export async function deadAddress(): Promise<string> {
-    const server = createServer();
-    const address = await listen(server);
-    await once(server.close(), "close");
-    return address;
+/** Refuses connections. It is the local end of a connection, so no other server gets its port during the test. */
+export async function deadAddress(t: TestContext): Promise<string> {
+    const [host = "", port] = (await mute(t)).address.split(":");
+    const socket = createConnection({ host, port: Number(port), localAddress: host });
+    t.after(() => socket.destroy());
+    await once(socket, "connect");
+    return `${host}:${socket.on("error", () => socket.destroy()).localPort}`;
 }
 
 /** Takes connections and never says a word, as a node that is paused. */
