@@ -30,16 +30,19 @@ macro_rules! failpoint {
 #[cfg(feature = "failpoints")]
 mod noted {
     use std::collections::BTreeSet;
+    use std::ffi::OsString;
     use std::fs::OpenOptions;
     use std::io::Write as _;
+    use std::sync::LazyLock;
 
     use parking_lot::Mutex;
 
+    static PATH: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("FAILPOINTS_SEEN"));
     static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
     /// Called by the macro at every place.
     pub fn come_to(name: &'static str) {
-        let Some(path) = std::env::var_os("FAILPOINTS_SEEN") else { return };
+        let Some(path) = &*PATH else { return };
         let mut names = NAMES.lock();
         if names.insert(name) {
             let file = OpenOptions::new().create(true).append(true).open(path);

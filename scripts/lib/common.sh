@@ -13,14 +13,7 @@ if ! command -v go >/dev/null && [[ -x /usr/local/go/bin/go ]]; then
     PATH="$PATH:/usr/local/go/bin"
 fi
 
-# Outside of the clone in continuous integration, where every run has a clone of its own.
-if [[ -z "${CARGO_TARGET_DIR:-}" ]]; then
-    if [[ "${CI:-}" == true ]]; then
-        CARGO_TARGET_DIR="${XDG_CACHE_HOME:-$HOME/.cache}/kv/target"
-    else
-        CARGO_TARGET_DIR="$ROOT/target"
-    fi
-fi
+CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$ROOT/target}"
 # Cargo takes a relative one from the folder it is called in.
 [[ "$CARGO_TARGET_DIR" == /* ]] || CARGO_TARGET_DIR="$PWD/$CARGO_TARGET_DIR"
 export CARGO_TARGET_DIR
@@ -52,26 +45,22 @@ port_taken() {
     (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null
 }
 
-# Has builds from here on link the RocksDB that scripts/rocksdb keeps, instead of compiling it for each of them.
+# Has builds from here on link the RocksDB that scripts/rocksdb keeps, instead of compiling it for each of them. Arguments are
+# those of that script.
+# shellcheck disable=SC2120
 link_rocksdb() {
     local variables
-    variables="$("$ROOT/scripts/rocksdb")"
+    variables="$("$ROOT/scripts/rocksdb" "$@")"
     eval "$variables"
 }
 
-# Cargo's settings by which these crates of ours are not optimised, in UNOPTIMISED: that takes half a minute in the place of three.
-# Whatever they depend on stays as it is.
-leave_unoptimised() {
-    local crate
-    UNOPTIMISED=()
-    for crate in "$@"; do
-        UNOPTIMISED+=(--config "profile.release.package.$crate.opt-level=0")
-        UNOPTIMISED+=(--config "profile.release.package.$crate.debug='line-tables-only'")
-    done
-}
+# Cargo's options for all test builds. Any other choice of packages or features compiles the workspace again.
+# shellcheck disable=SC2034
+TEST_BUILD=(--locked --workspace --features kv-node/failpoints)
 
-# The node with named places to crash at, beside the product. All else is that of the normal build.
-build_failpoints() {
-    leave_unoptimised kv-raft kv-node kv-view kv-web kv-backup kv-resp kv-values kv-redis
-    cargo build --release --locked --workspace --bin kv-node-failpoints --features kv-node/failpoints "${UNOPTIMISED[@]}"
+# Builds kv-node and kvctl as users do, into $CARGO_TARGET_DIR/release.
+build_release() {
+    link_rocksdb
+    note "building kv-node and kvctl"
+    (cd "$ROOT" && cargo build --release --locked -p kv-node -p kvctl)
 }

@@ -12,11 +12,10 @@ use kv_checkers::figures::Figures;
 
 use crate::runs;
 
-/// How often, how long: what a variable of the environment says, or else what a proof or a run of all tests has time for.
+/// A count or a duration: the value of the environment variable, or else the default of the tier.
 #[must_use]
-pub fn setting(variable: &str, in_a_test: u64, in_a_proof: u64) -> u64 {
-    let otherwise = if std::env::var_os("KV_PROOF_RUNS").is_some() { in_a_proof } else { in_a_test };
-    std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
+pub fn setting(variable: &str, gate: u64, long: u64) -> u64 {
+    std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(kv_tier::choose(gate, long))
 }
 
 /// What was done and seen so far.
@@ -28,6 +27,7 @@ pub struct Campaign {
     operations: usize,
     acknowledged: usize,
     unknown: usize,
+    read_back: u64,
     is_told: bool,
 }
 
@@ -36,7 +36,7 @@ impl Campaign {
     #[must_use]
     pub fn new(kind: &'static str) -> Self {
         let (began, faults) = (Instant::now(), BTreeMap::new());
-        Self { kind, began, faults, operations: 0, acknowledged: 0, unknown: 0, is_told: false }
+        Self { kind, began, faults, operations: 0, acknowledged: 0, unknown: 0, read_back: 0, is_told: false }
     }
 
     /// A fault was injected.
@@ -51,11 +51,11 @@ impl Campaign {
         self.unknown += figures.unknown;
     }
 
-    /// Writes that were acknowledged, and found again, without a history.
-    pub fn found_again(&mut self, writes: u64) {
-        let writes = usize::try_from(writes).unwrap_or(usize::MAX);
-        self.operations += 2 * writes;
-        self.acknowledged += writes;
+    /// Counts the acknowledged writes of a load without a history, and the values that the test read back and compared. No
+    /// checker judged them, so they do not count as operations.
+    pub fn read_back(&mut self, acknowledged: u64, read_back: u64) {
+        self.acknowledged += usize::try_from(acknowledged).unwrap_or(usize::MAX);
+        self.read_back += read_back;
     }
 
     /// Ends without a violation: says the figures, and leaves them where a proof wants them.
@@ -70,6 +70,7 @@ impl Campaign {
             "operations": self.operations,
             "acknowledged": self.acknowledged,
             "unknown": self.unknown,
+            "read_back": self.read_back,
             "faults": self.faults,
             "violations": violations,
         });

@@ -28,12 +28,14 @@ use crate::secured::{self, Secured};
 use crate::settings::Settings;
 use crate::wait;
 
-/// From the last start until every shard has a leader; generous, since a loaded machine of two cores runs this.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+/// From the last start until every shard has a leader.
+const READY_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
 /// Of the disk of each node whose disk can be filled; storms write far less.
 const DISK_MEBIBYTES: u64 = 1024;
-/// One request of a test's own client.
+/// Of one request of a test's own client, in the long tier.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new node gets to crash at a failpoint before it is killed.
+const CRASH_WAIT: Duration = Duration::from_secs(10);
 
 /// Nodes that belong together.
 #[derive(Debug)]
@@ -82,12 +84,12 @@ impl Cluster {
             cluster.join_node().await?;
         }
         let below = cluster.folder.as_ref().context("the cluster is finished")?.path();
-        let mut lines = cluster.settings.lines.clone();
+        let mut lines = cluster.settings.node_lines();
         lines.extend(cluster.origin(number));
         let mut node = NodeProcess::new(number, below, &lines)?;
         node.set_failpoints(Some(failpoints.to_owned()));
         node.start_to_crash()?;
-        let ended = node.end_within(CLIENT_TIMEOUT).await?;
+        let ended = node.end_within(CRASH_WAIT).await?;
         if ended.is_none() {
             node.kill().await?;
         }
@@ -145,7 +147,7 @@ impl Cluster {
     pub async fn join_node(&mut self) -> Result<usize> {
         let number = self.nodes.len() + 1;
         let folder = self.folder.as_ref().context("the cluster is finished")?.path();
-        let mut lines = self.settings.lines.clone();
+        let mut lines = self.settings.node_lines();
         lines.extend(self.origin(number));
         let secret = folder.join("secret");
         if self.settings.closed {
@@ -314,7 +316,7 @@ impl Cluster {
 
     /// A client of its own that knows all nodes.
     pub async fn client(&self) -> Result<Client> {
-        let mut client = Client::builder().endpoints(self.endpoints()).timeout(CLIENT_TIMEOUT);
+        let mut client = Client::builder().endpoints(self.endpoints()).timeout(kv_tier::limit(CLIENT_TIMEOUT));
         if let Some(secured) = self.secured() {
             client = client.tls(secured.operator);
         }

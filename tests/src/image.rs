@@ -16,7 +16,7 @@ use crate::wait;
 /// More than a node wants free; sparse, it takes what is written.
 const BYTES: u64 = 1 << 30;
 /// Processes that were killed close their files within this.
-const FREE_WITHIN: Duration = Duration::from_secs(20);
+const FREE_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
 /// `FS_IOC_SHUTDOWN` with `FS_SHUTDOWN_FLAGS_NOLOGFLUSH` on every folder named. The call has no safe wrapper; perl is part of every Debian.
 const CUT: &str = r#"
     my ($how, @disks) = (pack("L", 2), map { open(my $disk, "<", $_) or die "$_: $!"; $disk } @ARGV);
@@ -31,7 +31,7 @@ pub struct ImageDisk {
 }
 
 impl ImageDisk {
-    /// Over this folder, which is made; the file lies beside it. None, said loudly, where that is not allowed.
+    /// Over this folder, which is made; the file lies beside it. None, reported as a skip, where that is not allowed.
     pub fn mount(at: &Path) -> Result<Option<Self>> {
         fs::create_dir_all(at)?;
         let disk = Self { image: at.with_extension("ext4"), at: at.to_owned() };
@@ -40,7 +40,7 @@ impl ImageDisk {
         match made {
             Ok(()) => Ok(Some(disk)),
             Err(reason) => {
-                eprintln!("SKIPPED: no power can be cut without root, loop devices, mkfs.ext4 and perl: {reason:#}");
+                kv_tier::skip(format!("a power cut needs root, loop devices, mkfs.ext4 and perl: {reason:#}"))?;
                 Ok(None)
             }
         }

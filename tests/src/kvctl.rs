@@ -10,7 +10,7 @@ use crate::node::binary;
 use crate::ran::Ran;
 use crate::secured;
 
-fn command(endpoints: &[String]) -> Result<Command> {
+fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary("kvctl")?);
     command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").stdin(Stdio::null()).kill_on_drop(true);
     for variable in
@@ -19,12 +19,15 @@ fn command(endpoints: &[String]) -> Result<Command> {
         command.env_remove(variable);
     }
     command.arg("--endpoints").arg(endpoints.join(","));
+    if !kv_tier::is_long() && !arguments.iter().any(|argument| argument.starts_with("--timeout")) {
+        command.arg("--timeout").arg(format!("{}s", kv_tier::HANG_TIMEOUT.as_secs()));
+    }
     Ok(command)
 }
 
 /// Runs it to its end.
 pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
-    let mut command = command(endpoints)?;
+    let mut command = command(endpoints, arguments)?;
     if let Some(secured) = endpoints.first().and_then(|address| secured::of(address)) {
         command.arg("--cluster-secret").arg(secured.file);
     }
@@ -33,7 +36,7 @@ pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
 
 /// Starts it, for those who end it themselves; it ends when it is dropped.
 pub fn start(endpoints: &[String], arguments: &[&str]) -> Result<Child> {
-    Ok(command(endpoints)?.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
+    Ok(command(endpoints, arguments)?.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
 }
 
 /// Asks one that was started to end, as a service manager does, and waits until it has.
@@ -50,7 +53,7 @@ pub async fn expect_of(
     arguments: &[&str],
     code: i32,
 ) -> Result<String> {
-    let ran = Ran::of(command(endpoints)?.envs(variables.iter().copied()).args(arguments)).await?;
+    let ran = Ran::of(command(endpoints, arguments)?.envs(variables.iter().copied()).args(arguments)).await?;
     ensure!(ran.code == Some(code), "kvctl {arguments:?} ended with {:?}:\n{}\n{}", ran.code, ran.stdout, ran.stderr);
     Ok(ran.stdout + &ran.stderr)
 }

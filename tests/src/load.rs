@@ -5,7 +5,7 @@
 //! Not here: the mixture that faults are proved with (workload), the judgement (kv-checkers).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -25,8 +25,6 @@ use crate::wait;
 /// What a client may notice of a leader's death: detection, election, its own retries.
 const NOTICED_MAX: Duration = Duration::from_secs(2);
 
-/// How long the load may need for the progress a test waits for.
-const PROGRESS_WITHIN: Duration = Duration::from_secs(60);
 /// Reads at once when all is compared.
 const READS_AT_ONCE: usize = 64;
 
@@ -48,7 +46,7 @@ pub struct Load {
 impl Default for Load {
     fn default() -> Self {
         Self {
-            writers: 12,
+            writers: kv_tier::choose(4, 12),
             pace: Duration::from_millis(20),
             // Ten minutes: a test on a slow machine must not outlive its load.
             rounds_max: 30_000,
@@ -76,7 +74,8 @@ impl Load {
         let (recorder, stop) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
         let mut writers = JoinSet::new();
         // Loads of one test do not share keys.
-        let name = format!("{:08x}", rand::random::<u32>());
+        static LOADS: AtomicU32 = AtomicU32::new(0);
+        let name = format!("{:08x}", LOADS.fetch_add(1, Ordering::Relaxed));
         for writer in 0..self.writers {
             let writer = Writer {
                 process: recorder.process(),
@@ -100,13 +99,17 @@ impl Running {
 
     /// Waits until this many further writes are acknowledged.
     pub async fn progress(&self, writes: usize) -> Result<()> {
-        let goal = self.recorder.acknowledged() + writes;
-        wait::until(&format!("{writes} more acknowledged writes"), PROGRESS_WITHIN, || async {
-            let acknowledged = self.recorder.acknowledged();
-            ensure!(acknowledged >= goal, "{} are missing", goal - acknowledged);
-            Ok(())
-        })
-        .await
+        let mut acknowledged = self.recorder.acknowledged();
+        let goal = acknowledged + writes;
+        // Only a load that stands still is a failure, not a slow one.
+        while acknowledged < goal {
+            let what = format!("{} more acknowledged writes", goal - acknowledged);
+            acknowledged = wait::until(&what, kv_tier::HANG_TIMEOUT, || async {
+                Some(self.recorder.acknowledged()).filter(|now| *now > acknowledged).context("none was acknowledged")
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Ends the load.
@@ -124,7 +127,7 @@ impl Running {
         self.stop().await?.verify(&client).await
     }
 
-    /// The same, and no request failed or took longer than [`NOTICED_MAX`] while the machine ran.
+    /// The same, and no request failed. In the long tier, none took longer than [`NOTICED_MAX`] while the machine ran.
     pub async fn verify_unnoticed(self) -> Result<()> {
         let (client, stalls) = (self.client.clone(), self.stalls.clone());
         let stopped = self.stop().await?;
@@ -132,7 +135,7 @@ impl Running {
         let slowest = stopped.recorder.with(|history| history.operations.iter().filter_map(took).max());
         let (slowest, figures) = (slowest.unwrap_or_default(), stopped.verify(&client).await?);
         ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
-        ensure!(slowest <= NOTICED_MAX, "a request took {slowest:?}");
+        ensure!(!kv_tier::is_long() || slowest <= NOTICED_MAX, "a request took {slowest:?}");
         Ok(())
     }
 }

@@ -1,18 +1,25 @@
 //! What the nodes' logs say that no test expected.
 //!
 //! Invariants: every line of WARN or ERROR, and every line that is not a structured one (a panic, a sanitizer), is
-//! unexpected unless the test lists a part of it.
+//! unexpected unless the test lists a part of it or, in the gate, a slow machine alone can cause it.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
+/// Warnings that a busy CPU causes in a healthy cluster. The long tier, which has the machine to itself, does not allow them.
+const OF_A_SLOW_MACHINE: [&str; 1] = ["WARN*the way to a node"];
+
 /// Lines of WARN and ERROR that match none of the `expected` patterns: parts that must all be there, joined by `*`.
 pub fn unexpected(log: &Path, expected: &[String]) -> Result<Vec<String>> {
     let text = fs::read_to_string(log).with_context(|| format!("reading {}", log.display()))?;
-    let matches = |line: &str, pattern: &String| pattern.split('*').all(|part| line.contains(part));
-    let surprising = |line: &&str| is_alarming(line) && !expected.iter().any(|pattern| matches(line, pattern));
+    let mut allowed: Vec<&str> = expected.iter().map(String::as_str).collect();
+    if !kv_tier::is_long() {
+        allowed.extend(OF_A_SLOW_MACHINE);
+    }
+    let matches = |line: &str, pattern: &str| pattern.split('*').all(|part| line.contains(part));
+    let surprising = |line: &&str| is_alarming(line) && !allowed.iter().any(|pattern| matches(line, pattern));
     Ok(text.lines().filter(surprising).map(str::to_owned).collect())
 }
 

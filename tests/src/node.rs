@@ -24,7 +24,7 @@ use crate::wait;
 /// A graceful stop hands leadership over and flushes; longer is a fault.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 /// From the start of the process until it answers at all.
-const ALIVE_WITHIN: Duration = Duration::from_secs(30);
+const ALIVE_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
 
 /// A kv-node process and all it needs to be started again.
 #[derive(Debug)]
@@ -280,8 +280,9 @@ impl NodeProcess {
     pub async fn stopped(&mut self) -> Result<ExitStatus> {
         // It stays ours until it has ended, also if whoever waits here gives up before: its port is taken until then.
         let child = self.child.as_mut().with_context(|| format!("node {} is not started", self.number))?;
-        let status = timeout(STOP_WITHIN, child.wait()).await;
-        let status = status.with_context(|| format!("node {} did not stop within {STOP_WITHIN:?}", self.number))??;
+        let limit = kv_tier::limit(STOP_WITHIN);
+        let status = timeout(limit, child.wait()).await;
+        let status = status.with_context(|| format!("node {} did not stop within {limit:?}", self.number))??;
         self.child = None;
         Ok(status)
     }
@@ -387,12 +388,14 @@ fn without_settings(command: &mut Command) {
     }
 }
 
-/// A binary of the workspace: beside this one, or one folder above if this is a test, where cargo puts both.
+/// A binary of the workspace. The long tier names the directory of the optimised kv-node and kvctl in `TEST_BINARIES`; all
+/// others are in the directory where cargo built this program.
 pub fn binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let beside = own.parent().context("a binary lies in a folder")?;
-    let folder = if beside.ends_with("deps") { beside.parent().unwrap_or(beside) } else { beside };
-    let path = folder.join(name);
+    let built = if beside.ends_with("deps") { beside.parent().unwrap_or(beside) } else { beside };
+    let optimised = std::env::var_os("TEST_BINARIES").filter(|_| matches!(name, "kv-node" | "kvctl"));
+    let path = optimised.as_ref().map_or(built, Path::new).join(name);
     ensure!(
         path.is_file(),
         "{} is not built: run scripts/test, scripts/dist, scripts/bench, or cargo build with the same profile",

@@ -13,13 +13,13 @@ pub const FIRST: &str = "583d185";
 /// What a load of such nodes notes among its faults.
 pub const NO_TIME: &str = "clocks: nodes of the first release do not tell what time a client has seen";
 
-/// The folder of a released commit's programs; None, and it says so, where the clone does not hold the commit.
+/// The folder of a released commit's programs; None, reported as a skip, where the clone does not hold the commit.
 pub fn binaries(commit: &str) -> Result<Option<PathBuf>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released");
     let built = Command::new(script).arg(commit).output()?;
     let said = String::from_utf8_lossy(&built.stderr);
     if said.contains("does not hold commit") {
-        println!("SKIPPED: {}", said.trim());
+        kv_tier::skip(said.trim())?;
         return Ok(None);
     }
     ensure!(built.status.success(), "{said}");

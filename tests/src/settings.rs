@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+/// The gate's election timeouts: a node that waits a second for a busy CPU keeps its leadership.
+const PATIENT_ELECTIONS: [&str; 2] = ["election_timeout_min = \"1500ms\"", "election_timeout_max = \"2s\""];
+
 /// Nodes and the lines of their configuration file.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -21,6 +24,8 @@ pub struct Settings {
     pub closed: bool,
     /// The folder of the nodes' program, if it is not the one beside this program.
     pub binaries: Option<PathBuf>,
+    /// Whether nodes keep their default election timeouts in the gate too, as they always do in the long tier.
+    pub production_timeouts: bool,
 }
 
 impl Default for Settings {
@@ -34,6 +39,7 @@ impl Default for Settings {
             mains: false,
             closed: false,
             binaries: None,
+            production_timeouts: kv_tier::is_long(),
         }
     }
 }
@@ -79,6 +85,23 @@ impl Settings {
     pub fn line(mut self, line: impl Into<String>) -> Self {
         self.lines.push(line.into());
         self
+    }
+
+    /// With the default election timeouts in the gate too. The test must tolerate an election at any time.
+    #[must_use]
+    pub fn production_timeouts(mut self) -> Self {
+        self.production_timeouts = true;
+        self
+    }
+
+    /// The lines of every node's file: the test's own, and the election timeouts of the tier unless the test sets them.
+    #[must_use]
+    pub fn node_lines(&self) -> Vec<String> {
+        let mut lines = self.lines.clone();
+        if !self.production_timeouts && !lines.iter().any(|line| line.starts_with("election_timeout")) {
+            lines.extend(PATIENT_ELECTIONS.map(str::to_owned));
+        }
+        lines
     }
 
     /// With elections that take more than five seconds: what is done sooner was done without one.

@@ -1,46 +1,86 @@
-//! docs/guarantees.md names, for every promise, tests that exist.
+//! docs/guarantees.md names, for every promise, tests that exist, and the gate runs at least one of them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
+/// The tests and checkers that a row can name.
+#[derive(Debug, Default)]
+struct Tests {
+    gate: BTreeSet<String>,
+    long_tier: BTreeSet<String>,
+}
+
+impl Tests {
+    fn of_workspace() -> Result<Self> {
+        let mut tests = Self::default();
+        for directory in ["kv-proto", "kv-net", "kv-raft", "kv-node", "kv-client", "tests"] {
+            for file in files_below(&workspace().join(directory))? {
+                if file.extension().is_some_and(|kind| kind == "rs") {
+                    tests.add(&fs::read_to_string(&file)?);
+                }
+            }
+        }
+        // The checkers judge the gate's storms and simulations.
+        for checker in fs::read_dir(workspace().join("tests/checkers/src"))? {
+            tests.gate.insert(checker?.file_name().to_string_lossy().into_owned());
+        }
+        Ok(tests)
+    }
+
+    /// Adds the functions of a source file that have a test attribute.
+    fn add(&mut self, source: &str) {
+        let mut is_test = false;
+        let mut is_ignored = false;
+        for line in source.lines().map(str::trim) {
+            is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
+            is_ignored |= line.starts_with("#[ignore");
+            let Some(signature) = line.trim_start_matches("async ").strip_prefix("fn ") else { continue };
+            if is_test {
+                let tier = if is_ignored { &mut self.long_tier } else { &mut self.gate };
+                tier.extend(signature.split('(').next().map(str::to_owned));
+            }
+            (is_test, is_ignored) = (false, false);
+        }
+    }
+
+    fn check(&self, row: &str) -> Result<()> {
+        let cell = row.trim_end_matches(" |").rsplit(" | ").next().context("a row has columns")?;
+        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
+        for name in &names {
+            let exists = self.gate.contains(*name) || self.long_tier.contains(*name);
+            ensure!(exists, "there is no test {name}, named for: {row}");
+        }
+        ensure!(names.iter().any(|name| self.gate.contains(*name)), "the gate runs no test for: {row}");
+        Ok(())
+    }
+}
+
 fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// All Rust files of the workspace, in one text, and the names of the checkers.
-fn sources() -> Result<(String, Vec<String>)> {
-    let mut text = String::new();
-    for krate in ["kv-proto", "kv-net", "kv-raft", "kv-node", "kv-client", "tests"] {
-        for file in files_below(&workspace().join(krate))? {
-            if file.extension().is_some_and(|kind| kind == "rs") {
-                text.push_str(&fs::read_to_string(&file)?);
-            }
-        }
-    }
-    let checkers = fs::read_dir(workspace().join("tests/checkers/src"))?;
-    let checkers = checkers.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    Ok((text, checkers))
+#[test]
+fn every_promise_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
+    let page = fs::read_to_string(workspace().join("docs/guarantees.md"))?;
+    let tests = Tests::of_workspace()?;
+    let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| ") && !line.contains("| test |")).collect();
+    ensure!(rows.len() > 40, "only {} promises were found on the page", rows.len());
+    rows.into_iter().try_for_each(|row| tests.check(row))
 }
 
 #[test]
-fn every_promise_names_tests_that_exist() -> Result<()> {
-    let page = fs::read_to_string(workspace().join("docs/guarantees.md"))?;
-    let (sources, checkers) = sources()?;
-    let rows = page.lines().filter(|line| line.starts_with("| ") && !line.contains("| test |"));
-    let mut named = 0;
-    for row in rows {
-        let tests = row.trim_end_matches(" |").rsplit(" | ").next().context("a row has columns")?;
-        let tests: Vec<&str> = tests.split('`').skip(1).step_by(2).collect();
-        ensure!(!tests.is_empty(), "no test is named for: {row}");
-        for test in tests {
-            let exists = checkers.iter().any(|name| name == test) || sources.contains(&format!("fn {test}("));
-            ensure!(exists, "there is no test {test}, named for: {row}");
-            named += 1;
-        }
+fn a_promise_that_rests_on_the_long_tier_or_on_a_helper_is_refused() {
+    let mut tests = Tests::default();
+    tests.add(
+        "#[tokio::test]\n#[ignore = \"long tier: slow\"]\nasync fn slow() {}\nfn helper() {}\n#[test]\nfn fast() {}",
+    );
+    assert!(tests.check("| promise | `slow`, `fast` |").is_ok());
+    for row in ["| promise | `slow` |", "| promise | `helper` |", "| promise | `fast`, `gone` |", "| promise | none |"]
+    {
+        assert!(tests.check(row).is_err(), "{row}");
     }
-    ensure!(named > 40, "only {named} tests were found on the page");
-    Ok(())
 }

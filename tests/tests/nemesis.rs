@@ -10,11 +10,9 @@ use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::workload::Workload;
 
-const LENGTH: Duration = Duration::from_secs(60);
-
 async fn weathered(schedule: Schedule) -> Result<()> {
     println!("{schedule}");
-    let again = format!("again: just nemesis {} 1", schedule.seed);
+    let again = format!("replay: just nemesis {} {}", schedule.seed, schedule.length.as_secs_f64() / 60.0);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await.context(again.clone())?;
     let load = Workload::of_storm(schedule.seed, schedule.length);
     let after = storm::run(&mut cluster, &schedule, load).await.context(again.clone())?;
@@ -25,8 +23,8 @@ async fn weathered(schedule: Schedule) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_random_storm_of_a_minute_breaks_no_promise() -> Result<()> {
-    let seed = u64::from(rand::random::<u32>());
-    weathered(Schedule::random(seed, 4, LENGTH)).await
+    let length = Duration::from_secs(kv_tier::choose(30, 60));
+    weathered(Schedule::random(kv_tier::seed(), 4, length)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,6 +28,9 @@ const TICKS: u64 = 30_000;
 /// A seed that takes longer than this hangs.
 const SEED_WITHIN: Duration = Duration::from_secs(300);
 
+/// Between the first seeds of the campaigns of two consecutive values of `TEST_SEED`.
+const SEEDS_APART: u64 = 10_000;
+
 /// Names a file that takes one more line for each seed of a campaign; see docs/testing/README.md.
 const RUNS: &str = "KV_SIM_RUNS";
 
@@ -35,8 +38,9 @@ const USAGE: &str = "\
 usage: kv-sim seed SEED [TICKS]        one seed; KV_SIM_LOG=info shows the nodes' logs
        kv-sim twice SEED [TICKS]       one seed twice: both runs must be the same
        kv-sim campaign SECONDS JOBS [SEEDS] [TICKS]
-                                       fresh seeds for so long, at most so many (0: no limit)
-       kv-sim shape NAME SECONDS JOBS  fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks, splits, any";
+                                       fresh seeds for so long, at most so many (0: no limit on either)
+       kv-sim shape NAME SECONDS JOBS  fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks, splits, any
+TEST_SEED, if it is set, decides which seeds are fresh.";
 
 pub(crate) fn main() -> Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -157,7 +161,7 @@ fn run_line(found: &Value) -> Value {
         "seed": found.get("seed"),
         "seconds": seconds,
         "operations": done + not_done + unknown,
-        "acknowledged": done,
+        "acknowledged": count("judged", "monotonic_commits").unwrap_or_default(),
         "unknown": unknown,
         "faults": found.get("faults").cloned().unwrap_or_else(|| json!({})),
         "judged": found.get("judged").cloned().unwrap_or_else(|| json!({})),
@@ -180,10 +184,10 @@ struct Campaign {
 impl Campaign {
     fn fresh(seconds: u64, jobs: u64) -> Self {
         Self {
-            budget: Duration::from_secs(seconds),
+            budget: if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) },
             jobs: jobs.max(1),
             seeds: u64::MAX,
-            first: WATCHED + (rand::random::<u64>() >> 16),
+            first: WATCHED + kv_tier::seed() * SEEDS_APART,
             step: 1,
             ticks: TICKS,
             until_failure: false,
@@ -195,7 +199,7 @@ impl Campaign {
         let total = parking_lot::Mutex::new(Total::default());
         let append = |path| OpenOptions::new().create(true).append(true).open(path);
         let runs = std::env::var_os(RUNS).map(append).transpose().context("no file for the runs")?;
-        eprintln!("seeds from {}, {} simulated ms with faults each, for {:?}", self.first, self.ticks, self.budget);
+        eprintln!("seeds from {}, {} simulated ms with faults each", self.first, self.ticks);
         let next = AtomicU64::new(0);
         let work = || -> Result<()> {
             while began.elapsed() < self.budget && !(self.until_failure && total.lock().has_failed()) {
@@ -221,6 +225,7 @@ impl Campaign {
             workers.into_iter().try_for_each(|worker| worker.join().unwrap_or_else(|_| bail!("a worker panicked")))
         })?;
         let total = total.into_inner();
+        eprintln!("simulation: {} seeds, {} failed", total.seeds, total.failed.len());
         println!("{}", self.summary(&total, began.elapsed()));
         Ok(if total.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }

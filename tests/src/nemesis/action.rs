@@ -97,7 +97,10 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
             Ok(Some(None))
         }
         Kind::FillDisk => match cluster.disk(number) {
-            None => Ok(None),
+            None => {
+                kv_tier::skip("the fault fill-disk needs the right to mount a tmpfs")?;
+                Ok(None)
+            }
             Some(disk) => {
                 disk.leave(DISK_LEFT_MEBIBYTES)?;
                 Ok(Some(Some(Undo::Disk(number))))

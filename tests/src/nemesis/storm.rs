@@ -1,7 +1,7 @@
 //! One storm: load, faults by the schedule, heal, serve, judge.
 //!
-//! Invariants: after the heal every shard takes a write within [`SERVES_WITHIN`]; a node that ends by itself fails the
-//! storm.
+//! Invariants: after the heal every shard takes a write (in the long tier, within [`SERVES_WITHIN`]); a node that ends by
+//! itself fails the storm.
 //!
 //! Not here: what a fault does (action).
 
@@ -85,7 +85,7 @@ pub fn settings(nodes: usize) -> Settings {
         "disk_free_min = \"100MiB\"",
         "disk_check_interval = \"100ms\"",
     ];
-    lines.into_iter().fold(Settings::default().nodes(nodes).breakable(), Settings::line)
+    lines.into_iter().fold(Settings::default().nodes(nodes).breakable().production_timeouts(), Settings::line)
 }
 
 /// Who watches: keys of some crews of the load, the accounts of its bank, and what locks guard.
@@ -244,7 +244,11 @@ impl Storm {
     /// Fails unless the promise was kept, the cluster served in time and the checkers had something to judge.
     pub fn passed(&self) -> Result<()> {
         ensure!(self.verdict.violations.is_empty(), "the promise is broken:\n{self}");
-        ensure!(self.served_after <= SERVES_WITHIN, "it served only after {:?}\n{self}", self.served_after);
+        ensure!(
+            self.served_after <= kv_tier::limit(SERVES_WITHIN),
+            "it served only after {:?}\n{self}",
+            self.served_after
+        );
         for (property, judged) in &self.verdict.judged {
             ensure!(*judged > 0, "{property} judged nothing\n{self}");
         }

@@ -150,7 +150,7 @@ const GOALS: [Goal; 14] = [
     Goal {
         name: "saturation",
         target: "10 minutes at full load with constant log purges and snapshots, 0 panics",
-        parts: &["storms"],
+        parts: &["disks"],
         kind: "saturation",
         reached: |sum| {
             let figure = format!(

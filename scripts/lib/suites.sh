@@ -1,0 +1,161 @@
+# shellcheck shell=bash
+# The stages that the gate and the long tier share. TEST_TIER decides how much of each runs. Sourced after common.sh.
+
+# shellcheck source-path=SCRIPTDIR source=python.sh
+source "$ROOT/scripts/lib/python.sh"
+# shellcheck source-path=SCRIPTDIR source=debian.sh
+source "$ROOT/scripts/lib/debian.sh"
+# shellcheck source-path=SCRIPTDIR source=tools.sh
+source "$ROOT/scripts/lib/tools.sh"
+# shellcheck source-path=SCRIPTDIR source=stages.sh
+source "$ROOT/scripts/lib/stages.sh"
+
+BUILT="$CARGO_TARGET_DIR/debug"
+# Each language, with the program that shows that its toolchain is installed.
+LANGUAGES=(python:python3 typescript:npm go:go java:mvn)
+# Filters of cargo-nextest. Some modules of tests/tests check the source tree and start no nodes.
+CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^(guarantees|manual|mutants|product|style)::/)'
+
+NEEDS+=([tools]=install [build]=install [unit]='build tools' [compat]='build tools' [deploy]='build tools' [web]='build tools')
+NEEDS+=([redis]='build tools' [drivers]=tools [clients]='build drivers')
+
+# A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
+export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
+
+use_seed() {
+    export TEST_SEED="$1" PROPTEST_RNG_SEED="$1"
+    note "seed: TEST_SEED=$1"
+}
+
+# Two runs in one build directory would replace each other's binaries and logs. Stages do not inherit the lock.
+lock_tests() {
+    mkdir -p "$CARGO_TARGET_DIR"
+    exec 6>"$CARGO_TARGET_DIR/.tests.lock"
+    flock --nonblock 6 || die "another scripts/test or scripts/proof is using $CARGO_TARGET_DIR"
+}
+
+stage_install() {
+    "$ROOT/scripts/install"
+    cargo fetch --locked
+    install_cargo_tool cargo-nextest "$NEXTEST_VERSION" || die "cargo-nextest, which runs the tests, cannot be installed"
+}
+
+stage_tools() {
+    install_gate_tools
+    [[ "${TEST_TIER:-}" != long ]] || install_long_tier_tools
+}
+
+# The one build of all test programs and binaries.
+stage_build() {
+    link_rocksdb
+    cargo build "${TEST_BUILD[@]}" --bins --examples --tests
+    # With these lists cargo-nextest does not call cargo again, so it never waits for the lock that clippy holds.
+    cargo metadata --locked --format-version 1 >"$BUILT/metadata.json"
+    cargo nextest list "${TEST_BUILD[@]}" --bins --tests --list-type binaries-only --message-format json >"$BUILT/tests.json"
+    # While the kernel writes a build back, a node on the same disk can wait for seconds for any of its files.
+    sync --file-system "$CARGO_TARGET_DIR"
+}
+
+# rust_tests FILTER [OPTION...]
+rust_tests() {
+    if [[ -x "$PYTHON" ]]; then export KV_PYTHON="$PYTHON"; fi
+    cargo nextest run --cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json" --filterset "$@"
+}
+
+stage_unit() {
+    rust_tests "not ($CLUSTER_TESTS)" "${RUN_OPTIONS[@]}"
+}
+
+# python_suite DIRECTORY
+python_suite() {
+    have_python "$1" || return 0
+    KV_BINARIES="${TEST_BINARIES:-$BUILT}" with_unpacked "$PYTHON" -B tests/suite.py "$1"
+}
+
+stage_deploy() {
+    NSS_WRAPPER="$(find "$UNPACKED" -name libnss_wrapper.so 2>/dev/null || true)" python_suite tests/deploy
+}
+
+stage_web() {
+    python_suite tests/web
+}
+
+stage_redis() {
+    if [[ -f "$NPM_PACKAGES/installed.json" ]]; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi
+    python_suite tests/redis
+}
+
+# Builds and lints the clients of other languages. `KV_CLIENTS=go,java` chooses some.
+stage_drivers() {
+    local pair language step
+    : >"$LOGS/languages"
+    for pair in "${LANGUAGES[@]}"; do
+        language="${pair%:*}"
+        if [[ ",${KV_CLIENTS:-$language}," != *",$language,"* ]]; then
+            skip "the $language client: KV_CLIENTS leaves it out"
+        elif have "${pair#*:}" "the $language client"; then
+            for step in build lint; do
+                note "-- $language: $step"
+                "scripts/clients/$language" "$step"
+            done
+            say "$language" >>"$LOGS/languages"
+        fi
+    done
+}
+
+# The programs that stage_drivers built, one on a line.
+drivers() {
+    local language driver
+    while read -r language; do
+        for driver in "$CARGO_TARGET_DIR/clients/$language"/driver{,-blocking}; do
+            [[ ! -f "$driver" ]] || say "$driver"
+        done
+    done <"$LOGS/languages"
+}
+
+# Names the drivers as the tests against real nodes expect them: rust,python,python-blocking,go.
+export_drivers() {
+    KV_CLIENTS="rust$(drivers | sed -E 's|.*/([^/]*)/driver|,\1|' | tr -d '\n')"
+    export KV_CLIENTS
+}
+
+# Each client by itself, then all of them against real nodes.
+stage_clients() {
+    local language driver
+    for language in $(<"$LOGS/languages"); do
+        note "-- $language: test"
+        KV_SPEC="$BUILT/kv-spec" "scripts/clients/$language" test
+    done
+    while read -r driver; do
+        note "-- scenarios: $driver"
+        "$BUILT/kv-spec" play -- "$driver" </dev/null
+    done < <(drivers)
+    export_drivers
+    python_suite tests/clients
+}
+
+# Prints the last result of each part of the long tier, and its age.
+report_long_tier() {
+    local part file commit age
+    note
+    note "Long tier (scripts/proof PART):"
+    for part in "${PROOF_PARTS[@]}"; do
+        file="$ROOT/tests/proof/$part.json"
+        if [[ ! -f "$file" ]]; then
+            printf '  %-12s never run\n' "$part"
+            continue
+        fi
+        commit="$(json_text commit "$file")"
+        age="$(git rev-list --count "${commit%%[!0-9a-f]*}..HEAD" 2>/dev/null || printf 'an unknown number of')"
+        printf '  %-12s %-10s on %s, %s commits ago\n' "$part" "$(json_text result "$file")" "$(json_text date "$file")" "$age"
+    done >&2
+}
+
+# json_text FIELD FILE, of the one-line files that scripts/proof writes.
+json_text() {
+    sed -n "s/.*\"$1\":\"\([^\"]*\)\".*/\1/p" "$2"
+}
+
+PROOF_PARTS=(cluster storms disks simulation outside mutants-1 mutants-2 mutants-3 fuzz)
+# Options of cargo-nextest for the tier.
+RUN_OPTIONS=()

@@ -1,0 +1,96 @@
+# shellcheck shell=bash
+# The programs that tests and linters need besides Rust. Sourced after common.sh, python.sh and debian.sh.
+#
+# install_* functions are best effort. The stage that needs a program asks `have`, which fails the stage with CI=true and
+# otherwise lists what did not run.
+
+TOOLS="${XDG_CACHE_HOME:-$HOME/.cache}/kv/tools"
+NEXTEST_VERSION=0.9.132
+DENY_VERSION=0.19.0
+PATH="$TOOLS/cargo-nextest-$NEXTEST_VERSION/bin:$TOOLS/cargo-deny-$DENY_VERSION/bin:$PATH:$UNPACKED/usr/bin"
+
+APPLICATIONS="$ROOT/tests/redis/applications"
+NPM_PACKAGES="$CARGO_TARGET_DIR/npm"
+# They check JavaScript and the console's style sheet.
+NPM_TOOLS=(--package typescript@7.1.2 --package @biomejs/biome@2.6.11)
+
+# skip REASON: reports something that cannot run. With CI=true everything must run.
+skip() {
+    [[ "${CI:-}" != true ]] || die "CI=true allows no skipped check: $1"
+    note "SKIPPED $1"
+    say "$1" >>"$TEST_SKIPS"
+}
+
+# have PROGRAM CHECK: whether PROGRAM is installed. If it is not, CHECK is reported as skipped.
+have() {
+    command -v "$1" >/dev/null && return
+    skip "$2: $1 is not installed"
+    return 1
+}
+
+# have_python CHECK: the same for the Python environment.
+have_python() {
+    install_python && return
+    skip "$1: the Python packages cannot be installed"
+    return 1
+}
+
+# install_cargo_tool NAME VERSION: conda-forge's build where micromamba is installed, which takes seconds; else from source.
+install_cargo_tool() {
+    local name="$1" version="$2" directory="$TOOLS/$1-$2"
+    [[ ! -x "$directory/bin/$name" ]] || return 0
+    note "installing $name $version"
+    rm -rf -- "$directory"
+    if command -v micromamba >/dev/null; then
+        micromamba create --yes --quiet --prefix "$directory" --channel conda-forge "$name=$version" >&2 && return
+    fi
+    note "compiling $name once, which takes several minutes"
+    env -u CARGO_TARGET_DIR cargo install --locked --root "$directory" --version "$version" "$name" >&2
+}
+
+# install_package PROGRAM PACKAGE: installs a Debian package if PROGRAM is missing, but only on a machine for CI.
+install_package() {
+    local program="$1" package="$2"
+    if [[ "${CI:-}" == true ]] && ! command -v "$program" >/dev/null; then
+        { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "$package"; } >&2
+    fi
+}
+
+# Installs what the Redis applications' package-lock.json pins, beside the build.
+install_npm() {
+    if cmp --quiet "$APPLICATIONS/package-lock.json" "$NPM_PACKAGES/installed.json"; then return; fi
+    rm -rf "$NPM_PACKAGES"
+    mkdir -p "$NPM_PACKAGES"
+    cp "$APPLICATIONS"/package{,-lock}.json "$NPM_PACKAGES"
+    npm ci --prefix "$NPM_PACKAGES" --ignore-scripts --omit=optional --no-audit --no-fund >&2 &&
+        cp "$APPLICATIONS/package-lock.json" "$NPM_PACKAGES/installed.json"
+}
+
+# npm_tools COMMAND: runs a shell command that finds tsc and biome.
+npm_tools() {
+    npx --yes --prefer-offline "${NPM_TOOLS[@]}" --call "$1"
+}
+
+install_gate_tools() {
+    local pair package
+    install_cargo_tool cargo-deny "$DENY_VERSION" || true
+    for pair in python3:python3-venv npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs; do
+        install_package "${pair%:*}" "${pair#*:}" || true
+    done
+    command -v shellcheck >/dev/null || unpack shellcheck || true
+    for package in "${REDIS_TOOLS[@]}" redis-server; do
+        unpack "$package" || true
+    done
+    install_python || true
+    install_npm || true
+}
+
+install_long_tier_tools() {
+    local pair package
+    for pair in chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd; do
+        install_package "${pair%:*}" "${pair#*:}" || true
+    done
+    for package in prometheus prometheus-redis-exporter libnss-wrapper; do
+        unpack "$package" || true
+    done
+}
