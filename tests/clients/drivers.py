@@ -1,8 +1,8 @@
 """The clients of all languages behind their drivers (kv-client/spec), and a cluster for them.
 
-`scripts/test clients` runs these tests for all. For some, which were built by scripts/clients:
+To run these tests for some of the clients, after scripts/clients has built them:
 
-    KV_CLIENTS=rust,go KV_BINARIES=FOLDER PYTHONPATH=tests/deploy python -B -m unittest discover tests/clients
+    KV_CLIENTS=rust,go KV_BINARIES=FOLDER python -B tests/suite.py tests/clients
 """
 
 import atexit
@@ -20,7 +20,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from containers import BINARIES, WITHIN_SECONDS, Node, cluster_of, kvctl, plain, run
+from containers import BINARIES, NET, WITHIN_SECONDS, Node, cluster_of, kvctl, plain, run
+from ports import GRPC_PORT
+from tiers import HANG_SECONDS, choose
 
 Json = dict[str, Any]
 Case = TypeVar("Case", bound=unittest.TestCase)
@@ -38,7 +40,9 @@ CHOSEN = os.environ.get("KV_CLIENTS", ",".join(PROGRAMS)).split(",")
 # A keyspace in the order of its keys, cut at "m", that keeps old versions.
 ORDERED = "ordered"
 # A busy machine is no reason for a request to fail, or for a connection with its TLS and login.
-PATIENT = {"timeout_ms": 50_000, "connect_timeout_ms": 50_000}
+PATIENT = {"timeout_ms": HANG_SECONDS * 1000, "connect_timeout_ms": HANG_SECONDS * 1000}
+# In the gate it is no reason to send a request again, either.
+PATIENT |= choose({"attempt_timeout_ms": HANG_SECONDS * 1000}, {})
 
 ending = ExitStack()
 atexit.register(ending.close)
@@ -148,14 +152,13 @@ def driver(language: str) -> Driver:
 
 @contextmanager
 def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
-    """Three nodes, at loopback addresses that no other run has."""
+    """Three nodes. An open and a closed cluster can run at the same time."""
 
     def make(folder: Path) -> list[Node]:
-        net = f"127.{72 + os.getpid() // 250 % 100}.{os.getpid() % 250}"
-        hosts = [f"{net}.{2 if closed else 1}{number}" for number in range(3)]
+        hosts = [f"{NET}.{2 if closed else 1}{number}" for number in range(3)]
         run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
-        common = ["--bootstrap", "--join=" + ",".join(f"{host}:7001" for host in hosts), "--default-shards=3"]
+        common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=3"]
         return [plain(host, folder, [*common, *arguments], env) for host in hosts]
 
     with cluster_of(make) as made:
@@ -171,7 +174,7 @@ def nodes() -> list[Node]:
 
 
 def endpoints(of: list[Node]) -> list[str]:
-    return [f"{node.host}:7001" for node in of]
+    return [f"{node.host}:{GRPC_PORT}" for node in of]
 
 
 def connect(language: str, to: list[Node], **fields: object) -> Handle:

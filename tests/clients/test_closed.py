@@ -1,11 +1,13 @@
 """Each client at a closed cluster: TLS, keys, passwords and certificates."""
 
+import shutil
 import tempfile
 import unittest
 from pathlib import Path
 
 from containers import BINARIES, Node, kvctl, run
 from drivers import PATIENT, FailedError, Handle, cluster, connect, each, endpoints, fresh
+from tiers import long_tier
 
 PASSWORD = "a pässword of a test"
 nodes: list[Node] = []
@@ -27,6 +29,8 @@ def certify(file: Path, *arguments: str | Path) -> None:
 
 
 def setUpModule() -> None:
+    if not shutil.which("openssl"):
+        raise unittest.SkipTest("openssl is not installed")
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
     users, ann = folder / "users", folder / "ann"
     certify(users, "-addext", "basicConstraints=critical,CA:TRUE")
@@ -44,6 +48,7 @@ def setUpModule() -> None:
     given.update(key=control("key", "create", "ann"), ca=authority("secret"), other=authority("other"))
 
 
+@long_tier("clients give a login only a few seconds")
 class Closed(unittest.TestCase):
     """Callers say who they are."""
 

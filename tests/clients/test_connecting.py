@@ -10,6 +10,8 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 from containers import WITHIN_SECONDS
 from drivers import Handle, each, fresh, nodes
+from ports import GRPC_PORT
+from tiers import long_tier
 
 # More than two attempts to connect get by default.
 SILENT_SECONDS = 2.5
@@ -33,7 +35,7 @@ def slow_endpoint() -> Iterator[str]:
         def handle(self) -> None:
             arrivals.append(time.monotonic())
             time.sleep(max(arrivals[0] + SILENT_SECONDS - time.monotonic(), 0))
-            with socket.create_connection((nodes()[0].host, 7001)) as node:
+            with socket.create_connection((nodes()[0].host, GRPC_PORT)) as node:
                 back = threading.Thread(target=copy, args=(node, self.request), daemon=True)
                 back.start()
                 copy(self.request, node)
@@ -55,6 +57,7 @@ def refusing_endpoint() -> Iterator[str]:
         yield f"127.0.0.1:{deaf.getsockname()[1]}"
 
 
+@long_tier("clients keep their default timeouts, and a refusal must come in time")
 class Connecting(unittest.TestCase):
     """With the default time for a connection, and a long one for a request."""
 

@@ -5,6 +5,7 @@ from concurrent.futures import wait
 
 from containers import WITHIN_SECONDS, until
 from drivers import Handle, clients, each, fresh, puts
+from tiers import long_tier
 
 
 def claims(kv: Handle, name: str) -> list[tuple[str, str, bool]]:
@@ -19,6 +20,7 @@ def guarded(kv: Handle, lock: Handle, key: str) -> bool:
     return bool(kv.ask("batch", guard=lock.fields["lock"], conditions=[], operations=puts({key: "v"}))["applied"])
 
 
+@long_tier("leases of a few seconds must be renewed in time")
 class Leases(unittest.TestCase):
     """Keys that live as long as whoever wrote them."""
 
@@ -47,11 +49,11 @@ class Locks(unittest.TestCase):
 
     def test_all_languages_take_turns_with_one_lock(self) -> None:
         name, first = fresh(), clients()[0]
-        held, waiting = first.make("lock", name=name, owner="first one", ttl_ms=60_000), []
+        held, waiting = first.make("lock", name=name, owner="first one", ttl_ms=600_000), []
         expected = [("first one", "exclusive", True)]
         for kv in clients():
             lock = Handle(kv.language, {"lock": fresh()})
-            waiting.append((lock, kv.send("lock", name=name, owner=kv.language, ttl_ms=60_000, **lock.fields)))
+            waiting.append((lock, kv.send("lock", name=name, owner=kv.language, ttl_ms=600_000, **lock.fields)))
             expected.append((kv.language, "exclusive", False))
             await_claims(first, name, expected)
         self.assertEqual([claims(kv, name) for kv in clients()], [expected] * len(clients()))
@@ -68,14 +70,15 @@ class Locks(unittest.TestCase):
     def test_a_free_one_takes_no_wait_and_whoever_gives_up_leaves_no_claim(self, kv: Handle) -> None:
         for mode, holders in (("exclusive", 1), ("shared", 3), ("among:2", 2)):
             name = fresh()
-            held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=60_000, wait_ms=0) for _ in range(holders)]
-            # A client may give up before its claim is withdrawn. This one would not expire while the test waits.
+            held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=600_000, wait_ms=0) for _ in range(holders)]
+            # A client may give up before its claim is withdrawn. No claim would expire while the test waits.
             late = kv.make("lock", name=name, mode=mode.replace("shared", "exclusive"), ttl_ms=600_000, wait_ms=200)
             self.assertIsNone(late.made["token"])
             await_claims(kv, name, [("o", mode, True)] * holders)
             for lock in held:
                 lock.ask("release")
 
+    @long_tier("a lock of six seconds must be renewed in time")
     @each
     def test_a_holder_that_has_lost_it_is_told_and_writes_nothing(self, kv: Handle) -> None:
         name, key = fresh(), fresh()

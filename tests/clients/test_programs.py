@@ -6,6 +6,7 @@ import unittest
 
 from containers import BINARIES, ROOT, run
 from drivers import BUILT, CHOSEN, clients, endpoints, nodes
+from tiers import long_tier
 
 LANGUAGES = [language for language in CHOSEN if language != "python-blocking"]
 
@@ -14,6 +15,7 @@ def variables() -> dict[str, str]:
     return os.environ | {"KV_ENDPOINTS": ",".join(endpoints(nodes()))}
 
 
+@long_tier("programs with default timeouts, and packages that are installed as a new user does")
 class Programs(unittest.TestCase):
     """One after the other, since all languages use the same keys."""
 

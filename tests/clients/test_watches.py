@@ -4,6 +4,7 @@ import unittest
 
 from containers import WITHIN_SECONDS, kvctl, until
 from drivers import ORDERED, FailedError, Handle, clients, connect, each, fresh, nodes
+from tiers import long_tier
 
 
 def told(watch: Handle) -> dict[str, str | None]:
@@ -67,6 +68,7 @@ class Watches(unittest.TestCase):
             position = answer["position"]
             watch.ask("stop")
 
+    @long_tier("restarts all nodes")
     def test_what_was_not_read_before_all_nodes_died_comes_afterwards(self) -> None:
         key, writer = fresh("z"), clients()[0].within(ORDERED)
         watches = [kv.within(ORDERED).make("watch", key=key) for kv in clients()]
@@ -85,6 +87,7 @@ class Watches(unittest.TestCase):
             self.assertEqual([told(watch), told(watch)], [{key: "second"}, {key: "third"}], watch.language)
             watch.ask("stop")
 
+    @long_tier("restarts each node in turn")
     def test_it_goes_on_by_itself_whichever_node_dies(self) -> None:
         begin, writer = fresh("z"), clients()[0].within(ORDERED)
         # They were told of the first node alone, and have read nothing of this keyspace.

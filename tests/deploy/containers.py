@@ -16,12 +16,23 @@ from typing import Any
 
 import yaml
 
+from ports import GRPC_PORT, HTTP_PORT
+from tiers import HANG_SECONDS, choose, limit
+
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
-BINARIES = Path(os.environ["KV_BINARIES"])
-# The ports are those of the files, so the addresses are not that of scripts/cluster.
+BINARIES = Path(os.environ["KV_BINARIES"]).resolve()
+# Each node has its own address in this network.
 NET = "127.0.71"
 WITHIN_SECONDS = 90
+# In the gate, a node that waits for a busy CPU keeps its leadership and its connections. A test's flags override these.
+GATE_SETTINGS = {
+    "KV_ELECTION_TIMEOUT_MIN": "1500ms",
+    "KV_ELECTION_TIMEOUT_MAX": "2000ms",
+    "KV_HANDSHAKE_TIMEOUT": f"{HANG_SECONDS}s",
+    "KV_KEEPALIVE_TIMEOUT": f"{HANG_SECONDS}s",
+    "KV_SHUTDOWN_TIMEOUT": f"{HANG_SECONDS}s",
+}
 
 
 def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
@@ -32,7 +43,7 @@ def run(*command: str | Path, env: Mapping[str, str] | None = None) -> str:
 
 
 def get(url: str) -> str:
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=30) as answer:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=limit(30)) as answer:
         return str(answer.read().decode())
 
 
@@ -63,9 +74,8 @@ class Node:
 
     def start(self) -> None:
         with (self.folder / f"{self.host}.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [BINARIES / "kv-node", *self.arguments], env=self.env, stdout=log, stderr=log
-            )
+            env = choose(GATE_SETTINGS | self.env, self.env)
+            self.process = subprocess.Popen([BINARIES / "kv-node", *self.arguments], env=env, stdout=log, stderr=log)
 
     def await_probes(self) -> None:
         try:
@@ -77,7 +87,7 @@ class Node:
     def stop(self) -> None:
         assert self.process
         self.process.terminate()
-        assert self.process.wait(self.grace_seconds) == 0
+        assert self.process.wait(limit(self.grace_seconds)) == 0
 
     def kill(self) -> None:
         if self.process:
@@ -87,14 +97,16 @@ class Node:
 
 def plain(host: str, folder: Path, arguments: Sequence[str], env: Mapping[str, str]) -> Node:
     """One that no file describes."""
-    own = [f"--data-dir={folder / host}", f"--listen={host}:7001", f"--http-listen={host}:7101"]
-    return Node(host, folder, [*own, *arguments], dict(env), [f"http://{host}:7101/readyz"], 30)
+    own = [f"--data-dir={folder / host}", f"--listen={host}:{GRPC_PORT}", f"--http-listen={host}:{HTTP_PORT}"]
+    return Node(host, folder, [*own, *arguments], dict(env), [f"http://{host}:{HTTP_PORT}/readyz"], 30)
 
 
 def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
-    """With the variables that it would have in the first one's container."""
-    endpoints = ",".join(f"{node.host}:7001" for node in nodes)
-    return run(BINARIES / "kvctl", "--endpoints", endpoints, *arguments, env=nodes[0].env)
+    """With the variables that it would have in the first one's container, and in the gate with a long timeout."""
+    has_timeout = any(str(argument).startswith("--timeout") for argument in arguments)
+    timeout = [] if has_timeout else choose([f"--timeout={HANG_SECONDS}s"], [])
+    endpoints = ",".join(f"{node.host}:{GRPC_PORT}" for node in nodes)
+    return run(BINARIES / "kvctl", "--endpoints", endpoints, *timeout, *arguments, env=nodes[0].env)
 
 
 def await_catalog(nodes: Sequence[Node]) -> None:
@@ -119,12 +131,17 @@ def load(nodes: Sequence[Node]) -> None:
     assert total["count"] > 0 and total["failed"] == 0, total
 
 
+def with_own_ports(text: str) -> str:
+    """Replaces the default ports, which the files of deploy/ name, with those of this process."""
+    return re.sub(r":(7001|7101)\b", lambda port: f":{GRPC_PORT if port[1] == '7001' else HTTP_PORT}", text)
+
+
 def contained(node: Node) -> Node:
     """Gives a node the variables of the image, and this machine's addresses and folders for those of its container."""
 
     def here(text: str) -> str:
         text = re.sub(r"\bkv-(\d)(\.kv-nodes\.test\.svc)?:", rf"{NET}.1\1:", text)
-        text = re.sub(r"0\.0\.0\.0|127\.0\.0\.1", node.host, text)
+        text = re.sub(r"0\.0\.0\.0|127\.0\.0\.1", node.host, with_own_ports(text))
         return text.replace("/var/lib/kv", str(node.folder / node.host)).replace("/etc/kv", str(node.folder))
 
     image = dict(re.findall(r"^ENV (\w+)=(.*)$", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE))

@@ -12,8 +12,10 @@ from urllib.parse import urlencode
 import yaml
 
 from containers import DEPLOY, NET, ROOT, Node, cluster_of, get, kvctl, load, pods, run, until
+from ports import HTTP_PORT, spare_port
+from tiers import long_tier
 
-PROMETHEUS = f"{NET}.90:9090"
+PROMETHEUS = f"{NET}.90:{spare_port()}"
 ALERTS = Path(__file__).with_name("alerts.yaml")
 RULES = yaml.safe_load((DEPLOY / "prometheus/rules.yaml").read_text())["groups"][0]["rules"]
 
@@ -32,7 +34,7 @@ def configure(nodes: list[Node]) -> Path:
     (folder / "kv-ca.pem").write_text(kvctl(nodes, "cluster-secret", "--show", folder / "secret", "--certificate"))
     text = re.sub(r"#(?=\w)", "", (DEPLOY / "prometheus/prometheus.yaml").read_text()).replace("15s", "1s")
     for number, node in enumerate(nodes, 1):
-        text = text.replace(f"127.0.0.1:710{number}", f"{node.host}:7101")
+        text = text.replace(f"127.0.0.1:710{number}", f"{node.host}:{HTTP_PORT}")
     shutil.copy(DEPLOY / "prometheus/rules.yaml", folder)
     (folder / "prometheus.yaml").write_text(text)
     return folder / "prometheus.yaml"
@@ -48,6 +50,7 @@ def expressions() -> set[str]:
     return metrics | {one.replace("$cluster", "local").replace("$__rate_interval", "1m") for one in shown}
 
 
+@long_tier("needs Prometheus")
 @unittest.skipUnless(shutil.which("prometheus") and shutil.which("promtool"), "needs Prometheus")
 class Monitoring(unittest.TestCase):
     """See the module."""

@@ -25,7 +25,10 @@ from containers import (
     run,
     services,
     until,
+    with_own_ports,
 )
+from ports import GRPC_PORT, HTTP_PORT
+from tiers import long_tier
 
 TOOLS = Path(sys.executable).parent
 
@@ -53,11 +56,11 @@ def machines(folder: Path) -> list[Node]:
     nodes = []
     for host in (f"{NET}.{number}" for number in (1, 2, 3)):
         text = re.sub(r"^#(?=\w)", "", (DEPLOY / "systemd/kv.toml").read_text(), flags=re.MULTILINE)
-        text = text.replace('listen = "10.0.0.1', f'listen = "{host}').replace("10.0.0", NET)
+        text = with_own_ports(text).replace('listen = "10.0.0.1', f'listen = "{host}').replace("10.0.0", NET)
         file = folder / f"{host}.toml"
         file.write_text(text.replace("/var/lib/kv", str(folder / host)).replace("/etc/kv", str(folder)))
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")}
-        nodes.append(Node(host, folder, ["--config", str(file)], env, [f"http://{host}:7101/readyz"], 30))
+        nodes.append(Node(host, folder, ["--config", str(file)], env, [f"http://{host}:{HTTP_PORT}/readyz"], 30))
     return nodes
 
 
@@ -72,9 +75,8 @@ def named(folder: Path) -> list[Node]:
         "NSS_WRAPPER_DISABLE_DEEPBIND": "1",
         "KV_CLUSTER_SECRET_FILE": str(folder / "secret"),
     }
-    return [
-        plain(host, folder, ["--bootstrap", "--bootstrap-nodes=3", "--join=nodes.test:7001"], env) for host in hosts
-    ]
+    arguments = ["--bootstrap", "--bootstrap-nodes=3", f"--join=nodes.test:{GRPC_PORT}"]
+    return [plain(host, folder, arguments, env) for host in hosts]
 
 
 class Starts(unittest.TestCase):
@@ -84,6 +86,7 @@ class Starts(unittest.TestCase):
         run(TOOLS / "hadolint", DEPLOY / "docker/Dockerfile")
         run(TOOLS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes/kv.yaml")
 
+    @long_tier("six restarts under load, in which no request may time out")
     def test_pods_are_replaced_under_load_and_one_more_joins(self) -> None:
         with cluster_of(pods) as nodes:
             replace_under_load(nodes)
@@ -95,11 +98,13 @@ class Starts(unittest.TestCase):
             finally:
                 fourth.kill()
 
+    @long_tier("starts two clusters")
     def test_compose_file_and_configuration_of_the_package_make_one_cluster_each(self) -> None:
         for make in (services, machines):
             with cluster_of(make) as nodes:
                 self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])
 
+    @long_tier("needs nss_wrapper")
     @unittest.skipUnless(os.environ.get("NSS_WRAPPER"), "needs nss_wrapper")
     def test_one_name_makes_one_cluster_and_finds_it_again_at_other_addresses(self) -> None:
         with cluster_of(named) as nodes:
@@ -114,6 +119,7 @@ class Starts(unittest.TestCase):
             until(lambda: kvctl(nodes, "doctor"))
             self.assertEqual(kvctl(nodes, "get", "greeting").strip(), "hello")
 
+    @long_tier("packs the optimised programs")
     @unittest.skipUnless(shutil.which("dpkg-shlibdeps") and shutil.which("systemd-analyze"), "needs Debian's tools")
     def test_archive_and_package_hold_what_the_unit_runs(self) -> None:
         folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))

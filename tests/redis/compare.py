@@ -1,6 +1,8 @@
 """Sends the same made-up sequences of commands to a real Redis and to us, and finds the first answer that differs.
 
-    compare.py HOST:PORT [SEQUENCES [TABLE...]]      empties database 0 there
+    PYTHONPATH=tests/deploy python tests/redis/compare.py HOST:PORT [SEQUENCES [TABLE...]]
+
+It empties database 0 there. SEED is the seed of the first sequence.
 
 A line of a table is a command: `{name}` is one of the table's words of that name, `[a b]` may be left out, `(a|b c)` is
 one of several, and `...` after any of these repeats it. Now and then a word is dropped, doubled or replaced.
@@ -11,7 +13,7 @@ import os
 import random
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -47,6 +49,8 @@ class Table:
     normal: Callable[[Command, Reply], Reply] = lambda _, reply: reply
     # Commands that are not sent: they block, go by chance, or docs/redis.md says how they differ.
     skips: Callable[[Command], bool] = lambda _: False
+    # Whether our answer shows a documented difference that depends on earlier commands. The sequence then ends.
+    diverges: Callable[[Command, Reply], bool] = lambda _command, _reply: False
     # Commands that a sequence may begin with, such as those that make a value of many pages.
     begin: Callable[[random.Random], list[Command]] = lambda _: []
 
@@ -115,7 +119,7 @@ def contents(server: Connection) -> list[tuple[bytes, Reply, Reply, bool]]:
     return found
 
 
-def differences(table: Table, addresses: Sequence[Address], seeds: range) -> Iterator[str]:
+def differences(table: Table, addresses: Sequence[Address], seeds: Iterable[int]) -> Iterator[str]:
     """One for each sequence that has any; Redis is the first of the two servers."""
     with closing(Connection(addresses[0])) as redis, closing(Connection(addresses[1])) as ours:
         for seed in seeds:
@@ -124,6 +128,8 @@ def differences(table: Table, addresses: Sequence[Address], seeds: range) -> Ite
             answers = [server.ask_all([*before, *commands])[2:] for server in (redis, ours)]
             for at, (command, *both) in enumerate(zip(commands, *answers, strict=True)):
                 theirs, own = (table.normal(command, reply) for reply in both)
+                if theirs != own and table.diverges(command, own):
+                    break
                 if theirs != own:
                     earlier = "\n".join(f"    {b' '.join(one)[:150]!r}" for one in commands[:at])
                     said = f"  Redis: {theirs!r:.600}\n  we:    {own!r:.600}"

@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
+from ports import GRPC_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
 from wire import Address, Connection, Reply
 
-PORT = 7201
-CLUSTER_PORT = 7301
 OK = Reply("+", b"OK")
 # A node is dead while this is entered.
 Death = AbstractContextManager[None]
@@ -28,9 +27,10 @@ def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
         hosts = [f"{NET}.5{number}" for number in range(3)]
         run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
-        common = ["--bootstrap", "--join=" + ",".join(f"{host}:7001" for host in hosts), "--default-shards=3"]
+        common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=3"]
         ports = {
-            host: [f"--redis-listen={host}:{PORT}", f"--redis-cluster-listen={host}:{CLUSTER_PORT}"] for host in hosts
+            host: [f"--redis-listen={host}:{REDIS_PORT}", f"--redis-cluster-listen={host}:{REDIS_CLUSTER_PORT}"]
+            for host in hosts
         }
         return [plain(host, folder, [*common, *ports[host], *arguments], env) for host in hosts]
 
@@ -44,18 +44,23 @@ def control(nodes: Sequence[Node], *arguments: str | Path) -> str:
     return kvctl(nodes, "--timeout=60s", *arguments)
 
 
-def url(node: Node, port: int = PORT) -> str:
+def url(node: Node, port: int = REDIS_PORT) -> str:
     return f"redis://{node.host}:{port}/0"
 
 
 def connect(node: Node) -> closing[Connection]:
-    return closing(Connection((node.host, PORT)))
+    return closing(Connection((node.host, REDIS_PORT)))
 
 
 def empty(server: Connection) -> None:
     """Has the selected database exist, without keys."""
     answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]
     assert answers == [OK, OK], answers
+
+
+def create_database(server: Connection) -> None:
+    """Creates the selected database. Its first elections may take longer than a node holds a command."""
+    until(lambda: empty(server))
 
 
 def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
@@ -65,7 +70,7 @@ def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
 def lead(nodes: Sequence[Node], leader: Node) -> None:
     """Has one node lead all shards that the ports of Redis need."""
     listed = json.loads(control(nodes, "-o", "json", "node", "list"))["nodes"]
-    (number,) = (one["node"] for one in listed if one["address"] == f"{leader.host}:7001")
+    (number,) = (one["node"] for one in listed if one["address"] == f"{leader.host}:{GRPC_PORT}")
 
     def hand_over() -> None:
         for shard in shards(nodes):

@@ -5,8 +5,10 @@ import shutil
 import unittest
 
 from containers import Node
-from doors import CLUSTER_PORT, PORT, balancer, cluster, connect, empty, in_turn, url
+from doors import balancer, cluster, connect, empty, in_turn, url
+from ports import REDIS_CLUSTER_PORT, REDIS_PORT
 from programs import BULLMQ, CELERY, DJANGO, IOREDIS, REDIS_PY, SIDEKIQ, SUPERVISED_CELERY, Application, lives_through
+from tiers import long_tier
 
 needs_npm = unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
 needs_sidekiq = unittest.skipUnless(shutil.which("sidekiq"), "Sidekiq is not installed")
@@ -17,6 +19,7 @@ def setUpModule() -> None:
     nodes[:] = unittest.enterModuleContext(cluster())
 
 
+@long_tier("third-party applications, with their own timeouts, while nodes die")
 class Emptied(unittest.TestCase):
     """Begins without keys."""
 
@@ -57,7 +60,7 @@ class WhileItsOwnNodeDies(Emptied):
     """Behind a balancer an application goes on, and loses only what it has in hand when its connections are cut."""
 
     def check(self, application: Application) -> None:
-        with balancer([(node.host, PORT) for node in nodes]) as before:
+        with balancer([(node.host, REDIS_PORT) for node in nodes]) as before:
             lives_through(application, before.url, "cut", in_turn(nodes, nodes))
             self.assertEqual(before.used, set(before.servers))
 
@@ -87,7 +90,7 @@ class ClusterClients(Emptied):
     """They know of one node, which dies too, and follow the leaders."""
 
     def check(self, application: Application) -> None:
-        lives_through(application, url(nodes[0], CLUSTER_PORT), "cluster", in_turn(nodes, nodes[:2]))
+        lives_through(application, url(nodes[0], REDIS_CLUSTER_PORT), "cluster", in_turn(nodes, nodes[:2]))
 
     def test_that_of_redis_py_loses_no_job(self) -> None:
         self.check(REDIS_PY)

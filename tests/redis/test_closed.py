@@ -3,15 +3,18 @@
 import unittest
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 from redis import AuthenticationError, Redis
 
 from compare import contents
 from containers import BINARIES, WITHIN_SECONDS, Node, await_catalog, run
-from doors import CLUSTER_PORT, OK, PORT, cluster, connect, control, empty, shards
+from doors import OK, cluster, connect, control, create_database, empty, shards
+from ports import GRPC_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
 from wire import Connection, Reply, Word
 
 PASSWORD = "a password of a test"
+PATIENT: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}
 NULL = Reply("$null")
 nodes: list[Node] = []
 keys: dict[str, str] = {}
@@ -21,12 +24,12 @@ def setUpModule() -> None:
     nodes[:] = unittest.enterModuleContext(cluster(closed=True))
     file = nodes[0].folder / "password"
     file.write_text(PASSWORD)
-    arguments = [f"--endpoints={nodes[0].host}:7001", "--timeout=60s", "user", "create", "ann"]
+    arguments = [f"--endpoints={nodes[0].host}:{GRPC_PORT}", "--timeout=60s", "user", "create", "ann"]
     run(BINARIES / "kvctl", *arguments, "--admin", env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
     keys["ann"] = change("key", "create", "ann").strip()
     with connect(nodes[0]) as server:
         assert server.ask("AUTH", keys["ann"]) == OK
-        empty(server)
+        create_database(server)
     # Any node may be asked for a role that names the database.
     await_catalog(nodes)
 
@@ -62,7 +65,7 @@ class LoggingIn(Closed):
     """By a password or a key."""
 
     def test_nobody_is_served_before_it_says_who_it_is(self) -> None:
-        for port in (PORT, CLUSTER_PORT):
+        for port in (REDIS_PORT, REDIS_CLUSTER_PORT):
             with closing(Connection((nodes[1].host, port))) as server:
                 for line in ("GET a", "SET a 1", "EVAL return 0", "SUBSCRIBE a", "PUBLISH a b", "INFO", "HELLO 3"):
                     with self.subTest(line, port=port):
@@ -78,16 +81,17 @@ class LoggingIn(Closed):
 
     def test_a_key_is_the_password_of_clients_that_name_no_user(self) -> None:
         for protocol in (2, 3):
-            with Redis(nodes[2].host, PORT, password=keys["ann"], protocol=protocol, decode_responses=True) as client:
+            options: dict[str, Any] = PATIENT | {"protocol": protocol, "decode_responses": True}
+            with Redis(nodes[2].host, REDIS_PORT, password=keys["ann"], **options) as client:
                 self.assertEqual(client.acl_whoami(), "ann")
-        with Redis(nodes[2].host, PORT, password="not a key") as client:
+        with Redis(nodes[2].host, REDIS_PORT, password="not a key", **PATIENT) as client:
             self.assertRaises(AuthenticationError, client.ping)
 
     def test_the_same_port_speaks_tls(self) -> None:
         authority = nodes[0].folder / "ca.pem"
         authority.write_text(control(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate"))
-        address = f"rediss://{nodes[1].host}:{PORT}/0?ssl_ca_certs={authority}&ssl_check_hostname=true"
-        with Redis.from_url(address, username="ann", password=PASSWORD, socket_timeout=WITHIN_SECONDS) as client:
+        address = f"rediss://{nodes[1].host}:{REDIS_PORT}/0?ssl_ca_certs={authority}&ssl_check_hostname=true"
+        with Redis.from_url(address, username="ann", password=PASSWORD, **PATIENT) as client:
             self.assertTrue(client.set("a", "x" * 100_000))
         self.assertEqual(self.admin.ask("GET", "a"), bulk("x" * 100_000))
 

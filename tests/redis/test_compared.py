@@ -1,16 +1,23 @@
-"""A node answers made-up sequences of commands as a real Redis does; REDIS_SEQUENCES says how many of each table."""
+"""A node answers made-up sequences of commands as a real Redis does.
+
+REDIS_SEQUENCES is the number of fresh sequences of each table: none in the gate, 15 in the long tier.
+"""
 
 import os
 import random
-import shutil
 import unittest
 
 from compare import differences, sequence, tables
 from containers import Node
-from doors import PORT, cluster, connect, empty
-from wire import redis_server
+from doors import cluster, connect, create_database
+from ports import REDIS_PORT
+from tiers import choose, seed
+from wire import needs_redis, redis_server
 
-SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", "15"))
+# A fresh sequence may reach a documented difference that its table does not exclude yet, which is no fault of the
+# change under test. So the gate draws from these seeds, and the long tier runs all of them before its fresh ones.
+KEPT_SEEDS = range(15)
+FRESH_SEQUENCES = int(os.environ.get("REDIS_SEQUENCES", choose(0, 15)))
 # The commands that take keys and are in no table, and why.
 NOT_COMPARED = {
     "move": "it is refused, since no transaction spans databases",
@@ -30,15 +37,17 @@ class Compared(unittest.TestCase):
     def setUpClass(cls) -> None:
         cls.nodes = cls.enterClassContext(cluster())
         with connect(cls.nodes[0]) as server:
-            empty(server)
+            create_database(server)
 
-    @unittest.skipUnless(shutil.which("redis-server"), "Redis is missing")
+    @needs_redis
     def test_no_answer_differs(self) -> None:
         self.assertTrue(tables())
+        kept = random.Random(seed()).sample(KEPT_SEEDS, choose(3, len(KEPT_SEEDS)))
+        seeds = [*kept, *range(seed(), seed() + FRESH_SEQUENCES)]
         with redis_server() as redis:
             for name, table in tables().items():
                 with self.subTest(name):
-                    first = next(differences(table, [redis, (self.nodes[0].host, PORT)], range(SEQUENCES)), None)
+                    first = next(differences(table, [redis, (self.nodes[0].host, REDIS_PORT)], seeds), None)
                     if first:
                         self.fail(first)
 
@@ -52,8 +61,7 @@ class Compared(unittest.TestCase):
             if first_key.text != b"0" or any(flag.text == b"movablekeys" for flag in flags.items)
         }
         self.assertLessEqual({"get", "zunionstore", "xread", "eval"}, with_keys)
-        sent = [
-            one for table in tables().values() for seed in range(200) for one in sequence(table, random.Random(seed))
-        ]
+        # Fixed seeds: these sequences are never sent, they only enumerate the commands of the tables.
+        sent = [one for table in tables().values() for n in range(200) for one in sequence(table, random.Random(n))]
         compared = {b"|".join(command[:words]).lower().decode("latin-1") for command in sent for words in (1, 2)}
         self.assertEqual(with_keys - compared, set(NOT_COMPARED))

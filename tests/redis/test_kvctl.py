@@ -15,10 +15,13 @@ from typing import Any
 
 from compare import contents
 from containers import BINARIES, NET, Node, cluster_of, plain, until
-from wire import Address, Connection, Reply, Word, redis_server
+from ports import GRPC_PORT, REDIS_PORT, spare_port
+from tiers import long_tier, seed
+from wire import Address, Connection, Reply, Word, needs_redis, redis_server
 
 HOSTS = [f"{NET}.6{number}" for number in (1, 2, 3)]
-KVCTL = [str(BINARIES / "kvctl"), "--endpoints", ",".join(f"{host}:7001" for host in HOSTS), "--timeout", "60s"]
+ENDPOINTS = ",".join(f"{host}:{GRPC_PORT}" for host in HOSTS)
+KVCTL = [str(BINARIES / "kvctl"), "--endpoints", ENDPOINTS, "--timeout", "60s"]
 AT_ONCE = ("--repl-diskless-sync-delay", "0")
 MIB = 1 << 20
 HOUR_MS = 3_600_000
@@ -27,8 +30,11 @@ NODES: list[Node] = []
 
 
 def nodes(folder: Path) -> list[Node]:
-    first, others = ["--bootstrap", "--bootstrap-nodes=3"], [f"--join={HOSTS[0]}:7001"]
-    return [plain(h, folder, [*(first if h == HOSTS[0] else others), f"--redis-listen={h}:7201"], {}) for h in HOSTS]
+    first, others = ["--bootstrap", "--bootstrap-nodes=3"], [f"--join={HOSTS[0]}:{GRPC_PORT}"]
+    return [
+        plain(host, folder, [*(first if host == HOSTS[0] else others), f"--redis-listen={host}:{REDIS_PORT}"], {})
+        for host in HOSTS
+    ]
 
 
 def setUpModule() -> None:
@@ -50,12 +56,13 @@ def lines(text: str) -> list[Command]:
 
 def seeds() -> list[Command]:
     """Every type, small and large; streams whose pending entries were trimmed and deleted."""
+    chance = random.Random(seed())
     many = [f"element {number}" for number in range(3000)]
     scored = [word for number, member in enumerate(many) for word in (str(number / 4), member)]
     commands: list[Command] = [("RPUSH", "long list", *many), ("SADD", "long set", *many)]
     commands += [("ZADD", "long zset", *scored, "-inf", "low"), ("HSET", "long hash", *scored)]
-    commands += [("RPUSH", "wide list", *[random.randbytes(400_000) for _ in range(4)])]
-    commands += [("SET", b"\xff binary", b"\xffkv\x01\x02"), ("SET", "full", random.randbytes(MIB))]
+    commands += [("RPUSH", "wide list", *[chance.randbytes(400_000) for _ in range(4)])]
+    commands += [("SET", b"\xff binary", b"\xffkv\x01\x02"), ("SET", "full", chance.randbytes(MIB))]
     commands += [("SET", f"key {number}", number, "PX", HOUR_MS + number) for number in range(600)]
     commands += [("XADD", "log", f"{n}-1", "a", n, *(["b", "x"] if n % 7 == 0 else [])) for n in range(1, 250)]
     return commands + lines("""
@@ -162,7 +169,7 @@ class Case(unittest.TestCase):
         return dict(json.loads(self.kvctl(code, "-o", "json", *arguments)))
 
     def assert_same(self, source: Address, database: int) -> None:
-        theirs, ours = self.connect(source, database), self.connect((HOSTS[1], 7201), database)
+        theirs, ours = self.connect(source, database), self.connect((HOSTS[1], REDIS_PORT), database)
         expected, found = contents(theirs), contents(ours)
         self.assertEqual([key for key, *_ in found], [key for key, *_ in expected])
         self.assertEqual([one for one, other in zip(found, expected, strict=True) if one != other], [])
@@ -200,6 +207,7 @@ class Commands(Case):
             self.assertIn("(zset: kvctl redis -n 10 show KEY)", self.kvctl(0, "-k", "redis10", *words))
 
 
+@needs_redis
 class Check(Case):
     """`kvctl redis check`."""
 
@@ -229,6 +237,7 @@ class Check(Case):
         self.assertNotIn("sesame", said)
 
 
+@needs_redis
 class Import(Case):
     """`kvctl import`."""
 
@@ -246,9 +255,10 @@ class Import(Case):
         self.assertEqual(process.returncode, code, printed)
         return dict(json.loads(printed))
 
+    @long_tier("the importer must catch up with a writer, and the test must end within the source's pause")
     def test_a_cut_over_under_writes_of_all_types_misses_nothing(self) -> None:
         source, stop = self.source(seeds()), threading.Event()
-        theirs, ours = self.connect(source), self.connect((HOSTS[2], 7201))
+        theirs, ours = self.connect(source), self.connect((HOSTS[2], REDIS_PORT))
         writer = threading.Thread(target=write, args=(source, stop))
         writer.start()
         self.addCleanup(writer.join)
@@ -313,7 +323,7 @@ class Import(Case):
 
     def test_a_change_that_cannot_be_applied_is_named_and_those_around_it_are(self) -> None:
         source = self.source(lines("SELECT 11\nSET flushed 1"))
-        theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], 7201), 11)
+        theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], REDIS_PORT), 11)
 
         def change(_: subprocess.Popen[str]) -> None:
             until(lambda: self.assertEqual(ours.ask("EXISTS", "flushed").text, b"1"))
@@ -327,7 +337,8 @@ class Import(Case):
         self.assertEqual([ours.ask("GET", "n").text, ours.ask("DBSIZE").text], [b"2", b"5001"])
 
     def test_a_server_in_cluster_mode_is_refused_with_advice(self) -> None:
-        source = self.enterContext(redis_server("--cluster-enabled", "yes", "--cluster-port", "7399", host=HOSTS[0]))
+        arguments = ("--cluster-enabled", "yes", "--cluster-port", str(spare_port()))
+        source = self.enterContext(redis_server(*arguments, host=HOSTS[0]))
         self.assertIn("--typed --add", self.kvctl(1, "import", url(source)))
 
 

@@ -2,7 +2,6 @@
 
 import csv
 import shutil
-import socket
 import subprocess
 import unittest
 from collections.abc import Iterator
@@ -14,7 +13,9 @@ from redis.client import PubSub
 from redis.exceptions import NoScriptError
 
 from containers import NET, WITHIN_SECONDS, Node, await_catalog, get, until
-from doors import CLUSTER_PORT, PORT, cluster, connect, empty, lead, url
+from doors import cluster, connect, create_database, empty, lead, url
+from ports import REDIS_CLUSTER_PORT, REDIS_PORT, spare_port
+from tiers import long_tier
 
 # A node that is silent for an election's timeout, as on a busy machine, loses its leaders and PUBLISH's count.
 PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")
@@ -23,11 +24,11 @@ nodes: list[Node] = []
 
 def setUpModule() -> None:
     nodes[:] = unittest.enterModuleContext(cluster(*PATIENT))
-    # The first elections of the database may take longer than a command is held.
     with connect(nodes[0]) as server:
-        until(lambda: empty(server))
+        create_database(server)
 
 
+@long_tier("third-party libraries and tools")
 class Emptied(unittest.TestCase):
     """Begins without keys."""
 
@@ -54,7 +55,9 @@ class RedisPyInResp2(Emptied):
             "decode_responses": True,
             "socket_timeout": WITHIN_SECONDS,
         }
-        self.one, self.other, self.third = (self.enterContext(Redis(node.host, PORT, **options)) for node in nodes)
+        self.one, self.other, self.third = (
+            self.enterContext(Redis(node.host, REDIS_PORT, **options)) for node in nodes
+        )
 
     @contextmanager
     def subscriber(self, client: Redis, command: str, name: str) -> Iterator[PubSub]:
@@ -134,7 +137,7 @@ class RedisPyInResp3(RedisPyInResp2):
 class Tools(Emptied):
     """Those that come with Redis."""
 
-    def cli(self, *arguments: str, port: int = PORT, given: str = "") -> str:
+    def cli(self, *arguments: str, port: int = REDIS_PORT, given: str = "") -> str:
         command = ["redis-cli", "-h", nodes[0].host, "-p", str(port), *arguments]
         ran = subprocess.run(command, input=given, capture_output=True, text=True, timeout=300, check=False)
         self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
@@ -159,13 +162,13 @@ class Tools(Emptied):
 
     def test_the_cli_follows_the_cluster_port_to_the_leader(self) -> None:
         lead(nodes, nodes[1])
-        moved = f"MOVED 15495 {nodes[1].host}:{CLUSTER_PORT}"
-        until(lambda: self.assertEqual(self.cli("GET", "a", port=CLUSTER_PORT).strip(), moved))
-        self.assertEqual(self.cli("-c", "SET", "a", "1", port=CLUSTER_PORT), "OK\n")
+        moved = f"MOVED 15495 {nodes[1].host}:{REDIS_CLUSTER_PORT}"
+        until(lambda: self.assertEqual(self.cli("GET", "a", port=REDIS_CLUSTER_PORT).strip(), moved))
+        self.assertEqual(self.cli("-c", "SET", "a", "1", port=REDIS_CLUSTER_PORT), "OK\n")
         self.assertEqual(self.cli("GET", "a"), "1\n")
 
     def test_the_benchmark_runs_its_default_tests(self) -> None:
-        command = ["redis-benchmark", "-h", nodes[0].host, "-p", str(PORT), "-n", "200", "-c", "10", "--csv"]
+        command = ["redis-benchmark", "-h", nodes[0].host, "-p", str(REDIS_PORT), "-n", "200", "-c", "10", "--csv"]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
         self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
         tests = {row["test"].split()[0] for row in csv.DictReader(ran.stdout.splitlines())}
@@ -175,8 +178,7 @@ class Tools(Emptied):
     @unittest.skipUnless(shutil.which("prometheus-redis-exporter"), "redis_exporter is missing")
     def test_the_exporter_scrapes_without_an_error(self) -> None:
         self.server.ask("RPUSH", "queue", "a", "b", "c")
-        with socket.create_server((f"{NET}.58", 0)) as free:
-            address = "{}:{}".format(*free.getsockname())
+        address = f"{NET}.58:{spare_port()}"
         options = [f"--redis.addr={url(nodes[0])}", f"--web.listen-address={address}", "--check-keys=db0=que*"]
         with subprocess.Popen(["prometheus-redis-exporter", *options], stderr=subprocess.PIPE, text=True) as exporter:
             try:

@@ -1,16 +1,23 @@
 """RESP as it is sent, so that two servers' answers differ wherever their bytes do; and a Redis to compare with."""
 
 import os
+import shutil
 import socket
 import subprocess
 import tempfile
 import time
+import unittest
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
+from ports import spare_port
+from tiers import HANG_SECONDS
+
 Address = tuple[str, int]
 Word = str | bytes | int
+
+needs_redis = unittest.skipUnless(shutil.which("redis-server"), "redis-server is not installed")
 
 
 @dataclass(frozen=True, order=True)
@@ -29,7 +36,7 @@ class Reply:
 class Connection:
     """To one server."""
 
-    def __init__(self, address: Address, timeout: float = 60) -> None:
+    def __init__(self, address: Address, timeout: float = HANG_SECONDS) -> None:
         """Connects."""
         self.socket = socket.create_connection(address, timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -71,8 +78,7 @@ class Connection:
 @contextmanager
 def redis_server(*arguments: str, host: str = "127.0.0.1") -> Iterator[Address]:
     """A real one, which keeps nothing unless the arguments say so."""
-    with socket.create_server((host, 0)) as free:
-        address = (host, free.getsockname()[1])
+    address = (host, spare_port())
     with ExitStack() as ending:
         folder = ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
         command = ["redis-server", "--bind", host, "--port", str(address[1]), "--save", "", "--dir", folder, *arguments]
@@ -80,9 +86,11 @@ def redis_server(*arguments: str, host: str = "127.0.0.1") -> Iterator[Address]:
         env = {**os.environ, "LC_ALL": "C"}
         server = ending.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
         ending.callback(server.kill)
-        while server.poll() is None:
+        deadline = time.monotonic() + HANG_SECONDS
+        while True:
             with socket.socket() as probe:
                 if probe.connect_ex(address) == 0:
                     break
+            assert server.poll() is None and time.monotonic() < deadline, f"redis-server did not start: {command}"
             time.sleep(0.02)
         yield address

@@ -12,6 +12,8 @@ from typing import Any
 import grpc
 
 from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
+from ports import GRPC_PORT, HTTP_PORT
+from tiers import HANG_SECONDS, is_long, limit
 
 KEYS = "/v1/keyspaces/default/keys"
 Json = dict[str, Any]
@@ -22,7 +24,7 @@ def cluster(count: int, *arguments: str, closed: bool = False) -> AbstractContex
         hosts = [f"{NET}.2{number}" for number in range(count)]
         run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
-        join = ",".join(f"{host}:7001" for host in hosts)
+        join = ",".join(f"{host}:{GRPC_PORT}" for host in hosts)
         return [
             plain(host, folder, ["--bootstrap", f"--join={join}", "--default-shards=4", *arguments], env)
             for host in hosts
@@ -45,10 +47,12 @@ class Answer:
 
 
 def ask(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping[str, str] | None = None) -> Answer:
-    """`line` is the method and the path."""
+    """`line` is the method and the path. In the gate, a REST request without a timeout gets a long one."""
     method, path = line.split()
+    if not is_long() and path.startswith("/v1/") and "timeout=" not in path:
+        path += f"{'&' if '?' in path else '?'}timeout={HANG_SECONDS}s"
     kind = "application/octet-stream" if isinstance(body, bytes) else "application/json"
-    with closing(HTTPConnection(node.host, 7101, timeout=70)) as connection:
+    with closing(HTTPConnection(node.host, HTTP_PORT, timeout=70)) as connection:
         sent = json.dumps(body) if isinstance(body, dict) else body
         connection.request(method, path, sent, {**({} if body is None else {"Content-Type": kind}), **(headers or {})})
         response = connection.getresponse()
@@ -76,7 +80,9 @@ def gathered(nodes: Sequence[Node], *arguments: str) -> Json:
 @contextmanager
 def watch(node: Node, query: str, headers: Mapping[str, str] | None = None) -> Iterator[Iterator[Json]]:
     """The events of a watch that has begun."""
-    with closing(HTTPConnection(node.host, 7101, timeout=30)) as connection:
+    if not is_long():
+        query += f"&timeout={HANG_SECONDS}s"
+    with closing(HTTPConnection(node.host, HTTP_PORT, timeout=limit(30))) as connection:
         connection.request("GET", f"/v1/keyspaces/default/watch?{query}", headers=headers or {})
         with connection.getresponse() as response:
             assert response.status == 200, response.read()

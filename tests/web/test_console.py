@@ -11,7 +11,9 @@ from pathlib import Path
 from playwright.sync_api import Browser, Locator, expect, sync_playwright
 
 from containers import BINARIES, NET, WITHIN_SECONDS, Node, await_catalog, get, kvctl, until
+from ports import GRPC_PORT, HTTP_PORT
 from served import KEYS, Json, ask, cluster, ok
+from tiers import long_tier
 
 PAGES = [
     "overview",
@@ -34,6 +36,7 @@ HEAT_REQUESTS = 2000
 expect.set_options(timeout=WITHIN_SECONDS * 1000)
 
 
+@long_tier("needs Chromium")
 @unittest.skipUnless(shutil.which("chromium"), "needs Chromium")
 class InBrowser(unittest.TestCase):
     """No test may cause an error of the script, or a request to anybody else."""
@@ -87,7 +90,7 @@ class Console(InBrowser):
     def setUpClass(cls) -> None:
         super().setUpClass()
         cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=0s", closed=True))
-        cls.origin = f"https://{cls.nodes[0].host}:7101"
+        cls.origin = f"https://{cls.nodes[0].host}:{HTTP_PORT}"
         kvctl(cls.nodes, "balance", "pause")
         kvctl(cls.nodes, "user", "create", "deploy", "--admin", "--no-password")
         cls.key = {"Authorization": "Bearer " + kvctl(cls.nodes, "key", "create", "deploy").strip()}
@@ -119,7 +122,7 @@ class Console(InBrowser):
         number = ok(self.nodes[2], "GET /v1/node", None, self.key)["node"]
         self.nodes[2].kill()
         began = time.monotonic()
-        self.shows("main", f"({self.nodes[2].host}:7001)")
+        self.shows("main", f"({self.nodes[2].host}:{GRPC_PORT})")
         print(f"named after {time.monotonic() - began:.1f} s")
         for name in ("overview", "alerts", "map", "shards"):
             self.open(name)
@@ -294,7 +297,7 @@ class Small(InBrowser):
     """Of an open cluster of three."""
 
     def test_a_drain_that_is_refused_names_the_command_that_forces_it(self) -> None:
-        self.origin = f"http://{self.enterContext(cluster(3))[0].host}:7101"
+        self.origin = f"http://{self.enterContext(cluster(3))[0].host}:{HTTP_PORT}"
         self.open("nodes?node=1")
         self.press("Drain")
         self.shows("dialog .notice", "kvctl node drain 1 --force quorum")
@@ -304,8 +307,9 @@ class Large(InBrowser):
     """Of a cluster that is made up."""
 
     def test_no_page_of_300_nodes_has_100_kilobytes(self) -> None:
-        self.origin = f"http://{NET}.30:7101"
-        server = self.enterContext(subprocess.Popen([BINARIES / "examples/generated_cluster", f"{NET}.30:7101", "300"]))
+        address = f"{NET}.30:{HTTP_PORT}"
+        self.origin = f"http://{address}"
+        server = self.enterContext(subprocess.Popen([BINARIES / "examples/generated_cluster", address, "300"]))
         self.addCleanup(server.kill)
         until(lambda: get(f"{self.origin}/console/icon.svg"))
         for name in PAGES:

@@ -10,7 +10,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from containers import Node, await_catalog, kvctl, until
+from ports import HTTP_PORT
 from served import KEYS, Json, ask, cluster, gathered, ok, watch
+from tiers import choose, seed
 
 SPACE = "/v1/keyspaces/default"
 
@@ -208,17 +210,22 @@ class Schema(unittest.TestCase):
 
     def test_schemathesis_finds_no_undocumented_answer(self) -> None:
         with cluster(3) as nodes:
-            config, url = Path(__file__).with_name("schemathesis.toml"), f"http://{nodes[0].host}:7101/openapi.json"
-            examples = os.environ.get("SCHEMATHESIS_EXAMPLES", "8")
+            config = Path(__file__).with_name("schemathesis.toml")
+            url = f"http://{nodes[0].host}:{HTTP_PORT}/openapi.json"
+            examples = os.environ.get("SCHEMATHESIS_EXAMPLES", choose("2", "8"))
             command = [
                 str(Path(sys.executable).with_name("schemathesis")),
                 f"--config-file={config}",
                 "run",
                 url,
                 f"--max-examples={examples}",
+                f"--seed={seed()}",
+                "--generation-database=none",
             ]
+            # The order of sets would otherwise differ between two runs with the same seed.
+            env = {"PYTHONHASHSEED": "0"}
             ran = subprocess.run(
-                command, cwd=nodes[0].folder, env={}, capture_output=True, text=True, timeout=1800, check=False
+                command, cwd=nodes[0].folder, env=env, capture_output=True, text=True, timeout=1800, check=False
             )
             self.assertEqual(ran.returncode, 0, ran.stdout[-12000:] + ran.stderr)
             print(ran.stdout[ran.stdout.find("SUMMARY") :])

@@ -64,13 +64,13 @@ class Settings(unittest.TestCase):
             )
 
     def test_the_controller_follows(self) -> None:
-        self.change("node_silence_max", "2s")
         gone = ok(self.nodes[1], "GET /v1/node")["node"]
 
         def holders() -> set[int]:
             return {one["node"] for shard in ok(self.nodes[0], "GET /v1/shards")["shards"] for one in shard["replicas"]}
 
         self.assertIn(gone, holders())
+        self.change("node_silence_max", "2s")
         self.nodes[1].stop()
         until(lambda: self.assertNotIn(gone, holders()))
         self.nodes[1].start()
@@ -102,7 +102,11 @@ class Settings(unittest.TestCase):
         self.assertTrue(began < put.start_time_unix_nano < stages[-1].end_time_unix_nano == put.end_time_unix_nano)
         self.change("trace_one_in", "10")
         await_catalog(self.nodes)
-        load(self.nodes)
-        until(lambda: self.assertGreater(len({span.trace_id for span in spans}), 10))
+
+        def sample() -> None:
+            load(self.nodes)
+            self.assertGreater(len({span.trace_id for span in spans}), 10)
+
+        until(sample)
         latest = gathered(self.nodes, "slow", "--recent")["requests"][0]
         self.assertIn(f"This {latest['call']} took", gathered(self.nodes, "explain", latest["id"])["summary"])

@@ -33,7 +33,7 @@ def skips(command: Command) -> bool:
         return b"1000" not in command
     if command[0] == b"PEXPIREAT" and LARGEST.encode() in command:
         return True  # No key lives beyond the year 9999.
-    return command[0] in (b"EXPIRE", b"PEXPIRE") and b"784000" in command and bool({b"GT", b"LT"} & set(command))
+    return command[0] in (b"EXPIRE", b"PEXPIRE") and b"7840000" in command and bool({b"GT", b"LT"} & set(command))
 
 
 def begin(chance: random.Random) -> list[Command]:
@@ -64,7 +64,8 @@ TABLE = Table(
         "key": ["string", "list", "hash", "set", "zset", "stream", "none", "", b"\xffk", "{tag}a", "long", "wide"],
         "pattern": [*PATTERNS, b"\xff*"],
         "type": ["string", "LIST", "hash", "set", "zset", "stream", "nothing"],
-        "span": ["784000"] * 8 + ["0", "-1", "x", "1.5", LARGEST, SMALLEST],
+        # The remaining time is compared in two digits, which stay the same for 90 s.
+        "span": ["7840000"] * 8 + ["0", "-1", "x", "1.5", LARGEST, SMALLEST],
         "seconds": ["40000000000", "50000000000"] * 4 + ["1", "0", "-1", "x", LARGEST, SMALLEST],
         "ms": ["40000000000000", "40000000000500", "50000000000000"] * 3 + ["1", "-1", "", LARGEST, SMALLEST],
     },

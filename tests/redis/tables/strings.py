@@ -1,6 +1,7 @@
 """Strings, and the numbers that they spell."""
 
 import random
+import re
 
 from compare import Command, Table
 from wire import Reply
@@ -18,6 +19,11 @@ def normal(command: Command, reply: Reply) -> Reply:
 def skips(command: Command) -> bool:
     """Redis' long doubles round what has more than 19 digits; our sums are exact."""
     return command[0] == b"INCRBYFLOAT" and b"number" in command
+
+
+def diverges(command: Command, reply: Reply) -> bool:
+    """Redis also rounds a sum at another key, if INCRBY or APPEND has left a number of 19 digits there."""
+    return command[0] == b"INCRBYFLOAT" and reply.kind == "$" and re.match(rb"-?\d{19}", reply.text) is not None
 
 
 def begin(chance: random.Random) -> list[Command]:
@@ -49,14 +55,15 @@ TABLE = Table(
     words={
         "key": ["a", "b", "string"] * 3 + ["list", "hash", "none", "", b"\xffk"],
         "value": ["", "x", "abc", "0", "7", "-3", "007", " 1", "1.5", "inf", b"\xffkv\x01\x02", b"\0\r\n", "y" * 3000],
-        # What is left of these is compared in two digits, which stay the same for 45 s.
-        "seconds": ["1040", "50000"] * 4 + ["0", "-1", "x", LARGEST, "9223372036854775"],
-        "ms": ["1040000", "50000000"] * 4 + ["0", "-1", "1.5", LARGEST],
+        # What is left of these is compared in two digits, which stay the same for 450 s.
+        "seconds": ["10400", "50000"] * 4 + ["0", "-1", "x", LARGEST, "9223372036854775"],
+        "ms": ["10400000", "50000000"] * 4 + ["0", "-1", "1.5", LARGEST],
         "moment": ["1", "0", "-1", "x", "99999999999", "99999999999"],
         "offset": ["0", "1", "2", "5", "100", "5000", "-1", "x", "536870912", LARGEST],
         "float": ["1", "0.5", "-2.25", "+3", "5.0e3", "25E-2", ".5", "2.", "-0", "inf", "-inf", "nan", "", "x", " 1"],
     },
     normal=normal,
     skips=skips,
+    diverges=diverges,
     begin=begin,
 )
