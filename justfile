@@ -1,4 +1,4 @@
-# The habits of the project; `just` lists them. Everything but `dist` and `bench` builds with --release.
+# The habits of the project; `just` lists them.
 
 set shell := ["bash", "-euo", "pipefail", "-c"]
 
@@ -7,25 +7,22 @@ _list:
 
 # Formatting, lints and licences; reads only.
 check:
-    cargo fmt --all --check
-    eval "$(scripts/rocksdb)"; cargo clippy --release --workspace --all-targets -- -D warnings
-    if command -v cargo-deny >/dev/null; then cargo deny check; fi
+    scripts/test format scripts lint deny
 
 # Formats and applies what clippy can mend by itself.
 fix:
     cargo fmt --all
-    eval "$(scripts/rocksdb)"; cargo clippy --release --workspace --all-targets --fix --allow-dirty --allow-staged
+    eval "$(scripts/rocksdb)"; cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# All that must pass before a change goes in.
-test:
-    scripts/test
+# The gate, which every change must pass; `just test quick` gives a first answer.
+test *stages:
+    scripts/test {{ stages }}
 
 # A storm of faults on a real cluster under load; the seed draws what happens.
 nemesis SEED MINUTES="1" *arguments="":
-    eval "$(scripts/rocksdb)"; cargo build --release --workspace --bins
-    "${CARGO_TARGET_DIR:-target}/release/nemesis" storm --seed {{ SEED }} --minutes {{ MINUTES }} {{ arguments }}
+    scripts/nemesis --seed {{ SEED }} --minutes {{ MINUTES }} {{ arguments }}
 
-# Every proof that a change has no time for, or only some parts of it; writes docs/proof.md. Its head names the parts.
+# Parts of the long tier; `just proof help` lists them. Writes docs/proof.md.
 proof *parts:
     scripts/proof {{ parts }}
 

@@ -55,12 +55,20 @@ link_rocksdb() {
 }
 
 # Cargo's options for all test builds. Any other choice of packages or features compiles the workspace again.
-# shellcheck disable=SC2034
 TEST_BUILD=(--locked --workspace --features kv-node/failpoints)
+
+# Builds all test programs and the binaries that they start, into $CARGO_TARGET_DIR/debug.
+build_tests() {
+    link_rocksdb
+    (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples --tests)
+}
+
+# Cargo's options for the optimised build of a local cluster.
+LOCAL_BUILD=(--release --config "$ROOT/.cargo/local.toml")
 
 # Builds kv-node and kvctl as users do, into $CARGO_TARGET_DIR/release.
 build_release() {
     link_rocksdb
     note "building kv-node and kvctl"
-    (cd "$ROOT" && cargo build --release --locked -p kv-node -p kvctl)
+    (cd "$ROOT" && cargo build "${LOCAL_BUILD[@]}" --locked -p kv-node -p kvctl)
 }

@@ -24,7 +24,7 @@ pub use crate::cluster::ClusterTarget;
 pub use crate::driver::Plan;
 pub use crate::keys::{Chooser, Distribution};
 pub use crate::report::{Cost, Report};
-pub use crate::run::{RunError, load_keys, load_keys_until, run, run_until};
+pub use crate::run::{RunError, load_keys, load_keys_until, run, run_on_cluster, run_until};
 pub use crate::stats::{Results, Stats};
 pub use crate::target::{Answer, Operation, Target};
 pub use crate::values::key;

@@ -7,12 +7,14 @@ use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::LocalBoxFuture;
 use futures::{StreamExt as _, stream};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
+use crate::cluster::ClusterTarget;
 use crate::driver::{Plan, Shared, client};
 use crate::process::{ProcessError, Usage, usage};
 use crate::report::{Cost, Report};
@@ -124,6 +126,18 @@ pub async fn run_until<T: Target>(
         ended?;
     }
     Ok(Report { seconds, results: shared.take_results(), cost, unsent: shared.unsent(), keys: shared.keys() })
+}
+
+/// [`run_until`] for our own cluster. It is neither generic nor `async`, so the load is compiled here and is optimised even when
+/// the caller is not.
+pub fn run_on_cluster<'a>(
+    stop: LocalBoxFuture<'a, ()>,
+    plan: Plan,
+    targets: &'a [ClusterTarget],
+    pids: &'a [u32],
+    progress: &'a dyn Fn(Duration, u64),
+) -> LocalBoxFuture<'a, Result<Report, RunError>> {
+    Box::pin(run_until(stop, plan, targets, pids, progress))
 }
 
 /// Follows the run to its end; what it cost.

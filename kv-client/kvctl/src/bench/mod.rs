@@ -13,7 +13,7 @@ use clap::Args;
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, Shared};
 use kv_load::{
-    Chooser, ClusterTarget, Distribution, Mix, Plan, Report, RunError, Workload, load_keys_until, run_until,
+    Chooser, ClusterTarget, Distribution, Mix, Plan, Report, RunError, Workload, load_keys_until, run_on_cluster,
 };
 use kv_view::human;
 
@@ -137,10 +137,9 @@ impl Context {
         }
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let progress = Progress::share(&self.output, millis(plan.duration));
-        let told = run_until(stop.clone().map(drop), plan, &targets, &args.pids, |elapsed, rate| {
-            progress.set(millis(elapsed), format!("{} operations/s", human::grouped(rate)));
-        });
-        told.await.map_err(|error| match error {
+        let show = |elapsed, rate| progress.set(millis(elapsed), format!("{} operations/s", human::grouped(rate)));
+        let report = run_on_cluster(stop.clone().map(drop).boxed_local(), plan, &targets, &args.pids, &show);
+        report.await.map_err(|error| match error {
             RunError::Process(error) => Failure::usage(error.to_string()),
             RunError::NoTarget | RunError::Client(_) => Failure::unavailable(error.to_string()),
         })
