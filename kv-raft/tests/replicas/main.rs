@@ -8,4 +8,5 @@ mod checks;
 mod cluster;
 mod handover;
 mod partition;
+mod quorum;
 mod support;

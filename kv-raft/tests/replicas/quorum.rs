@@ -1,0 +1,163 @@
+//! A leader that cannot reach a majority: what it acknowledges, what it reports, and what becomes of waiting commands.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::cluster::asleep;
+use crate::support::{self, Cluster, eventually, hibernating, put, scaled, stable};
+use kv_proto::ids::{NodeId, ReplicaId};
+use kv_raft::replica::{ProposeError, ReadError, ReadMode};
+use kv_tier::HANG_TIMEOUT;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
+    let mut cluster = Cluster::start(3, stable()).await;
+    cluster.put("a", "1").await;
+    let leader = cluster.leader().await;
+    for node in [1, 2, 3].map(NodeId) {
+        if node.0 != leader.replica().0 {
+            cluster.kill(node).await;
+        }
+    }
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        let answer = tokio::time::timeout(Duration::from_secs(2), leader.propose(put("b", "2"))).await;
+        match answer {
+            Ok(Ok(reply)) => panic!("acknowledged without a majority: {reply:?}"),
+            Ok(Err(ProposeError::NoQuorum)) => break,
+            // One that was handed over before the lease ended waits; its caller gives up.
+            Ok(Err(_)) | Err(_) => assert!(Instant::now() < deadline, "it must come to say so"),
+        }
+    }
+    assert!(matches!(leader.read(ReadMode::Linearizable).await, Err(ReadError::NoQuorum)));
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_says_that_no_majority_answers_it_awake_or_asleep() {
+    for timing in [stable(), hibernating(Duration::from_secs(1))] {
+        let mut cluster = Cluster::start(3, timing).await;
+        cluster.put("a", "1").await;
+        if cluster.timing.hibernate_after.is_some() {
+            asleep(&cluster).await;
+        }
+        let leader = cluster.leader().await;
+        assert!(!leader.status().no_quorum);
+        let first = NodeId(leader.replica().0 % 3 + 1);
+        drop(leader);
+        cluster.kill(first).await;
+        // Two of three are a majority, and go on.
+        cluster.put("a", "2").await;
+        let leader = cluster.leader().await;
+        assert!(!leader.status().no_quorum);
+        let second = [1, 2, 3].map(NodeId).into_iter().find(|node| *node != first && node.0 != leader.replica().0);
+        cluster.kill(second.unwrap()).await;
+        eventually("the leader to say so", || leader.status().no_quorum.then_some(())).await;
+        assert!(leader.is_leader(), "of its term, until it hears of another");
+        drop(leader);
+        cluster.restart(first, ReplicaId(first.0)).await;
+        cluster.put("b", "2").await;
+        let leader = cluster.leader().await;
+        eventually("a majority to answer again", || (!leader.status().no_quorum).then_some(())).await;
+        drop(leader);
+        cluster.stop_all().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_slept_long_is_not_said_to_lack_its_quorum_when_it_wakes() {
+    let timing = hibernating(Duration::from_secs(1));
+    let cluster = Cluster::start(3, timing).await;
+    cluster.put("a", "1").await;
+    asleep(&cluster).await;
+    let leader = cluster.leader().await;
+    // Longer than a silence may last: nobody has answered since it fell asleep, and nobody was asked.
+    tokio::time::sleep(scaled(Duration::from_secs(2))).await;
+    assert!(!leader.status().no_quorum, "the others' nodes live");
+    let watched = async {
+        while leader.status().hibernated {
+            assert!(!leader.status().no_quorum);
+            tokio::task::yield_now().await;
+        }
+        for _ in 0..1000 {
+            assert!(!leader.status().no_quorum, "it has just begun to ask");
+        }
+    };
+    let (written, ()) = tokio::join!(leader.propose(put("b", "2")), watched);
+    assert!(written.is_ok(), "{written:?}");
+    drop(leader);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
+    let (mut cluster, leader, others) = support::leader_alone().await;
+    let last = leader.status().last;
+    let begun = tokio::time::Instant::now();
+    let within = |millis| begun + scaled(Duration::from_millis(millis));
+    let taken = support::propose_by(&leader, put("taken", "1"), within(300));
+    let queued = async {
+        eventually("the first command is in the log", || (leader.status().last > last).then_some(())).await;
+        let later = support::propose_by(&leader, put("queued", "1"), within(250));
+        let sooner = async { (support::propose_by(&leader, put("queued", "1"), within(100)).await, begun.elapsed()) };
+        tokio::join!(later, sooner)
+    };
+    let (taken, (later, sooner)) = tokio::join!(taken, queued);
+    assert_eq!(sooner.0, Err(ProposeError::TimedOut { proposed: false }));
+    let limit = kv_tier::limit(Duration::from_millis(250));
+    assert!(sooner.1 < limit, "it came last and its time was up first: {:?}", sooner.1);
+    assert_eq!(later, Err(ProposeError::TimedOut { proposed: false }));
+    assert_eq!(taken, Err(ProposeError::TimedOut { proposed: true }));
+    // The same without a bound on time: the deadline that is queued first lies an hour ahead.
+    let now = tokio::time::Instant::now();
+    tokio::select! {
+        biased;
+        later = support::propose_by(&leader, put("queued", "1"), now + Duration::from_secs(3600)) => panic!("{later:?}"),
+        sooner = support::propose_by(&leader, put("queued", "1"), now + Duration::from_millis(100)) => {
+            assert_eq!(sooner, Err(ProposeError::TimedOut { proposed: false }));
+        }
+    }
+    drop(leader);
+    cluster.restart(others[0], ReplicaId(others[0].0)).await;
+    cluster.put("d", "1").await;
+    assert_eq!(cluster.get("queued").await, None, "it was said not to be applied");
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_waits_behind_entries_that_no_majority_answers_is_refused_and_comes_through_later() {
+    let (mut cluster, leader, others) = support::leader_alone().await;
+    // Writes follow before the lease ends: they are in the log, and wait.
+    let late = tokio::time::Instant::now() + HANG_TIMEOUT;
+    let last = leader.status().last;
+    let mut taken = Vec::new();
+    for i in 0..2 {
+        let proposer = Arc::clone(&leader);
+        let write = async move { support::propose_by(&proposer, put(&format!("taken-{i}"), "1"), late).await };
+        taken.push(tokio_util::task::TaskTracker::new().spawn(write));
+        eventually("the first write is in the log", || (leader.status().last > last).then_some(())).await;
+        // Each is to be an entry of its own, so that no more are taken.
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    let soon = tokio::time::Instant::now() + Duration::from_millis(100);
+    let queued = tokio::join!(
+        support::propose_by(&leader, put("soon", "1"), soon),
+        support::propose_by(&leader, put("late", "1"), late)
+    );
+    println!("{queued:?}");
+    assert!(matches!(queued.0, Err(ProposeError::TimedOut { proposed: false } | ProposeError::NoQuorum)), "{queued:?}");
+    assert_eq!(queued.1, Err(ProposeError::NoQuorum));
+    assert_eq!(leader.propose(put("c", "1")).await, Err(ProposeError::NoQuorum), "at once, without waiting");
+    drop(leader);
+    // One is enough for a majority.
+    cluster.restart(others[0], ReplicaId(others[0].0)).await;
+    for taken in taken {
+        println!("{:?}", taken.await.unwrap());
+    }
+    cluster.put("d", "1").await;
+    for key in ["soon", "late", "c"] {
+        assert_eq!(cluster.get(key).await, None, "{key} was said not to be applied");
+    }
+    cluster.converged().await;
+    cluster.stop_all().await;
+}
