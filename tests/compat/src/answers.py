@@ -7,6 +7,9 @@ from typing import Any
 # Longer values are compared by checksum.
 VALUE_CHARACTERS = 1000
 
+# Lists of keys and replies of Redis commands, in which an additional item is a fault too.
+STORED_DATA = (".entries", ".reply")
+
 
 def shorten(entry: dict[str, Any]) -> dict[str, Any]:
     for name in ("value", "value_base64"):
@@ -24,7 +27,7 @@ def without(names: Collection[str], value: object) -> object:
 
 
 def lost(then: object, now: object, place: str = "") -> Iterator[str]:
-    """Where an answer lacks something of an older one or says otherwise. It may say more, but for entries of keys."""
+    """Where an answer lacks something of an older one or says otherwise. It may say more, except for stored data."""
     if isinstance(then, dict) and isinstance(now, dict):
         for name, value in then.items():
             if name in now:
@@ -33,7 +36,7 @@ def lost(then: object, now: object, place: str = "") -> Iterator[str]:
                 yield f"{place}.{name} is gone"
     elif isinstance(then, list) and isinstance(now, list) and len(then) != len(now):
         yield from (f"{place} lacks {item}" for item in then if not any(is_kept(item, other) for other in now))
-        if place == ".entries":
+        if place.startswith(STORED_DATA):
             yield from (f"{place} also has {item}" for item in now if not any(is_kept(other, item) for other in then))
     elif isinstance(then, list) and isinstance(now, list):
         for number, (before, after) in enumerate(zip(then, now, strict=True)):

@@ -1,4 +1,4 @@
-"""A program in another language, generated from the schema of the last release."""
+"""A program in another language, generated from the schema of a release."""
 
 from pathlib import Path
 from typing import Any
@@ -7,24 +7,22 @@ import grpc
 from google.protobuf import descriptor_pool, json_format, message_factory
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-from cluster import NODES, PORT
-from version import KIT
+from cluster import Cluster
+from version import HANG_SECONDS
 
-SCHEMA = KIT / "wire/schema.binpb"
-
-# For whatever a node does with one request.
-CALL_SECONDS = 30
+# In the directory of a release.
+SCHEMA = "schema.binpb"
 
 
 class Caller:
     """Calls the first node."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster: Cluster, release: Path) -> None:
         """Connects once it is asked for something."""
         self.pool = descriptor_pool.DescriptorPool()
-        for file in read_schema(SCHEMA).file:
+        for file in read_schema(release / SCHEMA).file:
             self.pool.Add(file)
-        self.channel = grpc.insecure_channel(f"127.0.0.1:{PORT + NODES[0]}", [("grpc.enable_http_proxy", 0)])
+        self.channel = grpc.insecure_channel(cluster.endpoints()[0], [("grpc.enable_http_proxy", 0)])
 
     def call(self, method: str, fields: dict[str, Any]) -> dict[str, Any]:
         """`kv.v1.KvService/Get`, say, with request and response as JSON."""
@@ -33,7 +31,7 @@ class Caller:
         request = json_format.ParseDict(fields, message_factory.GetMessageClass(found.input_type)())
         response = message_factory.GetMessageClass(found.output_type)
         send = self.channel.unary_unary(f"/{method}", type(request).SerializeToString, response.FromString)
-        return json_format.MessageToDict(send(request, timeout=CALL_SECONDS))
+        return json_format.MessageToDict(send(request, timeout=HANG_SECONDS))
 
 
 def read_schema(file: Path) -> FileDescriptorSet:

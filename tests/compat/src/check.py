@@ -1,19 +1,31 @@
 """Checks a version of the product against what users have of released ones, part by part."""
 
 import sys
+import time
 from collections.abc import Callable, Iterator
+from functools import partial
 
-import cli
 import client
+import cookbook
 import data
+import features
+import rest
+import scenario
+import usage
 import wire
 from version import Finding, Version, parser
 
 PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "wire": wire.check,
-    "cli": cli.check,
-    "client": client.check,
+    "help": usage.check,
+    "cli": partial(scenario.check, "basic"),
+    "cli-secure": partial(scenario.check, "secure"),
+    "rest": rest.check,
     "data": data.check,
+    "features": features.check,
+    "outage": partial(scenario.check, "outage"),
+    "client": client.check,
+    **{f"cookbook-{language}": partial(cookbook.check, language) for language in cookbook.SOURCES},
 }
 FAULTS_SHOWN = 20
 
@@ -28,6 +40,7 @@ def main() -> bool:
     version = Version.chosen(chosen)
     passed = failed = 0
     for part in chosen.parts or PARTS:
+        began = time.monotonic()
         for what, faults in findings(part, version):
             print(f"{'FAILED' if faults else 'passed'}  {part}: {what}", flush=True)
             for fault in faults[:FAULTS_SHOWN]:
@@ -35,6 +48,7 @@ def main() -> bool:
             if len(faults) > FAULTS_SHOWN:
                 print(f"        and {len(faults) - FAULTS_SHOWN} more")
             passed, failed = passed + (not faults), failed + bool(faults)
+        print(f"{part} took {time.monotonic() - began:.1f} s", flush=True)
     print(f"{passed} passed, {failed} failed")
     return failed > 0
 

@@ -10,17 +10,21 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from answers import shorten
-from version import Version
+from port_blocks import Ports, reserved
+from version import HANG_SECONDS, IS_LONG_TIER, ROOT, Version
 
-# Node N listens on PORT + N: the nodes of recorded clusters know each other by these addresses.
-PORT, HTTP_PORT = 8600, 8700
 NODES = (1, 2, 3)
+
+# In the gate, a leader that waits a second for a busy CPU keeps its leadership, and kvctl times out only on a hang.
+GATE_SETTINGS = {"KV_ELECTION_TIMEOUT_MIN": "1500ms", "KV_ELECTION_TIMEOUT_MAX": "2s"}
+GATE_KVCTL = f'kvctl() {{ command kvctl --timeout {HANG_SECONDS}s "$@"; }}'
 
 # Stands for the folder of the cluster in an archive.
 HOME = "@HOME@"
@@ -35,20 +39,43 @@ class Cluster:
 
     version: Version
     home: Path
+    ports: Ports
+
+    def endpoints(self) -> list[str]:
+        return [f"127.0.0.1:{self.ports.grpc + node}" for node in NODES]
 
     def variables(self) -> dict[str, str]:
-        return {
+        secret = self.home / "secret"
+        variables = {
             "KV_HOME": str(self.home),
             "KV_BINARIES": str(self.version.binaries),
-            "KV_BASE_PORT": str(PORT),
-            "KV_BASE_HTTP_PORT": str(HTTP_PORT),
-            "KV_ENDPOINTS": ",".join(f"127.0.0.1:{PORT + node}" for node in NODES),
+            "KV_BASE_PORT": str(self.ports.grpc),
+            "KV_BASE_HTTP_PORT": str(self.ports.http),
+            "KV_BASE_REDIS_PORT": str(self.ports.redis),
+            "KV_BASE_REDIS_CLUSTER_PORT": str(self.ports.redis_cluster),
+            "KV_ENDPOINTS": ",".join(self.endpoints()),
             # Or it would depend on the machine's cores.
             "KV_DEFAULT_SHARDS": "1",
+            "KV_BACKUP_FOLDER": str(self.home.parent / "scheduled"),
+            # Where kvctl keeps logins.
+            "XDG_CONFIG_HOME": str(self.home.parent),
+            "XDG_STATE_HOME": str(self.home.parent),
+            # For the commands of scenarios.
+            "SCRATCH": str(self.home.parent),
+            "UNUSED_ENDPOINT": f"127.0.0.1:{self.ports.unused}",
         }
+        if secret.exists():
+            variables["KV_CLUSTER_SECRET_FILE"] = str(secret)
+        return variables if IS_LONG_TIER else variables | GATE_SETTINGS
 
     def run(self, line: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
+        if not IS_LONG_TIER and "--timeout" not in line:
+            line = f"{GATE_KVCTL}\n{line}"
         return self.version.run(line, self.variables(), text=text)
+
+    def connect(self, node: int) -> AbstractContextManager[HTTPConnection]:
+        """A connection to the node's HTTP port. Its timeout exceeds that of any request."""
+        return closing(HTTPConnection("127.0.0.1", self.ports.http + node, timeout=2 * HANG_SECONDS))
 
     def must(self, line: str, text: str | None = None) -> str:
         """What a line prints, which has to succeed."""
@@ -91,28 +118,31 @@ def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 @contextmanager
-def running(version: Version, archive: Path | None = None) -> Iterator[Cluster]:
-    """Three running nodes, new or on the data of an archive."""
+def running(
+    version: Version, archive: Path | None = None, *, secure: bool = False, for_archive: bool = False
+) -> Iterator[Cluster]:
+    """Three running nodes, new or on the data of an archive. A new cluster that will be packed needs `for_archive`."""
     for end in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(end, lambda *_: sys.exit(1))
-    folder = Path(tempfile.mkdtemp(prefix="kv-compat-"))
-    cluster = Cluster(version, folder / "home")
-    # Its input ends with this program, whose end it survives in a session of its own.
-    wiper = subprocess.Popen(
-        ["bash", "-c", 'read -r; scripts/cluster wipe && rm -r -- "${KV_HOME%/*}"'],
-        env=version.environment(cluster.variables()),
-        cwd=version.source,
-        stdin=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
-    try:
-        if archive:
-            cluster.unpack(archive)
-        cluster.must("scripts/cluster up")
-        yield cluster
-    finally:
-        _, errors = wiper.communicate()
-        if wiper.returncode != 0:
-            raise RuntimeError(f"nodes may still run on data in {folder}: {errors.strip()}")
+    with reserved(for_archive=for_archive or archive is not None) as ports:
+        folder = Path(tempfile.mkdtemp(prefix="kv-compat-"))
+        cluster = Cluster(version, folder / "home", ports)
+        # Its input ends with this program, whose end it survives in a session of its own.
+        wiper = subprocess.Popen(
+            ["bash", "-c", 'read -r; scripts/cluster wipe && rm -r -- "${KV_HOME%/*}"'],
+            env=version.environment(cluster.variables()),
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+        try:
+            if archive:
+                cluster.unpack(archive)
+            cluster.must("scripts/cluster up --closed" if secure else "scripts/cluster up")
+            yield cluster
+        finally:
+            _, errors = wiper.communicate()
+            if wiper.returncode != 0:
+                raise RuntimeError(f"nodes may still run on data in {folder}: {errors.strip()}")

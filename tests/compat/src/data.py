@@ -15,10 +15,10 @@ import client
 from answers import lost, without
 from caller import Caller
 from cluster import Cluster, running
-from version import KIT, Finding, Version
+from version import HANG_SECONDS, Finding, Version, records
 
-# An archive of data folders, and beside it what a cluster answers on them.
-FOLDERS = KIT / "data"
+# In the directory of a release: archives of data folders, each beside what a cluster answers on them.
+FOLDERS = "data"
 
 CATALOG = "kv.admin.v1.AdminService/GetCatalog"
 
@@ -44,12 +44,12 @@ ODD_KEYS = {
 
 
 def check(version: Version) -> Iterator[Finding]:
-    for file in sorted(FOLDERS.glob("*.json")):
+    for release, file in records(f"{FOLDERS}/*.json"):
         try:
             for what, faults in compare(version, file):
-                yield f"{file.stem}: {what}", faults
+                yield f"{release} {file.stem}: {what}", faults
         except RuntimeError as error:
-            yield f"{file.stem}: is served", str(error).splitlines()
+            yield f"{release} {file.stem}: is served", str(error).splitlines()
 
 
 def compare(version: Version, file: Path) -> Iterator[Finding]:
@@ -58,43 +58,45 @@ def compare(version: Version, file: Path) -> Iterator[Finding]:
     with running(version, file.with_suffix(".tar.xz")) as cluster:
         for command, answer in expected["answers"].items():
             yield f"kvctl {command}", list(lost(answer, cluster.json(command)))
-        caller = Caller()
+        caller = Caller(cluster, file.parent.parent)
         yield "catalog", list(lost(expected["catalog"], caller.call(CATALOG, {})))
         faults: list[str] = []
         for write in expected["writes"]:
+            write["request"]["header"]["timeoutMs"] = HANG_SECONDS * 1000
             again = caller.call(write["method"], write["request"])
             faults += lost(write["response"], again, f"{write['request']}: ")
         yield "writes that are sent again have the answer of then", faults
 
 
-def record(version: Version, commit: str) -> None:
+def record(version: Version, release: Path) -> None:
     """One folder after a graceful stop, and one of nodes that were killed a moment after they acknowledged writes."""
-    with running(version) as cluster:
-        writes, commands = fill(cluster)
+    (release / FOLDERS).mkdir(exist_ok=True)
+    with running(version, for_archive=True) as cluster:
+        writes, commands = fill(cluster, Caller(cluster, release))
         cluster.must("scripts/cluster down")
-        keep(cluster, f"stopped-{commit}", writes, commands)
-    with running(version, FOLDERS / f"stopped-{commit}.tar.xz") as cluster:
-        writes = write_much()
+        keep(cluster, release, "stopped", writes, commands)
+    with running(version, release / FOLDERS / "stopped.tar.xz") as cluster:
+        writes = write_much(Caller(cluster, release))
         processes = [int(file.read_text()) for file in cluster.home.glob("node*/pid")]
         for process in processes:
             os.kill(process, signal.SIGKILL)
         while any(Path(f"/proc/{process}").exists() for process in processes):
             time.sleep(0.1)
-        keep(cluster, f"killed-{commit}", writes, ["-k ledger scan"])
+        keep(cluster, release, "killed", writes, ["-k ledger scan"])
 
 
-def keep(cluster: Cluster, name: str, writes: list[Write], commands: list[str]) -> None:
+def keep(cluster: Cluster, release: Path, name: str, writes: list[Write], commands: list[str]) -> None:
     """The folder of the stopped cluster, and what is found when a cluster is started on it."""
-    archive = FOLDERS / f"{name}.tar.xz"
+    archive = release / FOLDERS / f"{name}.tar.xz"
     cluster.pack(archive)
     with running(cluster.version, archive) as copy:
         answers = {command: without(VOLATILE, copy.json(command)) for command in commands}
-        catalog = without({"version", *VOLATILE}, Caller().call(CATALOG, {}))
+        catalog = without({"version", *VOLATILE}, Caller(copy, release).call(CATALOG, {}))
     expected = {"answers": answers, "catalog": catalog, "writes": writes}
-    (FOLDERS / f"{name}.json").write_text(json.dumps(expected, ensure_ascii=False, indent=0) + "\n")
+    (release / FOLDERS / f"{name}.json").write_text(json.dumps(expected, ensure_ascii=False, indent=0) + "\n")
 
 
-def fill(cluster: Cluster) -> tuple[list[Write], list[str]]:
+def fill(cluster: Cluster, caller: Caller) -> tuple[list[Write], list[str]]:
     """Writes some of everything. Returns the writes that can be sent again, and what to ask later."""
     faults = client.run(cluster)
     if faults:
@@ -123,11 +125,11 @@ def fill(cluster: Cluster) -> tuple[list[Write], list[str]]:
     cursor = cluster.json("scan --limit 1500")["cursor"]
     commands = ["scan", f"scan --limit 1500 --cursor {cursor}", "-k spread scan", "-k history scan", "-k events scan"]
     commands += [f"-k events {what} --consistency snapshot:{then}" for what in ("scan", "get clock")]
-    return write_one_of_each(), [*commands, "keyspace list"]
+    return write_one_of_each(caller), [*commands, "keyspace list"]
 
 
-def write_one_of_each() -> list[Write]:
-    caller, a, b = Caller(), text(b"0:a"), text(b"0:b")
+def write_one_of_each(caller: Caller) -> list[Write]:
+    a, b = text(b"0:a"), text(b"0:b")
     return [
         write(caller, 0, 1, "Put", key=a, value=text(b"1")),
         write(caller, 0, 2, "CompareAndSet", condition={"key": a, "exists": False}, newValue=text(b"refused")),
@@ -137,9 +139,8 @@ def write_one_of_each() -> list[Write]:
     ]
 
 
-def write_much() -> list[Write]:
+def write_much(caller: Caller) -> list[Write]:
     """Eight programs at once."""
-    caller = Caller()
 
     def program(number: int) -> list[Write]:
         return [

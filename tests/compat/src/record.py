@@ -1,25 +1,53 @@
-"""Keeps what a released version does, so that later ones can be checked against it."""
+"""Records what a released version does, so that later ones can be checked against it."""
 
 import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
-import cli
-import client
+import cookbook
 import data
+import features
+import rest
+import scenario
+import usage
 import wire
-from version import Version, parser
+from version import RELEASES, Version, parser
+
+# In this order: the data fixtures are written with the recorded schema.
+PARTS: dict[str, Callable[[Version, Path], None]] = {
+    "wire": wire.record,
+    "help": usage.record,
+    "cli": partial(scenario.record, "basic"),
+    "cli-secure": partial(scenario.record, "secure"),
+    "outage": partial(scenario.record, "outage"),
+    "rest": rest.record,
+    "data": data.record,
+    "features": features.record,
+    "cookbook": cookbook.record,
+}
 
 
 def main() -> None:
     options = parser("record", __doc__)
-    options.add_argument("commit", help="its short commit, which names the data folders")
+    options.add_argument("commit", help="the short commit hash of the release, which names its directory")
+    options.add_argument("parts", nargs="*", metavar="PART", help=f"only these of {', '.join(PARTS)}")
     chosen = options.parse_args()
+    unknown = [part for part in chosen.parts if part not in PARTS]
+    if unknown:
+        options.error(f"there is no part {unknown[0]}, only {', '.join(PARTS)}")
+    if not chosen.commit.isalnum():
+        options.error(f"{chosen.commit} is not a commit hash")
     version = Version.chosen(chosen)
-    built = client.build(version)
-    if built.returncode != 0:
-        sys.exit(built.stderr)
-    wire.record(version)
-    cli.record(version)
-    data.record(version, chosen.commit)
+    # The schema and the error reasons are read from the working tree.
+    if version.run(f"git diff --quiet {chosen.commit} -- {' '.join(wire.SOURCES)}").returncode != 0:
+        sys.exit(f"{' and '.join(wire.SOURCES)} are not as in commit {chosen.commit}: check out the release first")
+    release = RELEASES / chosen.commit
+    release.mkdir(exist_ok=True)
+    for part, record in PARTS.items():
+        if part in (chosen.parts or PARTS):
+            print(f"recording {part}", flush=True)
+            record(version, release)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The version of the product that is looked at: its programs, its source tree, and where parts build.
+"""The build under test, and where the records of released versions are.
 
 Not here: running nodes (cluster).
 """
@@ -7,12 +7,16 @@ import os
 import subprocess
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
 KIT = Path(__file__).resolve().parent.parent
+ROOT = KIT.parent.parent
+
+# One directory for each release, named by its short commit hash.
+RELEASES = KIT / "releases"
 
 # What was looked at, and what is wrong with it.
 Finding = tuple[str, list[str]]
@@ -20,23 +24,32 @@ Finding = tuple[str, list[str]]
 # Longer than any command takes on a busy machine.
 COMMAND_SECONDS = 600
 
+# How long a check waits for a condition before it reports a hang.
+HANG_SECONDS = 60
+
+IS_LONG_TIER = os.environ.get("TEST_TIER") == "long"
+
 
 @dataclass(frozen=True)
 class Version:
-    """Binaries with their source tree, and a folder for what parts build."""
+    """The binaries of a build of this source tree."""
 
     binaries: Path
-    source: Path
-    build: Path
 
     @classmethod
     def chosen(cls, options: Namespace) -> Self:
         """The one that the options of `parser` name."""
-        version = cls(options.binaries.resolve(), options.source.resolve(), build_folder() / "compat")
-        for needed in (version.source / "scripts/cluster", version.binaries / "kv-node", version.binaries / "kvctl"):
-            if not needed.exists():
-                sys.exit(f"{needed} is missing: scripts/test build makes it, --source and --binaries name others")
+        version = cls(options.binaries.resolve())
+        for name in ("kv-node", "kvctl"):
+            if not (version.binaries / name).exists():
+                sys.exit(f"{version.binaries / name} is missing: build it, or name another directory with --binaries")
         return version
+
+    def program(self, name: str) -> Path:
+        """A program of the package kv-compat."""
+        if not (self.binaries / name).exists():
+            raise RuntimeError(f"{self.binaries / name} is missing: build the binaries of the whole workspace")
+        return self.binaries / name
 
     def run(
         self,
@@ -51,7 +64,7 @@ class Version:
         return subprocess.run(
             command,
             env=environment,
-            cwd=cwd or self.source,
+            cwd=cwd or ROOT,
             input=text,
             capture_output=True,
             text=True,
@@ -65,10 +78,29 @@ class Version:
         return inherited | {"PATH": path, "RUST_BACKTRACE": "0"} | dict(variables)
 
 
+def records(pattern: str) -> Iterator[tuple[str, Path]]:
+    """The files that match the pattern in any release, each with its release's name. There must be at least one."""
+    files = sorted(RELEASES.glob(f"*/{pattern}"))
+    if not files:
+        raise RuntimeError(f"no release in {RELEASES} has {pattern}")
+    for file in files:
+        yield file.relative_to(RELEASES).parts[0], file
+
+
+def skip(check: str, missing: str) -> None:
+    """Reports that a check cannot run on this machine, which is an error with CI=true."""
+    line = f"compat {check}: {missing}"
+    if os.environ.get("CI") == "true":
+        raise RuntimeError(f"CI=true allows no skipped test: {line}")
+    print(f"SKIPPED {line}", flush=True)
+    if skips := os.environ.get("TEST_SKIPS"):
+        with Path(skips).open("a") as file:
+            file.write(f"{line}\n")
+
+
 def parser(name: str, description: str | None) -> ArgumentParser:
     """The options that `Version.chosen` takes."""
     options = ArgumentParser(f"tests/compat/{name}", description=description)
-    options.add_argument("--source", type=Path, default=KIT.parent.parent, help="source tree (default: this one)")
     binaries = build_folder() / "release"
     options.add_argument("--binaries", type=Path, default=binaries, help="folder of kv-node and kvctl (%(default)s)")
     return options

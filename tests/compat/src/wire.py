@@ -10,27 +10,40 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto,
 from grpc_tools import protoc
 
 from caller import SCHEMA, read_schema
-from version import KIT, Finding, Version
+from version import ROOT, Finding, Version, records
 
-REASONS = KIT / "wire/reasons"
+PROTO_DIRECTORY = "kv-proto/proto"
+ERROR_TABLE = "kv-proto/src/errors.rs"
+SOURCES = (PROTO_DIRECTORY, ERROR_TABLE)
 
-
-def check(version: Version) -> Iterator[Finding]:
-    then, now = facts(read_schema(SCHEMA)), facts(compile_schema(version.source))
-    for package in ("kv.v1", "kv.admin.v1", "kv.raft.v1"):
-        changed = [name for name in then if name.startswith(f"{package}.") and now.get(name) != then[name]]
-        yield f"schema of {package}", [f"{name} was {then[name]}, is {now.get(name, 'gone')}" for name in changed]
-    known = reasons(version.source)
-    yield "reasons of errors", [f"{reason} is gone" for reason in REASONS.read_text().split() if reason not in known]
+# In the directory of a release.
+REASONS = "reasons"
 
 
-def record(version: Version) -> None:
-    SCHEMA.write_bytes(compile_schema(version.source).SerializeToString())
-    REASONS.write_text("\n".join(reasons(version.source)) + "\n")
+def check(_: Version) -> Iterator[Finding]:
+    now = facts(compile_schema())
+    for release, file in records(SCHEMA):
+        schema = read_schema(file)
+        then = facts(schema)
+        for package in sorted({proto.package for proto in schema.file if proto.package.startswith("kv.")}):
+            changed = [name for name in then if name.startswith(f"{package}.") and now.get(name) != then[name]]
+            faults = [f"{name} was {then[name]}, is {now.get(name, 'gone')}" for name in changed]
+            yield f"{release}: schema of {package}", faults
+    known = reasons()
+    for release, file in records(REASONS):
+        yield (
+            f"{release}: error reasons",
+            [f"{line} is gone" for line in file.read_text().splitlines() if line not in known],
+        )
 
 
-def compile_schema(source: Path) -> FileDescriptorSet:
-    proto, well_known = source / "kv-proto/proto", Path(grpc_tools.__file__).parent / "_proto"
+def record(_: Version, release: Path) -> None:
+    (release / SCHEMA).write_bytes(compile_schema().SerializeToString())
+    (release / REASONS).write_text("\n".join(reasons()) + "\n")
+
+
+def compile_schema() -> FileDescriptorSet:
+    proto, well_known = ROOT / PROTO_DIRECTORY, Path(grpc_tools.__file__).parent / "_proto"
     files = [str(file) for file in sorted(proto.rglob("*.proto"))]
     with tempfile.NamedTemporaryFile() as output:
         arguments = [f"-I{proto}", f"-I{well_known}", "--include_imports", f"--descriptor_set_out={output.name}"]
@@ -68,7 +81,10 @@ def facts_of_types(
     return found
 
 
-def reasons(source: Path) -> list[str]:
-    """They are listed where the schema says."""
-    text = (source / "kv-proto/src/errors.rs").read_text()
-    return sorted(set(re.findall(r'"([A-Z]+(?:_[A-Z]+)*)"', text)))
+def reasons() -> list[str]:
+    """Each reason of the error table, and its gRPC code and the outcome of a write that fails with it."""
+    text = (ROOT / ERROR_TABLE).read_text()
+    found = set(re.findall(r'"([A-Z]+(?:_[A-Z]+)*)"', text))
+    for code, reason, outcome in re.findall(r'=>\s+(\w+),\s+"([A-Z_]+)",\s+(\w+),', text):
+        found.add(f"{reason} with code {code} and outcome {outcome}")
+    return sorted(found)

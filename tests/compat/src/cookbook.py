@@ -1,0 +1,170 @@
+"""Cookbooks: a release's example programs compile against today's clients, and print what they printed.
+
+The Rust programs are built with the workspace. The others are built here, against what `scripts/clients/LANGUAGE build`
+leaves in the target directory.
+"""
+
+import json
+import re
+import shlex
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+from cluster import running
+from version import KIT, ROOT, Finding, Version, build_folder, records, skip
+
+# In the directory of a release: a directory for each language, and what each recipe prints.
+COOKBOOK = "cookbook"
+OUTPUT = "output.json"
+
+SOURCES = {
+    "rust": "kv-client/examples/cookbook",
+    "python": "kv-client/python/cookbook",
+    "typescript": "kv-client/typescript/cookbook",
+    "go": "kv-client/go/cookbook",
+    "java": "kv-client/java/cookbook",
+}
+TOOLCHAINS = {"python": ["python3"], "typescript": ["node", "npm"], "go": ["go"], "java": ["java", "javac", "mvn"]}
+
+# The first build of a client downloads and compiles its dependencies.
+BUILD_SECONDS = 3000
+
+# The compiler options of a user's project.
+TYPESCRIPT_OPTIONS = {
+    "target": "es2023",
+    "lib": ["es2023", "esnext.disposable"],
+    "module": "node16",
+    "types": ["node"],
+    "strict": True,
+    "skipLibCheck": True,
+    "rootDir": ".",
+    "outDir": "build",
+}
+
+RUST_TARGET = """
+[[bin]]
+name = "compat-cookbook-{release}"
+path = "releases/{release}/cookbook/rust/main.rs"
+test = false
+doc = false
+"""
+
+# The line of shell that runs a recipe.
+Launcher = Callable[[str], str]
+
+
+class BuildError(Exception):
+    """What a compiler or a type checker printed."""
+
+
+def check(language: str, version: Version) -> Iterator[Finding]:
+    missing = [tool for tool in TOOLCHAINS.get(language, ()) if not shutil.which(tool)]
+    if missing:
+        skip(f"cookbook-{language}", f"{missing[0]} is not installed")
+        return
+    if language in TOOLCHAINS:
+        build(version, [ROOT / "scripts/clients" / language, "build"])
+    for release, sources in records(f"{COOKBOOK}/{language}"):
+        with tempfile.TemporaryDirectory(prefix="kv-compat-") as scratch:
+            project = Path(shutil.copytree(sources, Path(scratch) / release))
+            try:
+                launcher = COMPILERS[language](version, project)
+            except BuildError as error:
+                yield f"{release}: compiles", str(error).splitlines()
+                continue
+            yield f"{release}: compiles", []
+            with running(version) as cluster:
+                for recipe, expected in json.loads((sources.parent / OUTPUT).read_text()).items():
+                    done = cluster.run(launcher(recipe))
+                    faults = [] if done.stdout == expected else [f"it prints {done.stdout!r}, not {expected!r}"]
+                    if done.returncode != 0:
+                        faults += [f"it ends with {done.returncode}", *done.stderr.splitlines()]
+                    yield f"{release}: {recipe}", faults
+
+
+def record(version: Version, release: Path) -> None:
+    """Copies the programs from the release's commit, and their output from its docs/cookbook.md."""
+    for language, sources in SOURCES.items():
+        directory = release / COOKBOOK / language
+        directory.mkdir(parents=True, exist_ok=True)
+        archive = release / "cookbook.tar"
+        build(version, ["git", "archive", "--output", archive, f"{release.name}:{sources}"])
+        shutil.unpack_archive(archive, directory)
+        archive.unlink()
+    page = build(version, ["git", "show", f"{release.name}:docs/cookbook.md"])
+    output = dict(re.findall(r"^## (\w+)$.*?^```text\n(.*?)^```", page, re.M | re.S))
+    if not output:
+        raise RuntimeError("docs/cookbook.md shows the output of no recipe")
+    (release / COOKBOOK / OUTPUT).write_text(json.dumps(output, indent=1) + "\n")
+    manifest = KIT / "Cargo.toml"
+    target = RUST_TARGET.format(release=release.name)
+    if target not in manifest.read_text():
+        manifest.write_text(manifest.read_text() + target)
+
+
+def build(
+    version: Version, command: list[str | Path], cwd: Path = ROOT, variables: Mapping[str, str] | None = None
+) -> str:
+    """The output of a build step, which has to succeed."""
+    done = version.run(join(*command), variables, cwd, seconds=BUILD_SECONDS)
+    if done.returncode != 0:
+        raise BuildError(f"{Path(command[0]).name} ended with {done.returncode}\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def join(*words: str | Path) -> str:
+    return shlex.join(map(str, words))
+
+
+def compile_rust(version: Version, project: Path) -> Launcher:
+    program = version.program(f"compat-cookbook-{project.name}")
+    return lambda recipe: join(program, recipe)
+
+
+def compile_python(version: Version, project: Path) -> Launcher:
+    built = build_folder() / "clients/python"
+    python = built / "tools/bin/python"
+    library = built / "program/src"
+    options = ["--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={built / 'mypy-compat'}"]
+    build(version, [python, "-m", "mypy", *options, "."], project, {"MYPYPATH": str(library)})
+    return lambda recipe: join("env", f"PYTHONPATH={library}", python, "-B", project / f"recipe_{recipe}.py")
+
+
+def compile_typescript(version: Version, project: Path) -> Launcher:
+    package = build_folder() / "clients/typescript/package"
+    (project / "node_modules").mkdir()
+    (project / "node_modules/kv-client").symlink_to(package)
+    (project / "node_modules/@types").symlink_to(package / "node_modules/@types")
+    (project / "tsconfig.json").write_text(json.dumps({"compilerOptions": TYPESCRIPT_OPTIONS, "include": ["*.mts"]}))
+    build(version, [package / "node_modules/.bin/tsc", "--project", "."], project)
+    return lambda recipe: join("node", project / "build/main.mjs", recipe)
+
+
+def compile_go(version: Version, project: Path) -> Launcher:
+    program = project / "cookbook"
+    # Files that are named one by one may lie outside of the module that resolves their imports.
+    files = sorted(project.glob("*.go"))
+    flags = {"GOFLAGS": "-trimpath -buildvcs=false", "GOWORK": "off"}
+    build(version, ["go", "build", "-o", program, *files], ROOT / "kv-client/go", flags)
+    return lambda recipe: join(program, recipe)
+
+
+def compile_java(version: Version, project: Path) -> Launcher:
+    built = build_folder() / "clients/java"
+    # The frozen classes come first, because the client's build has today's cookbook under the same names.
+    path = f"{project}/classes:{built}/classes:{built}/messages/classes:{built}/messages/*"
+    files = sorted(project.glob("*.java"))
+    build(version, ["javac", "-encoding", "UTF-8", "-proc:none", "-cp", path, "-d", project / "classes", *files])
+    return lambda recipe: join("java", "-XX:TieredStopAtLevel=1", "-cp", path, "kv.cookbook.Cookbook", recipe)
+
+
+# Each takes a copy of the sources in a directory that is named after the release.
+COMPILERS: dict[str, Callable[[Version, Path], Launcher]] = {
+    "rust": compile_rust,
+    "python": compile_python,
+    "typescript": compile_typescript,
+    "go": compile_go,
+    "java": compile_java,
+}
