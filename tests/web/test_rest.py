@@ -12,7 +12,7 @@ from pathlib import Path
 from containers import Node, await_catalog, kvctl, until
 from ports import HTTP_PORT
 from served import KEYS, Json, ask, cluster, gathered, ok, watch
-from tiers import choose, seed
+from tiers import choose, long_tier, seed
 
 SPACE = "/v1/keyspaces/default"
 
@@ -174,6 +174,7 @@ class Rest(unittest.TestCase):
 
         until(wait_for_one)
 
+    @long_tier("on slow nodes, a snapshot beside eight writers can take longer than the longest timeout")
     def test_counters_lose_and_double_nothing_while_leaders_die(self) -> None:
         counted = [0] * 8
 
