@@ -56,6 +56,7 @@ link_rocksdb() {
 
 # Cargo's options for all test builds. Any other choice of packages or features compiles the workspace again.
 TEST_BUILD=(--locked --workspace --features kv-node/failpoints)
+TEST_BUILD+=(--config "build.rustc-workspace-wrapper='$ROOT/scripts/lib/unoptimised-tests'")
 
 # Builds all test programs and the binaries that they start, into $CARGO_TARGET_DIR/debug.
 build_tests() {
@@ -71,4 +72,16 @@ build_release() {
     link_rocksdb
     note "building kv-node and kvctl"
     (cd "$ROOT" && cargo build "${LOCAL_BUILD[@]}" --locked -p kv-node -p kvctl)
+}
+
+# The long tier's binaries: links to the optimised kv-node and kvctl, and to the test build's other programs.
+LONG_BINARIES="$CARGO_TARGET_DIR/long"
+
+build_long_tier() {
+    build_release
+    build_tests
+    rm -rf -- "$LONG_BINARIES"
+    mkdir "$LONG_BINARIES"
+    find "$CARGO_TARGET_DIR/debug" -mindepth 1 -maxdepth 1 -exec ln -s -t "$LONG_BINARIES" {} +
+    ln -sf -t "$LONG_BINARIES" "$CARGO_TARGET_DIR"/release/{kv-node,kvctl}
 }

@@ -86,16 +86,19 @@ start_stage() {
     set +m
 }
 
-# The subshell is no part of a condition: in one, bash would carry on after a failed command of the stage.
 timed_stage() {
-    local TIMEFORMAT='%0R %0U %0S' status
+    local TIMEFORMAT='%0R %0U %0S'
     set +e +m
-    { time (
+    { time run_stage "$1" 2>&1; } 2>"$LOGS/$1.time"
+}
+
+# The subshell is no part of a condition: in one, bash would carry on after a failed command of the stage.
+run_stage() {
+    (
         set -e
         "stage_${1//-/_}"
-    ) 2>&1; } 2>"$LOGS/$1.time"
-    status=$?
-    say "$status" >"$LOGS/$1.status"
+    )
+    say "$?" >"$LOGS/$1.status"
 }
 
 # Waits until a running stage has ended, and reports it.

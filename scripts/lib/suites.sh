@@ -17,7 +17,7 @@ LANGUAGES=(python:python3 typescript:npm go:go java:mvn)
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^(guarantees|manual|mutants|product|style)::/)'
 
 NEEDS+=([tools]=install [build]=install [unit]='build tools' [compat]='build tools' [deploy]='build tools' [web]='build tools')
-NEEDS+=([redis]='build tools' [drivers]=tools [clients]='build drivers')
+NEEDS+=([cluster]='build tools' [redis]='build tools' [drivers]=tools [clients]='build drivers')
 
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"

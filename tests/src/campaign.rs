@@ -1,4 +1,4 @@
-//! The figures of one test that repeats itself, and the line it leaves for the page of `just proof`.
+//! The figures of one test that repeats itself, and the line it leaves for docs/proof.md.
 //!
 //! Invariants: a test that ends before it says that all was well leaves its figures with a violation.
 //!

@@ -388,14 +388,13 @@ fn without_settings(command: &mut Command) {
     }
 }
 
-/// A binary of the workspace. The long tier names the directory of the optimised kv-node and kvctl in `TEST_BINARIES`; all
-/// others are in the directory where cargo built this program.
+/// A binary of the workspace. It is in the directory `TEST_BINARIES`, which the long tier sets, or else where cargo built this
+/// program.
 pub fn binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let beside = own.parent().context("a binary lies in a folder")?;
     let built = if beside.ends_with("deps") { beside.parent().unwrap_or(beside) } else { beside };
-    let optimised = std::env::var_os("TEST_BINARIES").filter(|_| matches!(name, "kv-node" | "kvctl"));
-    let path = optimised.as_ref().map_or(built, Path::new).join(name);
+    let path = std::env::var_os("TEST_BINARIES").as_ref().map_or(built, Path::new).join(name);
     ensure!(
         path.is_file(),
         "{} is not built: run scripts/test, scripts/dist, scripts/bench, or cargo build with the same profile",

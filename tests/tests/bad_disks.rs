@@ -69,7 +69,7 @@ const CASES: [Case; 13] = [
     ("slow syncs", Fault::Slow, ALL, 30, Then::GoesOn),
 ];
 
-/// As the page of `just proof` calls it.
+/// As docs/proof.md calls it.
 fn kind(fault: Fault) -> &'static str {
     match fault {
         Fault::SyncFails | Fault::WriteFails | Fault::ReadFails => "eio",

@@ -1,7 +1,7 @@
 //! The power of a whole cluster is cut: every disk loses what was not synced, and nothing that was acknowledged is gone.
 //!
 //! The disks are ext4 file systems of their own, shut down under load without their journal being written. By hand:
-//! `POWER_CUTS=20 cargo test --release -p kv-tests --test nodes power_cut`.
+//! `PROOF_POWER_CUTS=20 scripts/proof disks`.
 //!
 //! Not here: a killed process, whose writes the kernel keeps (restart, nemesis).
 

@@ -2,7 +2,7 @@
 //! nothing is lost, replicas stay equal.
 //!
 //! openraft#2116: a purge that met an apply killed the group's core at 16,000 writes a second on two cores. By hand:
-//! `SATURATION_SECONDS=600 cargo test --release -p kv-tests --test nodes saturation -- --ignored`.
+//! `PROOF_SATURATION_SECONDS=600 scripts/proof disks`.
 //!
 //! Not here: that a panic ends the process at once (failpoints).
 
