@@ -71,29 +71,31 @@ def compare(version: Version, file: Path) -> Iterator[Finding]:
 def record(version: Version, release: Path) -> None:
     """One folder after a graceful stop, and one of nodes that were killed a moment after they acknowledged writes."""
     (release / FOLDERS).mkdir(exist_ok=True)
+    stopped = release / FOLDERS / "stopped.tar.xz"
+    killed = release / FOLDERS / "killed.tar.xz"
     with running(version, for_archive=True) as cluster:
         writes, commands = fill(cluster, Caller(cluster, release))
         cluster.must("scripts/cluster down")
-        keep(cluster, release, "stopped", writes, commands)
-    with running(version, release / FOLDERS / "stopped.tar.xz") as cluster:
+        cluster.pack(stopped)
+    record_answers(version, stopped, writes, commands)
+    with running(version, stopped) as cluster:
         writes = write_much(Caller(cluster, release))
         processes = [int(file.read_text()) for file in cluster.home.glob("node*/pid")]
         for process in processes:
             os.kill(process, signal.SIGKILL)
         while any(Path(f"/proc/{process}").exists() for process in processes):
             time.sleep(0.1)
-        keep(cluster, release, "killed", writes, ["-k ledger scan"])
+        cluster.pack(killed)
+    record_answers(version, killed, writes, ["-k ledger scan"])
 
 
-def keep(cluster: Cluster, release: Path, name: str, writes: list[Write], commands: list[str]) -> None:
-    """The folder of the stopped cluster, and what is found when a cluster is started on it."""
-    archive = release / FOLDERS / f"{name}.tar.xz"
-    cluster.pack(archive)
-    with running(cluster.version, archive) as copy:
+def record_answers(version: Version, archive: Path, writes: list[Write], commands: list[str]) -> None:
+    """Writes what a cluster answers on the archive into a file beside it."""
+    with running(version, archive) as copy:
         answers = {command: without(VOLATILE, copy.json(command)) for command in commands}
-        catalog = without({"version", *VOLATILE}, Caller(copy, release).call(CATALOG, {}))
+        catalog = without({"version", *VOLATILE}, Caller(copy, archive.parent.parent).call(CATALOG, {}))
     expected = {"answers": answers, "catalog": catalog, "writes": writes}
-    (release / FOLDERS / f"{name}.json").write_text(json.dumps(expected, ensure_ascii=False, indent=0) + "\n")
+    archive.with_suffix("").with_suffix(".json").write_text(json.dumps(expected, ensure_ascii=False, indent=0) + "\n")
 
 
 def fill(cluster: Cluster, caller: Caller) -> tuple[list[Write], list[str]]:
