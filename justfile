@@ -5,7 +5,7 @@ set shell := ["bash", "-euo", "pipefail", "-c"]
 _list:
     @just --list
 
-# Formatting, lints and licences; reads only.
+# Formatting, lints and licences.
 check:
     scripts/test format scripts lint deny
 

@@ -2,6 +2,9 @@
 # What all scripts share: where things are, how they speak. Sourced, never run.
 
 ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
+# What outlives a clone and its builds.
+# shellcheck disable=SC2034
+CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/kv"
 
 # A toolchain that rustup installed without a new login is not in PATH yet.
 if ! command -v cargo >/dev/null && [[ -x "${CARGO_HOME:-$HOME/.cargo}/bin/cargo" ]]; then
@@ -54,9 +57,16 @@ link_rocksdb() {
     eval "$variables"
 }
 
+# Two runs in one build directory would replace each other's binaries and logs. Stages do not inherit the lock.
+lock_tests() {
+    mkdir -p "$CARGO_TARGET_DIR"
+    exec 6>"$CARGO_TARGET_DIR/.tests.lock"
+    flock --nonblock 6 || die "another scripts/test or scripts/proof is using $CARGO_TARGET_DIR"
+}
+
 # Cargo's options for all test builds. Any other choice of packages or features compiles the workspace again.
-TEST_BUILD=(--locked --workspace --features kv-node/failpoints)
-TEST_BUILD+=(--config "build.rustc-workspace-wrapper='$ROOT/scripts/lib/unoptimised-tests'")
+TEST_PACKAGES=(--locked --workspace --features kv-node/failpoints)
+TEST_BUILD=("${TEST_PACKAGES[@]}" --config "build.rustc-workspace-wrapper='$ROOT/scripts/lib/unoptimised-tests'")
 
 # Builds all test programs and the binaries that they start, into $CARGO_TARGET_DIR/debug.
 build_tests() {
@@ -76,6 +86,12 @@ build_release() {
 
 # The long tier's binaries: links to the optimised kv-node and kvctl, and to the test build's other programs.
 LONG_BINARIES="$CARGO_TARGET_DIR/long"
+
+# Makes the builds and tests from here on those of the long tier. Its loads are optimised, so that they can saturate the nodes.
+use_long_tier() {
+    export TEST_TIER=long TEST_BINARIES="$LONG_BINARIES"
+    TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1)
+}
 
 build_long_tier() {
     build_release

@@ -27,13 +27,6 @@ use_seed() {
     note "seed: TEST_SEED=$1"
 }
 
-# Two runs in one build directory would replace each other's binaries and logs. Stages do not inherit the lock.
-lock_tests() {
-    mkdir -p "$CARGO_TARGET_DIR"
-    exec 6>"$CARGO_TARGET_DIR/.tests.lock"
-    flock --nonblock 6 || die "another scripts/test or scripts/proof is using $CARGO_TARGET_DIR"
-}
-
 stage_install() {
     "$ROOT/scripts/install"
     cargo fetch --locked

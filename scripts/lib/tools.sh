@@ -4,7 +4,7 @@
 # install_* functions are best effort. The stage that needs a program asks `have`, which fails the stage with CI=true and
 # otherwise lists what did not run.
 
-TOOLS="${XDG_CACHE_HOME:-$HOME/.cache}/kv/tools"
+TOOLS="$CACHE/tools"
 NEXTEST_VERSION=0.9.132
 DENY_VERSION=0.19.0
 PATH="$TOOLS/cargo-nextest-$NEXTEST_VERSION/bin:$TOOLS/cargo-deny-$DENY_VERSION/bin:$PATH:$UNPACKED/usr/bin"
@@ -48,12 +48,16 @@ install_cargo_tool() {
     env -u CARGO_TARGET_DIR cargo install --locked --root "$directory" --version "$version" "$name" >&2
 }
 
-# install_package PROGRAM PACKAGE: installs a Debian package if PROGRAM is missing, but only on a machine for CI.
+# have_cargo_deny CHECK: like `have`, but installs it first.
+have_cargo_deny() {
+    install_cargo_tool cargo-deny "$DENY_VERSION" || true
+    have cargo-deny "$1"
+}
+
+# Installs a Debian package, but only on a machine for CI.
 install_package() {
-    local program="$1" package="$2"
-    if [[ "${CI:-}" == true ]] && ! command -v "$program" >/dev/null; then
-        { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "$package"; } >&2
-    fi
+    [[ "${CI:-}" == true ]] || return 0
+    { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "$1"; } >&2
 }
 
 # Installs what the Redis applications' package-lock.json pins, beside the build.
@@ -73,9 +77,10 @@ npm_tools() {
 
 install_gate_tools() {
     local pair package
-    install_cargo_tool cargo-deny "$DENY_VERSION" || true
-    for pair in python3:python3-venv npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs; do
-        install_package "${pair%:*}" "${pair#*:}" || true
+    "$ROOT/scripts/install" --postgresql || true
+    python3 -c 'import ensurepip' 2>/dev/null || install_package python3-venv || true
+    for pair in npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs; do
+        command -v "${pair%:*}" >/dev/null || install_package "${pair#*:}" || true
     done
     command -v shellcheck >/dev/null || unpack shellcheck || true
     for package in "${REDIS_TOOLS[@]}" redis-server; do
@@ -88,7 +93,7 @@ install_gate_tools() {
 install_long_tier_tools() {
     local pair package
     for pair in chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd; do
-        install_package "${pair%:*}" "${pair#*:}" || true
+        command -v "${pair%:*}" >/dev/null || install_package "${pair#*:}" || true
     done
     for package in prometheus prometheus-redis-exporter libnss-wrapper; do
         unpack "$package" || true

@@ -40,7 +40,7 @@ impl Postgres {
     /// None, with the test reported as skipped, where PostgreSQL is not installed.
     pub async fn start() -> Result<Option<Self>> {
         let Some(programs) = programs() else {
-            kv_tier::skip("PostgreSQL: run scripts/install, or put initdb and postgres on the PATH")?;
+            kv_tier::skip("PostgreSQL: run scripts/install --postgresql, or put initdb and postgres on the PATH")?;
             return Ok(None);
         };
         let folder = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;

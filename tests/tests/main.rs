@@ -1,4 +1,4 @@
-//! All tests against real nodes, in one program: linked once, and run one after the other.
+//! All tests against real nodes, in one program, so that they are linked once.
 //!
 //! Each module is a promise or a part of the product; a file that is missing here is found by `style`.
 

@@ -251,7 +251,7 @@ async fn consensus_that_panics_is_noticed_at_once_and_nothing_is_acknowledged_af
     engines.0.fault().panic_next_append();
     let answer = replica.propose(put()).await;
     assert!(matches!(answer, Err(ProposeError::OutcomeUnknown | ProposeError::Fatal(_))), "{answer:?}");
-    let reason = tokio::time::timeout(HANG_TIMEOUT, context.failed()).await.unwrap();
+    let reason = tokio::time::timeout(kv_tier::limit(Duration::from_secs(5)), context.failed()).await.unwrap();
     assert!(reason.contains("shard 7"), "{reason}");
     assert!(matches!(replica.propose(put()).await, Err(ProposeError::Fatal(_))));
     assert!(!replica.is_leader());

@@ -101,7 +101,7 @@ def skip(check: str, missing: str) -> None:
 def parser(name: str, description: str | None) -> ArgumentParser:
     """The options that `Version.chosen` takes."""
     options = ArgumentParser(f"tests/compat/{name}", description=description)
-    binaries = build_folder() / "release"
+    binaries = build_folder() / "debug"
     options.add_argument("--binaries", type=Path, default=binaries, help="folder of kv-node and kvctl (%(default)s)")
     return options
 
