@@ -120,7 +120,7 @@ finish_stage() {
     else
         RESULTS[$stage]=FAILED
         FAILED_STAGES+=("$stage")
-        ((jobs == 1)) || tail -n "$FAILURE_LINES" "$LOGS/$stage.log" >&2
+        ((jobs == 1)) || sed -E '/^ *(PASS|passed|Compiling) /d' "$LOGS/$stage.log" | tail -n "$FAILURE_LINES" >&2
         note "== $stage FAILED; its log is $LOGS/$stage.log"
     fi
 }

@@ -72,8 +72,9 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
     let endpoints = cluster.endpoints();
     let (anonymous, authenticated) = (Writer::default(), Writer::default());
     let plain = anonymous.run(cluster.client().await?);
+    // Nodes read the secret's file again while they run, so it must outlive them.
+    let folder = tempfile::tempdir()?;
     let steps = async {
-        let folder = tempfile::tempdir()?;
         let file = folder.path().join("secret");
         fs::write(&file, ClusterSecret::generate()?.reveal())?;
         let secured = Secured::of_file(&file)?;

@@ -22,7 +22,7 @@ async fn weathered(schedule: Schedule) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_random_storm_of_a_minute_breaks_no_promise() -> Result<()> {
+async fn a_random_storm_breaks_no_promise() -> Result<()> {
     let length = Duration::from_secs(kv_tier::choose(30, 60));
     weathered(Schedule::random(kv_tier::seed(), 4, length)).await
 }
