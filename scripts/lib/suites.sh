@@ -130,7 +130,7 @@ stage_clients() {
 report_long_tier() {
     local part file commit age
     note
-    note "Long tier (scripts/proof PART):"
+    note "Last results of the long tier (scripts/proof PART), for information:"
     for part in "${PROOF_PARTS[@]}"; do
         file="$ROOT/tests/proof/$part.json"
         if [[ ! -f "$file" ]]; then
