@@ -9,7 +9,7 @@ FAILED_STAGES=()
 # Of a failed stage's log, if it was not shown while the stage ran.
 FAILURE_LINES=300
 # The lines in which test runners count their tests.
-COUNTS='^ *(Summary \[|test result: .* [1-9][0-9]* passed|[0-9]+ (passed|run)\b|simulation: )'
+COUNTS='^ *(Summary \[|test result: .* [1-9][0-9]* passed|[0-9]+ (passed|run)\b|simulation: |passed in [0-9]+ s: )'
 
 # begin_run DIRECTORY: starts an empty list of skipped tests, and keeps the logs of the stages in DIRECTORY.
 begin_run() {
