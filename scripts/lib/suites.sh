@@ -22,7 +22,17 @@ NEEDS+=([cluster]='build tools' [redis]='build tools' [drivers]=tools [clients]=
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
 
+# A hash of the files as they are now, committed or not. Documentation and the long tier's results do not count, so that a run
+# before they are committed has the seed of the run after it.
+tree_seed() {
+    local files=(. ':!*.md' ':!docs' ':!tests/proof') hash
+    hash="$(git ls-files -z --cached --others --exclude-standard -- "${files[@]}" | LC_ALL=C sort -zu |
+        { xargs -0 sha256sum 2>/dev/null || true; } | sha256sum)"
+    say "$((16#${hash:0:7}))"
+}
+
 use_seed() {
+    [[ "$1" =~ ^[0-9]{1,9}$ ]] || die "TEST_SEED must be a number of at most nine digits, not '$1'"
     export TEST_SEED="$1" PROPTEST_RNG_SEED="$1"
     note "seed: TEST_SEED=$1"
 }

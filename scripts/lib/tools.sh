@@ -54,10 +54,13 @@ have_cargo_deny() {
     have cargo-deny "$1"
 }
 
-# Installs a Debian package, but only on a machine for CI.
-install_package() {
+# install_in_ci PROGRAM:PACKAGE...: installs the Debian package of each missing program, but only with CI=true.
+install_in_ci() {
+    local pair
     [[ "${CI:-}" == true ]] || return 0
-    { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "$1"; } >&2
+    for pair in "$@"; do
+        command -v "${pair%:*}" >/dev/null || install_packages "${pair#*:}" || true
+    done
 }
 
 # Installs what the Redis applications' package-lock.json pins, beside the build.
@@ -76,12 +79,10 @@ npm_tools() {
 }
 
 install_gate_tools() {
-    local pair package
+    local package
     "$ROOT/scripts/install" --postgresql || true
-    python3 -c 'import ensurepip' 2>/dev/null || install_package python3-venv || true
-    for pair in npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs; do
-        command -v "${pair%:*}" >/dev/null || install_package "${pair#*:}" || true
-    done
+    if [[ "${CI:-}" == true ]]; then python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv || true; fi
+    install_in_ci npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs
     command -v shellcheck >/dev/null || unpack shellcheck || true
     for package in "${REDIS_TOOLS[@]}" redis-server; do
         unpack "$package" || true
@@ -91,10 +92,8 @@ install_gate_tools() {
 }
 
 install_long_tier_tools() {
-    local pair package
-    for pair in chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd; do
-        command -v "${pair%:*}" >/dev/null || install_package "${pair#*:}" || true
-    done
+    local package
+    install_in_ci chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd
     for package in prometheus prometheus-redis-exporter libnss-wrapper; do
         unpack "$package" || true
     done

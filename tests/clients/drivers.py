@@ -152,7 +152,7 @@ def driver(language: str) -> Driver:
 
 @contextmanager
 def cluster(*arguments: str, closed: bool = False) -> Iterator[list[Node]]:
-    """Three nodes. An open and a closed cluster can run at the same time."""
+    """Three nodes. A secure cluster can run beside one without authentication."""
 
     def make(folder: Path) -> list[Node]:
         hosts = [f"{NET}.{2 if closed else 1}{number}" for number in range(3)]

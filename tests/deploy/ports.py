@@ -1,7 +1,7 @@
 """The ports of this process's servers.
 
-A process reserves a block of ports by listening on the block's first port until it exits, so suites can run side by
-side. The blocks lie above the ports of the Rust tests, and below the kernel's range for outgoing connections.
+A process reserves a block of ports by binding the block's first port, so suites can run side by side. The blocks lie
+above the ports of the Rust tests, and below the kernel's range for outgoing connections.
 
 Nodes differ by their loopback addresses, so all nodes of a process use the same four ports.
 """
@@ -10,24 +10,46 @@ import atexit
 import itertools
 import os
 import socket
-from contextlib import suppress
 
 BLOCK_PORTS = 50
 BLOCKS = range(30_000, 32_700, BLOCK_PORTS)
 
 
-def reserve_block() -> int:
-    """Returns the first port of the block."""
-    # Starting at different blocks avoids the servers that a killed run may have left behind.
+def reserve(port: int) -> socket.socket | None:
+    """A socket that is bound to the port without listening, or None if the port is taken."""
+    reservation = socket.socket()
+    try:
+        reservation.bind(("127.0.0.1", port))
+    except OSError:
+        reservation.close()
+        return None
+    return reservation
+
+
+def is_taken(port: int) -> bool:
+    """Whether a server could not listen on the port."""
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return True
+    return False
+
+
+def reserve_block() -> socket.socket:
+    """The reservation of the first port of a free block."""
+    # Starting at different blocks avoids the servers that a killed run may have left on other loopback addresses.
     start = os.getpid() % len(BLOCKS)
     for first in itertools.chain(BLOCKS[start:], BLOCKS[:start]):
-        with suppress(OSError):
-            atexit.register(socket.create_server(("127.0.0.1", first)).close)
-            return first
-    raise OSError(f"all {len(BLOCKS)} blocks of ports from {BLOCKS.start} are reserved")
+        if reservation := reserve(first):
+            if not any(is_taken(port) for port in range(first + 1, first + BLOCK_PORTS)):
+                return reservation
+            reservation.close()
+    raise OSError(f"all {len(BLOCKS)} blocks of ports from {BLOCKS.start} are in use")
 
 
-FIRST_PORT = reserve_block()
+RESERVATION = reserve_block()
+atexit.register(RESERVATION.close)
+FIRST_PORT: int = RESERVATION.getsockname()[1]
 GRPC_PORT, HTTP_PORT, REDIS_PORT, REDIS_CLUSTER_PORT = range(FIRST_PORT + 1, FIRST_PORT + 5)
 SPARE_PORTS = itertools.cycle(range(REDIS_CLUSTER_PORT + 1, FIRST_PORT + BLOCK_PORTS))
 

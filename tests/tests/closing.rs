@@ -11,6 +11,7 @@ use kv_client::connection::Credentials;
 use kv_client::latest::access::SaveUserRequest;
 use kv_client::tls::secret::ClusterSecret;
 use kv_tests::cluster::Cluster;
+use kv_tests::gate;
 use kv_tests::kvctl::expect;
 use kv_tests::released;
 use kv_tests::secured::{self, Secured};
@@ -36,9 +37,7 @@ impl Writer {
         while !self.should_stop.load(Ordering::Relaxed) {
             client.put(format!("{}", self.written.load(Ordering::Relaxed) % 64), "x").await?;
             self.written.fetch_add(1, Ordering::Relaxed);
-            if !kv_tier::is_long() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            gate::throttle().await;
         }
         self.has_stopped.store(true, Ordering::Relaxed);
         Ok(())

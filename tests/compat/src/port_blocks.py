@@ -9,10 +9,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from version import COMMAND_SECONDS
+from ports import reserve, reserve_block
 
-BLOCK_PORTS = 50
-BLOCKS = range(10000, 15000, BLOCK_PORTS)
+from version import COMMAND_SECONDS
 
 # The nodes of an archived cluster have stored each other's addresses.
 ARCHIVE_GRPC_BASE = 8600
@@ -33,21 +32,12 @@ class Ports:
 @contextmanager
 def reserved(*, for_archive: bool) -> Iterator[Ports]:
     with ExitStack() as reservations:
-        base = reservations.enter_context(reserve_free_block()).getsockname()[1]
+        base = reservations.enter_context(reserve_block()).getsockname()[1]
         grpc, http = base, base + 10
         if for_archive:
             reservations.enter_context(await_archive_ports())
             grpc, http = ARCHIVE_GRPC_BASE, ARCHIVE_HTTP_BASE
         yield Ports(grpc, http, redis=base + 20, redis_cluster=base + 30, unused=base)
-
-
-def reserve_free_block() -> socket.socket:
-    for base in BLOCKS:
-        if reservation := reserve(base):
-            if not any(is_taken(port) for port in range(base + 1, base + BLOCK_PORTS)):
-                return reservation
-            reservation.close()
-    raise RuntimeError(f"no {BLOCK_PORTS} ports in a row are free between {BLOCKS.start} and {BLOCKS.stop}")
 
 
 def await_archive_ports() -> socket.socket:
@@ -57,23 +47,3 @@ def await_archive_ports() -> socket.socket:
             raise RuntimeError(f"port {ARCHIVE_GRPC_BASE} is still taken after {COMMAND_SECONDS} s")
         time.sleep(0.2)
     return reservation
-
-
-def reserve(port: int) -> socket.socket | None:
-    """A socket that is bound to the port without listening, or None if the port is taken."""
-    reservation = socket.socket()
-    try:
-        reservation.bind(("127.0.0.1", port))
-    except OSError:
-        reservation.close()
-        return None
-    return reservation
-
-
-def is_taken(port: int) -> bool:
-    """Whether a node could not listen on the port."""
-    try:
-        socket.create_server(("127.0.0.1", port)).close()
-    except OSError:
-        return True
-    return False
