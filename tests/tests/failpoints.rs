@@ -275,9 +275,12 @@ impl Storm {
         let mut ended = None;
         // The rounds of the gate add up to the hang timeout.
         for round in 0..choose(48, 12) {
-            // A log that goes on is purged, and who finds it purged takes a snapshot and truncates nothing.
-            if provoked != Provoked::Truncate {
-                self.write(10).await?;
+            match provoked {
+                // More writes would purge the log, and the victim would install a snapshot instead of truncating.
+                Provoked::Truncate => {}
+                // The idle catalog holds on to the oldest segment until the log has grown by megabytes.
+                Provoked::Start => self.write(10 << round.min(6)).await?,
+                _ => self.write(10).await?,
             }
             ended = self.cluster.node_mut(VICTIM).end_within(HIT_WITHIN / 4).await?;
             if ended.is_some() {
