@@ -51,6 +51,10 @@ def described(reply: Reply) -> Reply:
 
 
 def normal(command: Command, reply: Reply) -> Reply:
+    # When the sequence number of `ms-*` is used up, Redis 7.0 does not set errno and may report this error. Later
+    # versions answer as we do. No field or value of this table is too large.
+    if command[0] == b"XADD" and reply == Reply("-", b"ERR Elements are too large to be stored"):
+        return Reply("-", b"ERR The ID specified in XADD is equal or smaller than the target stream top item")
     if reply.kind == "-":
         # 7.2 names the command in this error; and our errors are UTF-8, whatever they quote.
         return Reply("-", re.sub(rb"(Unbalanced).*", rb"\1", reply.text.decode(errors="replace").encode()))
