@@ -1,5 +1,6 @@
 """A program in another language, generated from the schema of a release."""
 
+import time
 from pathlib import Path
 from typing import Any
 
@@ -25,13 +26,23 @@ class Caller:
         self.channel = grpc.insecure_channel(cluster.endpoints()[0], [("grpc.enable_http_proxy", 0)])
 
     def call(self, method: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """`kv.v1.KvService/Get`, say, with request and response as JSON."""
+        """Calls a method such as `kv.v1.KvService/Get`, with request and response as JSON.
+
+        Like a client library, it waits while a shard has no leader. A write must carry a session, as it may be resent.
+        """
         service, name = method.split("/")
         found = self.pool.FindServiceByName(service).methods_by_name[name]
         request = json_format.ParseDict(fields, message_factory.GetMessageClass(found.input_type)())
         response = message_factory.GetMessageClass(found.output_type)
         send = self.channel.unary_unary(f"/{method}", type(request).SerializeToString, response.FromString)
-        return json_format.MessageToDict(send(request, timeout=HANG_SECONDS))
+        deadline = time.monotonic() + HANG_SECONDS
+        while True:
+            try:
+                return json_format.MessageToDict(send(request, timeout=HANG_SECONDS))
+            except grpc.RpcError as error:
+                if error.code() != grpc.StatusCode.UNAVAILABLE or time.monotonic() > deadline:
+                    raise
+            time.sleep(0.1)
 
 
 def read_schema(file: Path) -> FileDescriptorSet:
