@@ -158,6 +158,6 @@ json_text() {
     sed -n "s/.*\"$1\":\"\([^\"]*\)\".*/\1/p" "$2"
 }
 
-PROOF_PARTS=(cluster storms disks simulation outside mutants-1 mutants-2 mutants-3 fuzz)
+PROOF_PARTS=(cluster storms disks failpoints simulation outside mutants-1 mutants-2 mutants-3 fuzz)
 # Options of cargo-nextest for the tier.
 RUN_OPTIONS=()

@@ -118,7 +118,7 @@ const GOALS: [Goal; 14] = [
     Goal {
         name: "failpoints",
         target: "70 failpoints, each hit with a crash and with a delay",
-        parts: &["disks"],
+        parts: &["failpoints"],
         kind: "failpoints",
         reached: |sum| {
             let hit =

@@ -14,8 +14,18 @@ use serde::Deserialize;
 use super::sums::Run;
 
 /// All parts, in the order of the page.
-pub(super) const NAMES: [&str; 9] =
-    ["cluster", "storms", "disks", "simulation", "outside", "mutants-1", "mutants-2", "mutants-3", "fuzz"];
+pub(super) const NAMES: [&str; 10] = [
+    "cluster",
+    "storms",
+    "disks",
+    "failpoints",
+    "simulation",
+    "outside",
+    "mutants-1",
+    "mutants-2",
+    "mutants-3",
+    "fuzz",
+];
 
 /// How a part ended.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
