@@ -1,5 +1,6 @@
 """A program in another language, generated from the schema of a release."""
 
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ class Caller:
     def call(self, method: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Calls a method such as `kv.v1.KvService/Get`, with request and response as JSON.
 
-        Like a client library, it waits while a shard has no leader. A write must carry a session, as it may be resent.
+        Like a client library, it waits while a shard has no leader.
         """
         service, name = method.split("/")
         found = self.pool.FindServiceByName(service).methods_by_name[name]
@@ -40,9 +41,16 @@ class Caller:
             try:
                 return json_format.MessageToDict(send(request, timeout=HANG_SECONDS))
             except grpc.RpcError as error:
-                if error.code() != grpc.StatusCode.UNAVAILABLE or time.monotonic() > deadline:
+                if not is_election(error) or time.monotonic() > deadline:
                     raise
+                print(f"{method} is sent again: {error.details()}", file=sys.stderr)
             time.sleep(0.1)
+
+
+def is_election(error: grpc.RpcError) -> bool:
+    """Whether the request was refused, and not applied, because the leader is changing."""
+    details = b"".join(entry.value for entry in error.trailing_metadata() if entry.key == "grpc-status-details-bin")
+    return b"NO_LEADER" in details or b"NOT_LEADER" in details
 
 
 def read_schema(file: Path) -> FileDescriptorSet:
