@@ -40,6 +40,8 @@ const WRITES_AT_ONCE: usize = 8;
 const SEND_ROUNDS_MAX: usize = 6;
 /// The number of failpoints at which a test of the gate crashes a node.
 const GATE_CRASHES: usize = 2;
+/// Each crash adds data, and a consistency check never ends once it takes longer than `check_interval`.
+const CRASHES_PER_CLUSTER: usize = 8;
 
 fn value(i: u64) -> String {
     format!("{:>VALUE_BYTES$}", format!("value-{i}"))
@@ -279,7 +281,7 @@ impl Storm {
                 // More writes would purge the log, and the victim would install a snapshot instead of truncating.
                 Provoked::Truncate => {}
                 // The idle catalog holds on to the oldest segment until the log has grown by megabytes.
-                Provoked::Start => self.write(10 << round.min(6)).await?,
+                Provoked::Start => self.write(10 << round.min(7)).await?,
                 _ => self.write(10).await?,
             }
             ended = self.cluster.node_mut(VICTIM).end_within(HIT_WITHIN / 4).await?;
@@ -340,8 +342,7 @@ impl Storm {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_at_any_place_loses_nothing_acknowledged() -> Result<()> {
-    let mut storm = Storm::begin().await?;
-    let (mut campaign, mut missed) = (Campaign::new("failpoints"), Vec::new());
+    let mut missed = Vec::new();
     let kinds = [
         Provoked::Start,
         Provoked::Lead,
@@ -353,13 +354,16 @@ async fn a_crash_at_any_place_loses_nothing_acknowledged() -> Result<()> {
     ];
     // The other kinds take longer to provoke, or need steps that happen in time.
     let kinds = choose(&[Provoked::Start, Provoked::Lead][..], &kinds[..]);
-    for (name, provoked) in chosen(kinds, GATE_CRASHES)? {
-        let began = Instant::now();
-        let crashed = storm.crash(&name, provoked).await.with_context(|| format!("at {name}"))?;
-        println!("{name}: {} in {:?}", if crashed { "crashed" } else { "not reached" }, began.elapsed());
-        if crashed { campaign.fault(format!("crash {name}")) } else { missed.push(name) }
+    for failpoints in chosen(kinds, GATE_CRASHES)?.chunks(CRASHES_PER_CLUSTER) {
+        let (mut storm, mut campaign) = (Storm::begin().await?, Campaign::new("failpoints"));
+        for (name, provoked) in failpoints {
+            let began = Instant::now();
+            let crashed = storm.crash(name, *provoked).await.with_context(|| format!("at {name}"))?;
+            println!("{name}: {} in {:?}", if crashed { "crashed" } else { "not reached" }, began.elapsed());
+            if crashed { campaign.fault(format!("crash {name}")) } else { missed.push(name.clone()) }
+        }
+        storm.end(campaign).await?;
     }
-    storm.end(campaign).await?;
     ensure!(missed.is_empty(), "not reached: {missed:?}");
     Ok(())
 }
