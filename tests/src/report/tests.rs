@@ -85,7 +85,10 @@ fn the_summary_names_commits_dates_scope_and_parts_that_did_not_pass() {
     assert_shows(&summary, "at commits c0 and c1 (2026-01-01 to 2026-01-02)");
     assert_shows(&summary, ": 30 in fault storms on real clusters and 12 across power cuts.");
     assert_shows(&summary, "Scope of the part storms: no transactions.");
-    assert_shows(&summary, "**Failed**: part storms.\nIncomplete: part disks.\nNever run: parts cluster, simulation,");
+    assert_shows(
+        &summary,
+        "**Failed**: part storms.\nIncomplete: part disks.\nNever run: parts cluster, failpoints, simulation,",
+    );
     let table = parts_table(&parts);
     assert_shows(&table, "| storms | c1 | 2026-01-01 | 1.5 | **failed**; failed steps: saturation |");
     assert_shows(&table, "| disks | c1 | 2026-01-02 | 1.5 | incomplete; not run: growth |");
