@@ -277,12 +277,12 @@ impl Storm {
         let mut ended = None;
         // The rounds of the gate add up to the hang timeout.
         for round in 0..choose(48, 12) {
-            match provoked {
-                // More writes would purge the log, and the victim would install a snapshot instead of truncating.
-                Provoked::Truncate => {}
+            if provoked == Provoked::Start {
                 // The idle catalog holds on to the oldest segment until the log has grown by megabytes.
-                Provoked::Start => self.write(10 << round.min(7)).await?,
-                _ => self.write(10).await?,
+                self.write(10 << round.min(7)).await?;
+            } else if provoked != Provoked::Truncate {
+                // Writes purge the log, after which the victim would install a snapshot instead of truncating.
+                self.write(10).await?;
             }
             ended = self.cluster.node_mut(VICTIM).end_within(HIT_WITHIN / 4).await?;
             if ended.is_some() {
