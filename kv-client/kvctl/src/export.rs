@@ -22,7 +22,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use self::writer::{Kept, Target, Writer};
+use self::writer::{Formulas, Kept, Target, Writer};
 use crate::args::Promise;
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
@@ -41,8 +41,8 @@ const SHORTEST: Duration = Duration::from_secs(300);
 
 const LONGEST: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
 
-/// Files may be read by whom the process's umask lets.
-const MODE: u32 = 0o666;
+/// An export holds the keyspace's data, so only its owner can read it.
+const MODE: u32 = 0o600;
 
 /// `export`.
 #[derive(Clone, Debug, clap::Args)]
@@ -64,6 +64,9 @@ pub(crate) struct ExportArgs {
     /// Replace the file if there is one
     #[arg(long)]
     overwrite: bool,
+    /// In CSV and TSV, do not put an apostrophe before text that begins with =, +, - or @; a spreadsheet may then evaluate it
+    #[arg(long)]
+    raw: bool,
 }
 
 /// How much was written.
@@ -198,8 +201,9 @@ fn exists(file: &Path) -> Failure {
 fn open(args: &ExportArgs, format: FileFormat) -> Result<(Writer, Place), Failure> {
     let file = &args.file;
     let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(file)), &error);
+    let formulas = if args.raw { Formulas::Raw } else { Formulas::Escaped };
     let stream = |target: Target| {
-        let writer = Writer::text(format, target).map_err(unwritten)?;
+        let writer = Writer::text(format, formulas, target).map_err(unwritten)?;
         let refused = || Failure::usage("a SQLite file cannot be written to a stream").advise("name a file");
         Ok((writer.ok_or_else(refused)?, Place::There))
     };
@@ -224,7 +228,8 @@ fn open(args: &ExportArgs, format: FileFormat) -> Result<(Writer, Place), Failur
     let beside =
         tempfile::Builder::new().prefix(".kvctl-export-").permissions(Permissions::from_mode(MODE)).tempfile_in(folder);
     let beside = beside.map_err(unwritten)?;
-    let writer = match beside.reopen().and_then(|target| Writer::text(format, Box::new(target))).map_err(unwritten)? {
+    let text = beside.reopen().and_then(|target| Writer::text(format, formulas, Box::new(target)));
+    let writer = match text.map_err(unwritten)? {
         Some(writer) => writer,
         None => Writer::database(beside.path()).map_err(unwritten)?,
     };
@@ -236,7 +241,7 @@ mod tests {
     use super::*;
 
     fn args(file: PathBuf, overwrite: bool) -> ExportArgs {
-        ExportArgs { file, file_format: None, prefix: None, start: None, end: None, overwrite }
+        ExportArgs { file, file_format: None, prefix: None, start: None, end: None, overwrite, raw: false }
     }
 
     #[test]

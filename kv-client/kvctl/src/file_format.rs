@@ -23,6 +23,25 @@ pub(crate) const VALUE_BASE64: &str = "value_base64";
 /// The table of a SQLite file that holds the entries.
 pub(crate) const TABLE: &str = "entries";
 
+/// The prefix that makes a spreadsheet read a cell as text.
+///
+/// `export` writes the value `=1+1` as `'=1+1`, and its exact bytes to `value_base64` as well. That second cell marks the apostrophe
+/// as an escape, so apostrophes in all other rows and in the files of other programs are data.
+pub(crate) const FORMULA_ESCAPE: char = '\'';
+
+/// Whether a spreadsheet may evaluate a cell with this content. Some skip leading tabs and line breaks.
+pub(crate) fn is_formula(cell: &[u8]) -> bool {
+    matches!(cell.first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r' | b'\n'))
+}
+
+/// The cell without a [`FORMULA_ESCAPE`] that precedes a formula.
+pub(crate) fn unescape_formula(cell: &[u8]) -> &[u8] {
+    match cell.split_first() {
+        Some((first, rest)) if char::from(*first) == FORMULA_ESCAPE && is_formula(rest) => rest,
+        Some(_) | None => cell,
+    }
+}
+
 /// What a file holds entries as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum FileFormat {

@@ -15,7 +15,9 @@ use rusqlite::Connection;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use serde::Serialize;
 
-use crate::file_format::{EXPIRES_MS, FileFormat, KEY, KEY_BASE64, TABLE, VALUE, VALUE_BASE64, io_error};
+use crate::file_format::{
+    EXPIRES_MS, FORMULA_ESCAPE, FileFormat, KEY, KEY_BASE64, TABLE, VALUE, VALUE_BASE64, io_error, is_formula,
+};
 
 /// Where text goes: a file or standard output.
 pub(super) type Target = Box<dyn Write + Send>;
@@ -43,19 +45,50 @@ impl Kept {
     }
 }
 
+/// How CSV and TSV files hold text that a spreadsheet would evaluate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Formulas {
+    /// With a [`FORMULA_ESCAPE`] in front.
+    Escaped,
+    /// Unchanged.
+    Raw,
+}
+
+impl Formulas {
+    /// The text cell and the base64 cell of a key or value.
+    fn cells(self, bytes: &[u8]) -> (String, String) {
+        let needs_escape = |text: &str| self == Self::Escaped && is_formula(text.as_bytes());
+        let escape = |text: String| if needs_escape(&text) { format!("{FORMULA_ESCAPE}{text}") } else { text };
+        match std::str::from_utf8(bytes) {
+            Ok(text) if needs_escape(text) => (escape(text.to_owned()), STANDARD.encode(bytes)),
+            Ok(text) => (text.to_owned(), String::new()),
+            // Base64 can begin with `+`.
+            Err(_) => (String::new(), escape(STANDARD.encode(bytes))),
+        }
+    }
+
+    /// The cells of an entry, in the order of the columns.
+    fn row(self, entry: &Kept) -> [String; 5] {
+        let (key, key_base64) = self.cells(&entry.key);
+        let (value, value_base64) = self.cells(&entry.value);
+        let expires = entry.expires_ms.map_or_else(String::new, |ms| ms.to_string());
+        [key, value, expires, key_base64, value_base64]
+    }
+}
+
 /// A file that is being written.
 pub(super) enum Writer {
     /// JSON objects.
     Lines(BufWriter<Target>),
     /// A table with one kind of separator.
-    Table(Box<csv::Writer<Target>>),
+    Table(Box<csv::Writer<Target>>, Formulas),
     /// A database.
     Database(Connection),
 }
 
 impl Writer {
     /// Text with separators or as lines of JSON; None for a format that is no text.
-    pub(super) fn text(format: FileFormat, target: Target) -> io::Result<Option<Self>> {
+    pub(super) fn text(format: FileFormat, formulas: Formulas, target: Target) -> io::Result<Option<Self>> {
         let separator = match format {
             FileFormat::Jsonl => return Ok(Some(Self::Lines(BufWriter::new(target)))),
             FileFormat::Csv => b',',
@@ -64,7 +97,7 @@ impl Writer {
         };
         let mut table = csv::WriterBuilder::new().delimiter(separator).from_writer(target);
         table.write_record([KEY, VALUE, EXPIRES_MS, KEY_BASE64, VALUE_BASE64]).map_err(io_error)?;
-        Ok(Some(Self::Table(Box::new(table))))
+        Ok(Some(Self::Table(Box::new(table), formulas)))
     }
 
     /// A database in a file that is empty. It is renamed once it is whole, so that it needs no journal.
@@ -85,8 +118,8 @@ impl Writer {
                 serde_json::to_writer(&mut *lines, &Line::of(entry))?;
                 lines.write_all(b"\n")
             }),
-            Self::Table(table) => {
-                entries.iter().try_for_each(|entry| table.write_record(Line::of(entry).cells())).map_err(io_error)
+            Self::Table(table, formulas) => {
+                entries.iter().try_for_each(|entry| table.write_record(formulas.row(entry))).map_err(io_error)
             }
             Self::Database(database) => insert(database, entries).map_err(io::Error::other),
         }
@@ -96,7 +129,7 @@ impl Writer {
     pub(super) fn finish(self) -> io::Result<()> {
         match self {
             Self::Lines(mut lines) => lines.flush(),
-            Self::Table(mut table) => table.flush(),
+            Self::Table(mut table, _) => table.flush(),
             Self::Database(database) => {
                 // Made at the end, since keys may come in any order.
                 let end = format!("CREATE UNIQUE INDEX {TABLE}_by_{KEY} ON {TABLE} ({KEY}); COMMIT;");
@@ -107,7 +140,7 @@ impl Writer {
     }
 }
 
-/// An entry as text has it.
+/// An entry as a JSON object.
 #[derive(Serialize)]
 struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -130,14 +163,6 @@ impl<'a> Line<'a> {
         };
         let ((key, key_base64), (value, value_base64)) = (text(&entry.key), text(&entry.value));
         Self { key, key_base64, value, value_base64, expires_ms: entry.expires_ms }
-    }
-
-    /// In the order of the columns.
-    fn cells(&self) -> [String; 5] {
-        let text = |text: Option<&str>| text.unwrap_or_default().to_owned();
-        let expires = self.expires_ms.map_or_else(String::new, |ms| ms.to_string());
-        let (key_base64, value_base64) = (self.key_base64.as_deref(), self.value_base64.as_deref());
-        [text(self.key), text(self.value), expires, text(key_base64), text(value_base64)]
     }
 }
 
@@ -189,7 +214,7 @@ mod tests {
 
     fn written(format: FileFormat) -> String {
         let memory = Memory::default();
-        let mut writer = Writer::text(format, Box::new(memory.clone())).unwrap().unwrap();
+        let mut writer = Writer::text(format, Formulas::Escaped, Box::new(memory.clone())).unwrap().unwrap();
         writer.write(&entries()).unwrap();
         writer.finish().unwrap();
         let bytes = memory.0.lock().unwrap().clone();

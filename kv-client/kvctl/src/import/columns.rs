@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::record::Record;
 use crate::batch_format::Encodings;
-use crate::file_format::{EXPIRES_MS, KEY, KEY_BASE64, VALUE, VALUE_BASE64};
+use crate::file_format::{EXPIRES_MS, KEY, KEY_BASE64, VALUE, VALUE_BASE64, is_formula, unescape_formula};
 use crate::lifetime;
 use crate::values;
 
@@ -39,6 +39,8 @@ struct Field {
     name: String,
     text: Option<usize>,
     base64: Option<usize>,
+    /// The column that marks escaped formulas in `text`: the base64 column of an export, also if an option chose `text`.
+    escape_marker: Option<usize>,
 }
 
 /// Where the columns stand.
@@ -58,8 +60,9 @@ impl Columns {
         let only = |name: &str| only(&names, name);
         let field = |chosen: Option<&String>, name, base64| {
             let name = chosen.map_or(name, |chosen| chosen.trim());
+            let escape_marker = only(&format!("{name}_base64")).ok().flatten();
             let base64 = if chosen.is_some() { None } else { only(base64)? };
-            Ok::<_, String>(Field { name: name.to_owned(), text: only(name)?, base64 })
+            Ok::<_, String>(Field { name: name.to_owned(), text: only(name)?, base64, escape_marker })
         };
         let key = field(chosen.key_column.as_ref(), KEY, KEY_BASE64)?;
         let value = match (&chosen.key_column, &chosen.value_column) {
@@ -133,11 +136,19 @@ impl Field {
         let encoded = self.base64.map(&cell).filter(|cell| !is_empty(*cell));
         let plain = self.text.map(&cell);
         let name = &self.name;
+        if let Some(ValueRef::Text(text)) = plain
+            && !text.is_empty()
+            && self.escape_marker.map(&cell).is_some_and(encodes_formula)
+        {
+            // The text cell counts, since a person may have edited it.
+            return decode(unescape_formula(text));
+        }
         match (plain, encoded) {
             (Some(plain), Some(_)) if !is_empty(plain) => Err(format!("both {name} and {name}_base64 are set")),
-            (_, Some(ValueRef::Text(text))) => {
-                STANDARD.decode(text).map(Bytes::from).map_err(|error| format!("{name}_base64: {error}"))
-            }
+            (_, Some(ValueRef::Text(text))) => STANDARD
+                .decode(unescape_formula(text))
+                .map(Bytes::from)
+                .map_err(|error| format!("{name}_base64: {error}")),
             (_, Some(_)) => Err(format!("{name}_base64 is no text")),
             (Some(ValueRef::Text(text)), None) => decode(text),
             (Some(ValueRef::Blob(bytes)), None) => Ok(Bytes::copy_from_slice(bytes)),
@@ -148,6 +159,11 @@ impl Field {
             }
         }
     }
+}
+
+/// Whether a cell holds the base64 of text that `export` escapes.
+fn encodes_formula(cell: ValueRef<'_>) -> bool {
+    matches!(cell, ValueRef::Text(text) if STANDARD.decode(text).is_ok_and(|bytes| is_formula(&bytes)))
 }
 
 /// A name without what people write in different ways: `Expires ms` is `expires_ms`.
