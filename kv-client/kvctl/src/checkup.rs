@@ -9,9 +9,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use kv_mirror::standby::standbys;
-use kv_proto::pb::admin::v1::{GetBalanceRequest, ListBackupSchedulesRequest, NodeListing, NodeState};
+use kv_proto::ids::SYSTEM_SHARD;
+use kv_proto::pb::admin::v1::{GetBalanceRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing};
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
+use kv_view::shards::leader_of;
 use serde_json::json;
 
 use crate::context::Context;
@@ -65,10 +67,9 @@ impl Context {
         }
         progress.set(0, "looking at nodes, shards and actions");
         let admin = self.admin();
-        let balance = async { admin.get_balance(GetBalanceRequest {}).await.ok() };
         let schedules = async { admin.list_backup_schedules(ListBackupSchedulesRequest {}).await.ok() };
-        let (nodes, keyspaces, shards, actions, balance, schedules) =
-            tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), balance, schedules);
+        let (nodes, keyspaces, shards, actions, schedules) =
+            tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), schedules);
         if let Err(failure) = &nodes
             && failure.is_about_the_caller()
         {
@@ -82,7 +83,10 @@ impl Context {
         facts.keyspaces = keyspaces.unwrap_or_default().into_iter().filter_map(|listing| listing.keyspace).collect();
         facts.shards = shards.unwrap_or_default();
         facts.actions = actions.unwrap_or_default();
-        facts.balance = balance;
+        // Only the catalog's leader answers this call. Without a leader it would delay the report of the outage until the timeout.
+        if !facts.shards.iter().any(is_unavailable_catalog) {
+            facts.balance = admin.get_balance(GetBalanceRequest {}).await.ok();
+        }
         // Clusters of earlier builds know of none.
         facts.schedules = schedules.unwrap_or_default().schedules;
         if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
@@ -90,6 +94,13 @@ impl Context {
         }
         Ok(facts)
     }
+}
+
+/// Whether this is the catalog's shard and it cannot serve. Its leader may not have noticed yet that most replicas are down.
+fn is_unavailable_catalog(listing: &ShardListing) -> bool {
+    let down = listing.replicas.iter().filter(|replica| replica.role == "down").count();
+    let serves = leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len();
+    !serves && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
 }
 
 fn following(tied: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {

@@ -175,6 +175,11 @@ impl Finding {
         subjects.into_iter().map(|subject| FindingView::of(self, subject)).collect()
     }
 
+    /// Whether the finding reports that shards serve no requests.
+    fn is_outage(&self) -> bool {
+        matches!(self.problem, "cluster-unreachable" | "no-quorum" | "no-leader")
+    }
+
     fn of_nodes(self, ids: &[u64]) -> Self {
         Self { subject: human::nodes(ids), nodes: ids.to_vec(), ..self }
     }
@@ -189,7 +194,7 @@ impl Finding {
     }
 }
 
-/// What is wrong, worst first.
+/// What is wrong, worst first. An outage comes before other critical findings, even before its cause.
 pub fn diagnose(facts: &Facts) -> Vec<Finding> {
     let picture = Picture::new(facts);
     let mut findings = endpoints(&picture);
@@ -206,7 +211,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(backups::findings(&picture));
         findings.extend(standbys::findings(&picture));
     }
-    findings.sort_by_key(|finding| finding.severity);
+    findings.sort_by_key(|finding| (finding.severity, !finding.is_outage()));
     findings
 }
 

@@ -4,9 +4,11 @@
 //!
 //! Not here: rules about nodes (nodes), about where leaders are (leaders).
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
 
 use super::{Finding, Picture, Severity, finding, leader_of};
@@ -47,8 +49,13 @@ pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
         wrong.extend(wrong_replicas(picture, listing, shard));
         wrong.extend(old_lock(listing, shard));
     }
-    let mut findings: Vec<Finding> =
-        troubles.iter().map(|(trouble, shards)| explain(picture, trouble, &Shards::new(shards))).collect();
+    let mut explained: Vec<(Finding, usize)> = troubles
+        .iter()
+        .map(|(trouble, shards)| (explain(picture, trouble, &Shards::new(shards)), shards.len()))
+        .collect();
+    // The console's overview shows only the first finding, so the largest outage comes first.
+    explained.sort_by_key(|(finding, shards)| Reverse(finding.is_outage().then_some(*shards)));
+    let mut findings: Vec<Finding> = explained.into_iter().map(|(finding, _)| finding).collect();
     findings.extend(wrong);
     findings.extend(lagging.into_iter().map(|(node, replicas)| lag_finding(picture, node, &replicas)));
     findings.extend(keyspaces(picture));
@@ -185,8 +192,13 @@ fn explain(picture: &Picture<'_>, trouble: &Trouble, shards: &Shards) -> Finding
 fn no_quorum(picture: &Picture<'_>, shards: &Shards, missing: &[u64], needed: usize) -> Finding {
     let names: Vec<String> = missing.iter().map(|node| picture.name(*node)).collect();
     let (pronoun, serve) = if shards.ids.len() == 1 { ("its", "It serves") } else { ("their", "They serve") };
+    let catalog = if shards.ids.contains(&SYSTEM_SHARD.0) {
+        ". Shard 1 is the catalog: keyspaces, users and settings cannot be changed, and no replica is replaced"
+    } else {
+        ""
+    };
     let what = format!(
-        "{} {} lost {pronoun} quorum, because {} {} not answer. {serve} neither writes nor linearizable reads",
+        "{} {} lost {pronoun} quorum, because {} {} not answer. {serve} neither writes nor linearizable reads{catalog}",
         shards.title,
         shards.verbs.0,
         human::list(&names),

@@ -1,6 +1,7 @@
 //! Clusters with something wrong, and what must be said about them.
 
 mod disk_space;
+mod outages;
 mod security;
 
 use kv_proto::pb::admin::v1::ReplicaStatus;
@@ -179,7 +180,7 @@ fn shards_that_lost_their_quorum_for_the_same_cause_are_one_finding_that_names_s
     kill(&mut facts, 2);
     assert_eq!(
         names(&facts),
-        ["critical node-down node 2", "critical node-down node 3", "critical no-quorum shards 2 to 7"]
+        ["critical no-quorum shards 2 to 7", "critical node-down node 2", "critical node-down node 3"]
     );
     let (what, commands) = text(&facts, "no-quorum");
     assert_eq!(

@@ -1,0 +1,48 @@
+//! Shards that do not serve are reported before the causes of the outage.
+
+use super::*;
+
+#[test]
+fn an_outage_of_half_of_the_shards_comes_before_dead_nodes_and_full_disks() {
+    let mut facts = healthy();
+    kill(&mut facts, 3);
+    status(&mut facts, 2).read_only = true;
+    for listing in &mut facts.shards[..3] {
+        listing.shard.as_mut().unwrap().replicas.retain(|replica| replica.node_id == 3);
+    }
+    assert_eq!(
+        names(&facts),
+        ["critical no-quorum shards 2 to 4", "critical disk-full node 2", "critical node-down node 3"]
+    );
+}
+
+#[test]
+fn the_largest_outage_comes_first() {
+    let mut facts = healthy();
+    kill(&mut facts, 3);
+    facts.shards[0].shard.as_mut().unwrap().replicas.retain(|replica| replica.node_id == 3);
+    for replica in facts.shards[1..].iter_mut().flat_map(|listing| &mut listing.replicas) {
+        if replica.role == "leader" {
+            replica.role = "candidate".into();
+        }
+    }
+    assert_eq!(
+        names(&facts),
+        ["critical no-leader shards 3 to 7", "critical no-quorum shard 2", "critical node-down node 3"]
+    );
+}
+
+#[test]
+fn an_outage_of_the_catalog_comes_first_and_states_its_consequences() {
+    let mut facts = healthy();
+    facts.shards.insert(0, ShardListing { keyspace: "system".into(), ..shard(1, 1) });
+    facts.shards[0].shard.as_mut().unwrap().replicas.retain(|replica| replica.node_id == 3);
+    kill(&mut facts, 3);
+    facts.unanswered = vec!["list actions failed: no answer within 5s".into()];
+    assert_eq!(
+        names(&facts),
+        ["critical no-quorum shard 1", "critical catalog-unreadable cluster", "critical node-down node 3"]
+    );
+    let (what, _) = text(&facts, "no-quorum");
+    assert!(what.contains("Shard 1 is the catalog: keyspaces, users and settings cannot be changed"), "{what}");
+}
