@@ -31,7 +31,7 @@ use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse, ParticipateRequest
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
-use self::ending::Coordinator;
+use self::ending::{Coordinator, is_inquiry};
 pub use self::policy::Use;
 use crate::access::caller::{Caller, Reach, Standing};
 use crate::admission::Permit;
@@ -333,7 +333,9 @@ impl Server {
                         tried.push(self.shared.node());
                     }
                     Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
-                        if !self.await_range(&here.shard, deadline).await && here.replica.is_frozen() {
+                        let is_stuck = !self.await_range(&here.shard, deadline).await && here.replica.is_frozen();
+                        // An inquiry waits for the merge: without its answer the outcome of a transaction is unknown.
+                        if is_stuck && !is_inquiry(request) {
                             let why = format!("shard {} is being merged with another one", here.shard.id());
                             return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
                         }
@@ -384,7 +386,8 @@ impl Server {
         // Left only with the answer: by then the next one finds the lock.
         let mut place = None;
         loop {
-            if !here.replica.is_unlocked() || Self::must_let_read(here, request) || self.must_queue(request, keys) {
+            if !here.replica.is_unlocked() || Self::must_let_read(here, request) || self.must_queue(here, request, keys)
+            {
                 Box::pin(self.await_locks(here, request, keys, deadline, &mut place)).await?;
             }
             let answers = ProposeResults::default();

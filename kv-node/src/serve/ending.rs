@@ -7,6 +7,7 @@
 //! Not here: the protocol (kv-raft, transaction); preparing (transact).
 
 use std::collections::{HashMap, HashSet};
+use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,9 @@ const ROUND_TRIPS: u32 = 4;
 
 /// The same for any other.
 const WAIT: Duration = Duration::from_millis(250);
+
+/// Longest time that writers wait for a snapshot before they abort it or overtake it.
+const SNAPSHOT_GRACE_MAX: Duration = Duration::from_secs(2);
 
 /// How long a write waits for those whose turn it is.
 const TURN: Duration = Duration::from_millis(200);
@@ -113,12 +117,23 @@ impl Server {
                 let key = (replica.shard(), unfinished.id);
                 let looks = seen.get(&key).map_or(1, |looks| looks + 1);
                 now.insert(key, looks);
-                if looks.is_multiple_of(LOOKS) && (looks / LOOKS).is_power_of_two() {
+                let is_due = looks.is_multiple_of(LOOKS) && (looks / LOOKS).is_power_of_two();
+                let held = LOOK.saturating_mul(looks);
+                if is_due && held >= self.grace(&unfinished, held) {
                     self.spawn_end_of(&unfinished);
                 }
             }
         }
         now
+    }
+
+    /// How long a transaction may hold its locks before a waiter of any age ends it. It has held them for `waited` so far.
+    fn grace(&self, holder: &Unfinished, waited: Duration) -> Duration {
+        if holder.is_snapshot { snapshot_grace(self.time_since(holder.began).saturating_sub(waited)) } else { WAIT }
+    }
+
+    fn time_since(&self, began: Timestamp) -> Duration {
+        Duration::from_millis(self.shared.clock.wall_millis().saturating_sub(began.millis()))
     }
 
     fn spawn_end_of(&self, unfinished: &Unfinished) {
@@ -220,18 +235,24 @@ impl Server {
         has_turn
             || self.is_reserved(request, keys)
             || Self::must_let_read(here, request)
-            || self.must_queue(request, keys)
+            || self.must_queue(here, request, keys)
             || !here.replica.is_unlocked() && holders(here, request, keys).is_ok_and(|holders| !holders.is_empty())
     }
 
-    /// An older transaction that waits to change what this one wants to lock.
-    fn older(&self, request: &Request, keys: &Keys) -> Option<Age> {
-        self.shared.lock_queue.older(age(request)?, keys.iter())
+    /// An older snapshot that waits for this shard, or else an older transaction that waits to change what the request wants to
+    /// lock; and how long the request waits for it.
+    fn older(&self, here: &Here, request: &Request, keys: &Keys) -> Option<(Age, Duration)> {
+        let own = age(request).filter(|_| !is_snapshot(request))?;
+        let queue = &self.shared.lock_queue;
+        if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(here.shard.id()).as_slice())) {
+            return Some((snapshot, snapshot_grace(self.time_since(Timestamp(began)))));
+        }
+        queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
     }
 
     /// Whether there is such a one.
-    pub(super) fn must_queue(&self, request: &Request, keys: &Keys) -> bool {
-        self.older(request, keys).is_some()
+    pub(super) fn must_queue(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
+        self.older(here, request, keys).is_some()
     }
 
     /// Whether somebody who reads many keys goes before a transaction.
@@ -286,12 +307,14 @@ impl Server {
             }
         }
         let round_trip = self.shared.host.context().transport().farthest();
-        let mut first = None;
         if place.is_none()
             && let Request::Participate(part) = request
         {
-            let changed = keys.iter().skip(part.conditions.len());
-            *place = age(request).map(|age| self.shared.lock_queue.enter(age, changed));
+            // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
+            let shard = whole_shard(here.shard.id());
+            let wanted =
+                keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
+            *place = age(request).map(|age| self.shared.lock_queue.enter(age, wanted));
         }
         // Who is let go first, and for how long: it may wait for something else.
         let mut ahead: Option<(Age, Instant)> = None;
@@ -301,19 +324,16 @@ impl Server {
             let holders = holders(here, request, keys)?;
             let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
             if ids.is_empty() {
-                let Some((left, older)) = left.zip(self.older(request, keys)) else { return Ok(()) };
+                let Some((left, (older, wait))) = left.zip(self.older(here, request, keys)) else { return Ok(()) };
                 let known = ahead.filter(|(known, _)| *known == older);
-                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + WAIT_FOR_YOUNGER)));
+                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + wait)));
                 if timeout_at(deadline.min(until), left).await.is_err() {
                     return Ok(());
                 }
+                since = Instant::now();
                 continue;
             }
             let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
-            // A snapshot needs a moment at which nobody writes.
-            if first.is_none() && matches!(request, Request::Participate(part) if part.keep_ms > 0) {
-                first = Some(here.replica.read_first());
-            }
             if timeout_at(until, here.replica.released(&ids)).await.is_ok() {
                 since = Instant::now();
                 continue;
@@ -321,8 +341,9 @@ impl Server {
             if Instant::now() >= deadline {
                 return Err(errors::locked(here.shard.id()));
             }
-            let waited_long = since.elapsed() >= WAIT + round_trip * ROUND_TRIPS;
-            let to_end = holders.iter().filter(|holder| waited_long || is_older(request, holder));
+            let waited = since.elapsed();
+            let is_overdue = |holder: &Unfinished| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
+            let to_end = holders.iter().filter(|holder| is_overdue(holder) || is_older(request, holder));
             to_end.for_each(|holder| self.spawn_end_of(holder));
         }
     }
@@ -339,6 +360,27 @@ fn is_prepare(request: &Request) -> bool {
     matches!(request, Request::Participate(part) if part.step() == TransactionStep::Prepare)
 }
 
+/// Whether a request prepares a part of a snapshot.
+fn is_snapshot(request: &Request) -> bool {
+    matches!(request, Request::Participate(part) if part.keep_ms > 0)
+}
+
+/// Whether a request asks a participant for the state of a transaction.
+pub(super) fn is_inquiry(request: &Request) -> bool {
+    matches!(request, Request::Participate(part) if part.step() == TransactionStep::Inquire)
+}
+
+/// The key that stands for all keys of a shard in the lock queue. It is no encoded key, because no keyspace has the id 0.
+fn whole_shard(shard: ShardId) -> [u8; 16] {
+    u128::from(shard.0).to_be_bytes()
+}
+
+/// How long writers wait for a snapshot that was first tried `age` ago. A snapshot needs several rounds of consensus in all
+/// shards without an abort. On slow nodes these take longer than [`WAIT`], so each attempt gets more time than the previous one.
+fn snapshot_grace(age: Duration) -> Duration {
+    age.saturating_mul(2).clamp(WAIT, SNAPSHOT_GRACE_MAX)
+}
+
 /// Transactions that keep a write out.
 fn holders(here: &Here, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
     let session = validate::session_tag(requests::header(request));
@@ -349,4 +391,15 @@ fn holders(here: &Here, request: &Request, keys: &Keys) -> Result<Vec<Unfinished
 /// Whether a request is of a transaction that its client tried before another.
 fn is_older(request: &Request, other: &Unfinished) -> bool {
     age(request).is_some_and(|age| age < (other.began.0, Some(other.id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writers_wait_longer_for_each_attempt_of_a_snapshot_up_to_a_limit() {
+        let grace_ms = |age_ms| snapshot_grace(Duration::from_millis(age_ms)).as_millis();
+        assert_eq!([0, 100, 300, 900, 60_000, u64::MAX].map(grace_ms), [250, 250, 600, 1800, 2000, 2000]);
+    }
 }

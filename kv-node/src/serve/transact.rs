@@ -26,12 +26,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::ending::Ending;
 use super::{RouteStep, Server};
-use crate::errors::{deadline as late, internal, outcome_unknown, range_changed, yielded};
+use crate::errors::{cause, deadline as late, internal, outcome_unknown, range_changed, yielded};
 use crate::requests::parts::{Part, Verdict, judge, parts, parts_of_snapshot, response};
 use crate::requests::{self, validate};
 
 /// This node's catalog soon shows what a shard said of its range.
 const MOVED: Duration = Duration::from_millis(5);
+
+/// Pause before a step is sent again to a shard that only one of two nodes' catalogs lists.
+const CATALOG_LAG_PAUSE: Duration = Duration::from_millis(20);
 
 /// A transaction as steps name it.
 #[derive(Clone)]
@@ -152,6 +155,9 @@ impl Server {
         parts: &[(ShardId, Part)],
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
+        // Writers wait longer for an older snapshot. A snapshot that cannot succeed must not gain that priority.
+        let began = if self.have_quorum(parts) { header.began } else { 0 };
+        let header = &RequestHeader { began, ..header.clone() };
         let Tried { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
         let Verdict::Committed { commit, .. } = verdict else {
             // It changes nothing: its parts are dropped, whatever became of it elsewhere.
@@ -172,6 +178,14 @@ impl Server {
         }
     }
 
+    /// Whether a majority of every participant's voters answers this node.
+    fn have_quorum(&self, parts: &[(ShardId, Part)]) -> bool {
+        let view = self.shared.view.load();
+        let answers = |node| self.shared.host.context().transport().alive(node);
+        let mut shards = parts.iter().filter_map(|(shard, _)| view.shard(*shard));
+        shards.all(|shard| cause::no_quorum(shard, self.shared.node(), answers).is_none())
+    }
+
     fn header_of(&self, transaction: &Named, timestamp: u64) -> ResponseHeader {
         let home = transaction.participants.first().map_or(0, |home| home.0);
         ResponseHeader { shard_id: home, epoch: 0, node_id: self.shared.node().0, timestamp }
@@ -184,6 +198,10 @@ impl Server {
         parts: &[(ShardId, Part)],
         deadline: Instant,
     ) -> Result<Tried, ServiceError> {
+        if parts.len() < 2 {
+            // The shards were merged after the request was routed.
+            return Err(range_changed());
+        }
         // It counts as unfinished until its client is answered.
         let own = header.session.is_none().then(|| self.coordinator.lane.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
@@ -225,9 +243,15 @@ impl Server {
             parts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|((shard, _), _)| *shard).collect();
         let told = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
         let seen = told.map(|header| header.timestamp).max().unwrap_or(0);
+        let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
         let mut verdict = judge(answers);
         if let Verdict::Open { error, prepared: true } = verdict {
-            verdict = self.give_up(&transaction, &missing, (error, began), deadline).await;
+            verdict = if has_committed {
+                // An earlier attempt committed, so it must not be given up, even if its home was merged away since.
+                undecided(error, &missing, deadline)
+            } else {
+                self.give_up(&transaction, &missing, (error, began), deadline).await
+            };
         }
         if matches!(verdict, Verdict::Refused { .. } | Verdict::Aborted) {
             self.spawn_end(transaction.clone(), Ending::Abort);
@@ -265,12 +289,7 @@ impl Server {
             self.spawn_end(transaction.clone(), Ending::Abort);
             return Verdict::Open { error: given_up(error, began), prepared: false };
         }
-        let error = match missing.first() {
-            _ if error.outcome() == Outcome::Unknown => error,
-            Some(shard) if Instant::now() < deadline => outcome_unknown(*shard),
-            Some(_) | None => late("propose", Outcome::Unknown),
-        };
-        Verdict::Open { error, prepared: true }
+        undecided(error, missing, deadline)
     }
 
     /// Has the home drop a transaction that another participant has prepared, unless it has committed.
@@ -291,8 +310,7 @@ impl Server {
     }
 
     async fn asked(&self, request: Request, deadline: Instant) -> Result<ParticipateResponse, ServiceError> {
-        // Boxed: it is a request within a request.
-        match Box::pin(self.placed(&request, deadline, Vec::new())).await {
+        match self.placed_at_shard(&request, deadline).await {
             Ok(Response::Participate(answer)) => Ok(answer),
             Ok(_) => Err(internal("a participant answered something else", Outcome::Unknown)),
             Err(ServiceError::ShardNotFound { shard }) if self.shared.view.load().is_gone(shard) => {
@@ -302,11 +320,37 @@ impl Server {
                 }
                 Ok(ParticipateResponse { state: TransactionState::Forgotten.into(), ..Default::default() })
             }
-            // The shard was cut between keys of the same part.
-            Err(ServiceError::CrossShard { .. }) => Err(range_changed()),
+            // The shard was split between keys of the same part, or the catalogs still differ. The client named no shard.
+            Err(ServiceError::CrossShard { .. } | ServiceError::ShardNotFound { .. }) => Err(range_changed()),
             Err(error) => Err(error),
         }
     }
+
+    /// Sends a step to the shard that it names. Nodes learn of a merge or split at different times, so `SHARD_NOT_FOUND` is
+    /// final only once this node's own catalog shows that the shard is gone.
+    async fn placed_at_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
+        loop {
+            // Boxed: it is a request within a request.
+            match Box::pin(self.placed(request, deadline, Vec::new())).await {
+                Err(ServiceError::ShardNotFound { shard })
+                    if !self.shared.view.load().is_gone(shard) && Instant::now() + CATALOG_LAG_PAUSE < deadline =>
+                {
+                    sleep(CATALOG_LAG_PAUSE).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+}
+
+/// The verdict on a transaction that may have committed, while the `missing` participants have not answered.
+fn undecided(error: ServiceError, missing: &[ShardId], deadline: Instant) -> Verdict {
+    let error = match missing.first() {
+        _ if error.outcome() == Outcome::Unknown => error,
+        Some(shard) if Instant::now() < deadline => outcome_unknown(*shard),
+        Some(_) | None => late("propose", Outcome::Unknown),
+    };
+    Verdict::Open { error, prepared: true }
 }
 
 /// An error after which the transaction is surely not applied, though it may have been told otherwise of one part.
@@ -314,5 +358,23 @@ fn given_up(error: ServiceError, began: Timestamp) -> ServiceError {
     if let ServiceError::DeadlineExceeded { stage, .. } = error {
         return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };
     }
-    if error.outcome() == Outcome::NotApplied { error } else { yielded(began) }
+    // The participants remember the sequence as refused. After a merge a single shard would answer a repeat with `SESSION_STALE`,
+    // so the client needs a new sequence.
+    let was_reshaped = matches!(error, ServiceError::StaleRoute { .. } | ServiceError::NotReady { .. });
+    if error.outcome() == Outcome::NotApplied && !was_reshaped { error } else { yielded(began) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::creating;
+
+    #[test]
+    fn a_transaction_that_a_merge_aborted_is_repeated_under_a_new_sequence() {
+        let began = Timestamp(7);
+        assert_eq!(given_up(range_changed(), began), yielded(began));
+        assert_eq!(given_up(creating("shard 3 is being merged with another one"), began), yielded(began));
+        let no_leader = ServiceError::NoLeader { shard: ShardId(3), retry_after: MOVED };
+        assert_eq!(given_up(no_leader.clone(), began), no_leader);
+    }
 }
