@@ -32,6 +32,9 @@ use crate::scope::DEFAULT;
 /// Between two rounds over endpoints that are slow; their circuits say when to connect again.
 const REACH_PAUSE: Duration = Duration::from_millis(50);
 
+/// How long `close` waits for the releases of dropped locks and leases.
+const RELEASE_TIMEOUT_AT_CLOSE: Duration = Duration::from_secs(1);
+
 /// Time a request gets unless it says otherwise: several elections of a shard fit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -316,9 +319,17 @@ impl Client {
     }
 
     /// Fails what is in flight, closes all connections and waits for it. Dropping all clones closes them as well,
-    /// without waiting.
+    /// without waiting. Before that, the releases of dropped locks and leases get up to a second to finish.
     pub async fn close(&self) {
+        // A claim or lease that is not deleted in time expires.
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT_AT_CLOSE, self.finish_releases()).await;
         self.core.pool.close().await;
+    }
+
+    /// Waits for the requests that release dropped locks and leases, and that withdraw the claims of cancelled waits for a lock.
+    /// Each of these requests has the client's timeout.
+    pub async fn finish_releases(&self) {
+        self.core.pool.finish_releases().await;
     }
 
     /// Any node's answer will do: a cluster that is still starting has no keyspace yet.

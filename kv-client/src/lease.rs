@@ -32,6 +32,27 @@ const RENEWALS: u32 = 3;
 /// Leases that are asked for what is left of them at once.
 const ASKED_AT_ONCE: usize = 32;
 
+/// Follows the time until which the cluster cannot give a lock to another client. Each renewal extends it.
+///
+/// Work that a fencing token cannot guard has to end before that time.
+#[derive(Clone, Debug)]
+pub struct Validity(watch::Receiver<Option<Instant>>);
+
+impl Validity {
+    /// The earliest time at which the lock can expire; None if it is known to be lost or released.
+    #[must_use]
+    pub fn until(&self) -> Option<std::time::Instant> {
+        let is_renewed = self.0.has_changed().is_ok();
+        self.0.borrow().filter(|_| is_renewed).map(Instant::into_std)
+    }
+
+    /// Waits for the next renewal, or until the lock is known to be lost or released. From then on it returns at once.
+    pub async fn changed(&mut self) {
+        // An error means that the renewals have ended, which `until` reports.
+        let _ = self.0.changed().await;
+    }
+}
+
 /// A key that is renewed until this is dropped, or the cluster says that it is gone.
 #[derive(Debug)]
 pub(crate) struct Kept {
@@ -54,6 +75,10 @@ impl Kept {
     /// Whether it is there as far as this process knows: a moment later it may not be.
     pub(crate) fn lasts(&self) -> bool {
         self.until.borrow().is_some_and(|until| Instant::now() < until)
+    }
+
+    pub(crate) fn validity(&self) -> Validity {
+        Validity(self.until.clone())
     }
 
     /// Waits until the cluster says that it is gone.
@@ -212,7 +237,7 @@ impl Drop for Lease {
         // Nobody need wait until it ends by itself; outside of a runtime nobody can be told.
         if !self.ended && Handle::try_current().is_ok() {
             let (scope, id) = (Arc::clone(&self.scope), self.id);
-            self.scope.core.pool.spawn(async move { drop(revoke(&scope, id).await) });
+            self.scope.core.pool.spawn_release(async move { drop(revoke(&scope, id).await) });
         }
     }
 }

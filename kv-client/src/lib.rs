@@ -74,7 +74,7 @@ pub use crate::consumer::{Consumer, ConsumerListing, ConsumerPart, ConsumerReque
 pub use crate::data::{Consistency, Data, Entry, TimeToLive};
 pub use crate::error::{Error, Result};
 pub use crate::keyspace::Keyspace;
-pub use crate::lease::{Lease, LeaseInfo, LeaseRequest};
+pub use crate::lease::{Lease, LeaseInfo, LeaseRequest, Validity};
 pub use crate::lock::{Lock, LockClaim, LockMode, LockRequest};
 pub use crate::redis::{Redis, RedisError, Reply};
 pub use crate::requests::{

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::timestamp::Timestamp;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub(crate) use self::claims::read as read_claims;
 pub use self::claims::{LockClaim, LockMode};
 use crate::error::{Error, Result};
-use crate::lease::Kept;
+use crate::lease::{Kept, Validity};
 use crate::requests::{Batch, BatchResult, Commit, Delete, Event, Scan, Watch, leased};
 use crate::scope::Scope;
 
@@ -37,7 +37,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// What claims' keys begin with. The braces put all claims of a lock into one shard of a hash keyspace.
 const PREFIX: &str = "lock:{";
 
-/// Claims a lock: awaited it waits for its turn.
+/// Claims a lock: awaited it waits for its turn. Dropping the future withdraws the claim in the background.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -147,7 +147,13 @@ impl LockRequest {
         let begun = Instant::now();
         // All write the first key, so that whoever comes later has a higher version, also where claims lie in several shards.
         let batch = Batch::new(&self.scope).put_for(&self.common, "", self.ttl);
-        let token = match batch.put_until(&key, self.mode.describe(&self.owner), leased(self.ttl)).await? {
+        let batch = batch.put_until(&key, self.mode.describe(&self.owner), leased(self.ttl));
+        let pending = PendingClaim {
+            scope: Arc::clone(&self.scope),
+            key: key.clone(),
+            write: Some(Box::pin(batch.into_future())),
+        };
+        let token = match pending.finish().await? {
             BatchResult::Applied { version, .. } => version,
             BatchResult::Refused { .. } => return Err(Error::usage("a batch without conditions was refused")),
         };
@@ -163,6 +169,44 @@ impl IntoFuture for LockRequest {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
     }
+}
+
+/// The write that creates a claim. If the caller does not learn that it was applied, the claim is withdrawn.
+struct PendingClaim {
+    scope: Arc<Scope>,
+    key: Bytes,
+    /// None once the caller has the result.
+    write: Option<BoxFuture<'static, Result<BatchResult>>>,
+}
+
+impl PendingClaim {
+    async fn finish(mut self) -> Result<BatchResult> {
+        let written = self.write.as_mut().expect("only this method and drop take the write").await;
+        self.write = None;
+        if written.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
+            self.scope.core.pool.spawn_release(withdraw(&self.scope, &self.key));
+        }
+        written
+    }
+}
+
+impl Drop for PendingClaim {
+    fn drop(&mut self) {
+        let Some(write) = self.write.take().filter(|_| Handle::try_current().is_ok()) else { return };
+        let withdrawal = withdraw(&self.scope, &self.key);
+        self.scope.core.pool.spawn_release(async move {
+            // A deletion that did not wait for the write could overtake it.
+            if !write.await.is_err_and(|error| error.outcome() == Outcome::NotApplied) {
+                withdrawal.await;
+            }
+        });
+    }
+}
+
+/// Deletes a claim. If that fails, the claim expires.
+fn withdraw(scope: &Arc<Scope>, key: &Bytes) -> impl Future<Output = ()> + use<> {
+    let delete = Delete::new(scope, key.into());
+    async move { drop(delete.await) }
 }
 
 /// A place in the queue of a lock.
@@ -237,13 +281,10 @@ impl Claim {
         })
     }
 
-    fn end(&self) -> Delete {
-        Delete::new(&self.lock.scope, (&self.key).into())
-    }
-
     async fn give_up(mut self) -> Result<()> {
+        let deleted = Delete::new(&self.lock.scope, (&self.key).into()).await;
         self.ended = true;
-        self.end().await.map(drop)
+        deleted.map(drop)
     }
 }
 
@@ -251,8 +292,7 @@ impl Drop for Claim {
     fn drop(&mut self) {
         // Others need not wait until it expires; outside of a runtime nobody can be told.
         if !self.ended && Handle::try_current().is_ok() {
-            let end = self.end();
-            self.lock.scope.core.pool.spawn(async move { drop(end.await) });
+            self.lock.scope.core.pool.spawn_release(withdraw(&self.lock.scope, &self.key));
         }
     }
 }
@@ -285,6 +325,12 @@ impl Lock {
     /// Waits until the lock is lost, or nobody can tell any more that it is not.
     pub async fn lost(&self) {
         self.claim.kept.lost().await;
+    }
+
+    /// Follows the time until which no other client can get the lock.
+    #[must_use]
+    pub fn validity(&self) -> Validity {
+        self.claim.kept.validity()
     }
 
     /// Gives the lock to the next.

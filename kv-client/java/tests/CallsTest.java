@@ -308,6 +308,21 @@ final class CallsTest {
     }
 
     @Test
+    void closingLetsACancelledWaiterWithdrawItsClaim() {
+        LockRequest request = LockRequest.named("a").ttl(Duration.ofHours(1));
+        // The node writes the claim, and answers neither the scan of the queue nor the deletion.
+        fake.tell("reply n1 serve");
+        fake.tell("reply n1 hold");
+        fake.tell("reply n1 hold");
+        var waiting = kv.async().lock(request);
+        fake.sent(2);
+        assertTrue(waiting.cancel(false));
+        Deadline releaseTimeout = Deadline.after(Duration.ofSeconds(1));
+        kv.close();
+        assertTrue(releaseTimeout.isOver(), "close did not wait for the deletion");
+    }
+
+    @Test
     void aThreadThatIsInterruptedStillReleasesItsLock() {
         try (Lock lock = kv.lock(LockRequest.named("a").ttl(Duration.ofHours(1)))) {
             assertEquals(lock.token(), kv.claims("a").get(0).token());

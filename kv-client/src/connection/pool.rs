@@ -75,6 +75,8 @@ struct Pool {
     options: Arc<ConnectionOptions>,
     nodes: Mutex<HashMap<Arc<str>, NodeConnection>>,
     owner: Owner,
+    /// The tasks of `owner` that delete abandoned lock claims and leases. Always closed, so that it can be awaited at any time.
+    releases: TaskTracker,
 }
 
 /// Who the tasks belong to.
@@ -95,7 +97,9 @@ impl NodePool {
     #[must_use]
     pub fn new(options: ConnectionOptions) -> Self {
         let owner = Owner { tasks: TaskTracker::new(), stop: CancellationToken::new() };
-        Self(Arc::new(Pool { options: Arc::new(options), nodes: Mutex::default(), owner }))
+        let releases = TaskTracker::new();
+        releases.close();
+        Self(Arc::new(Pool { options: Arc::new(options), nodes: Mutex::default(), owner, releases }))
     }
 
     /// The connection to `address`, given as `host:port`.
@@ -120,6 +124,16 @@ impl NodePool {
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.0.owner.stop.clone();
         self.0.owner.tasks.spawn(async move { stop.run_until_cancelled(work).await });
+    }
+
+    /// Like [`Self::spawn`], for the deletion of a lock claim or lease that other clients may be waiting for.
+    pub(crate) fn spawn_release(&self, release: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(self.0.releases.track_future(release));
+    }
+
+    /// Waits until no task of [`Self::spawn_release`] is running.
+    pub(crate) async fn finish_releases(&self) {
+        self.0.releases.wait().await;
     }
 
     /// None if the pool is closed first.

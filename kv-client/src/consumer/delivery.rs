@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use super::place::Place;
 use crate::Timestamp;
 use crate::error::{Error, Result};
+use crate::lease::Validity;
 use crate::requests::{Batch, BatchResult, Event, Transaction, WatchPosition};
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
@@ -20,6 +21,7 @@ pub struct Delivery {
     part: u16,
     before: Place,
     after: WatchPosition,
+    validity: Validity,
     acknowledged: Option<oneshot::Sender<Timestamp>>,
 }
 
@@ -30,9 +32,10 @@ impl Delivery {
         part: u16,
         before: Place,
         after: WatchPosition,
+        validity: Validity,
     ) -> (Self, oneshot::Receiver<Timestamp>) {
         let (sender, acknowledged) = oneshot::channel();
-        (Self { events, part, before, after, acknowledged: Some(sender) }, acknowledged)
+        (Self { events, part, before, after, validity, acknowledged: Some(sender) }, acknowledged)
     }
 
     /// What became of the keys: all changes of a key in order, and together what one request changed in a shard.
@@ -45,6 +48,12 @@ impl Delivery {
     #[must_use]
     pub fn part(&self) -> u16 {
         self.part
+    }
+
+    /// Follows the time until which no other member can receive the changes of this part.
+    #[must_use]
+    pub fn validity(&self) -> Validity {
+        self.validity.clone()
     }
 
     /// Says that they need not come again.

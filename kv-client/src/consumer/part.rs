@@ -137,7 +137,8 @@ impl Part {
         events: Vec<Event>,
         (before, after): (Place, WatchPosition),
     ) -> Result<Option<Place>> {
-        let (delivery, mut acknowledged) = Delivery::new(events, self.number, before.clone(), after.clone());
+        let (delivery, mut acknowledged) =
+            Delivery::new(events, self.number, before.clone(), after.clone(), lock.validity());
         let (ready, source) = (&self.member.ready, Some(self.number));
         ready.put(source, Ok(delivery));
         let acknowledged = tokio::select! {

@@ -122,7 +122,7 @@ final class Core {
         }
         CompletableFuture<List<ManagedChannel>> closing = new CompletableFuture<>();
         boolean waits = !jobs.loop.isCurrent();
-        jobs.loop.execute(() -> Futures.whenEnded(jobs.stop(), () -> {
+        jobs.loop.execute(() -> Futures.whenEnded(jobs.stopAfterReleases(), () -> {
             closing.complete(pool.close());
             if (!waits) {
                 jobs.close();

@@ -2,6 +2,7 @@ package kv.client;
 
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
+import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
@@ -12,6 +13,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.ForkJoinWorkerThread;
 import java.util.concurrent.RejectedExecutionException;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import org.jspecify.annotations.Nullable;
@@ -21,6 +23,9 @@ import org.jspecify.annotations.Nullable;
  * cancelled, a thread is interrupted or the client is closed.
  */
 final class Jobs {
+    /** How long closing waits for the deletion of abandoned lock claims and leases. */
+    private static final long RELEASE_TIMEOUT_AT_CLOSE = TimeUnit.SECONDS.toNanos(1);
+
     final Loop loop = new Loop();
 
     /** Where futures are completed, and so where what depends on them runs. */
@@ -28,6 +33,7 @@ final class Jobs {
 
     private final @Nullable ForkJoinPool ownCallbacks;
     private final Set<Job> running = new HashSet<>();
+    private final List<CompletableFuture<?>> releases = new ArrayList<>();
     private final CompletableFuture<Boolean> stopped = new CompletableFuture<>();
     private boolean isStopping;
 
@@ -131,6 +137,16 @@ final class Jobs {
         return job;
     }
 
+    /** From any thread: deletes a lock claim or lease in the background. Closing waits for the deletion. */
+    <T> void release(Job.Work<T> deletion) {
+        background(job -> {
+            CompletableFuture<T> deleted = deletion.run(job);
+            releases.add(deleted);
+            Futures.whenEnded(deleted, () -> releases.removeIf(CompletableFuture::isDone));
+            return deleted;
+        });
+    }
+
     /** On the loop: begins something that several jobs may wait for. */
     <T> CompletableFuture<T> shared(Job.Work<T> work) {
         CompletableFuture<T> result = new CompletableFuture<>();
@@ -177,14 +193,20 @@ final class Jobs {
         }
     }
 
-    /** On the loop: stops all jobs and takes no more; done once all have ended. */
-    CompletableFuture<Boolean> stop() {
+    /** On the loop: lets pending releases finish, then stops all jobs and takes no more; done once all have ended. */
+    CompletableFuture<Boolean> stopAfterReleases() {
+        CompletableFuture<Void> released = CompletableFuture.allOf(releases.toArray(CompletableFuture<?>[]::new));
+        Futures.whenEnded(released, loop.schedule(RELEASE_TIMEOUT_AT_CLOSE, () -> released.complete(null)));
+        Futures.whenEnded(released, this::stop);
+        return stopped;
+    }
+
+    private void stop() {
         isStopping = true;
         List.copyOf(running).forEach(job -> job.stop(KvException.closed()));
         if (running.isEmpty()) {
             stopped.complete(true);
         }
-        return stopped;
     }
 
     /** Lets the threads end. Callbacks are not waited for: one of them may be what closes the client. */

@@ -49,7 +49,7 @@ final class Kept {
     static CompletableFuture<WriteResult> create(Job job, Requests requests, Bytes key, Batch batch) {
         return Futures.recover(requests.write(batch).run(job), KvException.class, error -> {
             if (error.outcome() == Outcome.UNKNOWN) {
-                requests.jobs().background(requests.delete(key));
+                requests.jobs().release(requests.delete(key));
             }
             return failedFuture(error);
         });
@@ -140,7 +140,7 @@ final class Kept {
 
     /** Ends it without a wait. */
     void abandon() {
-        requests.jobs().background(ending());
+        requests.jobs().release(ending());
     }
 
     /** For try-with-resources, where an interrupt must not keep it from being ended, nor a failure hide what was done. */
