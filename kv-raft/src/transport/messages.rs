@@ -1,7 +1,8 @@
 //! Bodies of frames: Raft's messages as bytes.
 //!
 //! Invariants: what is encoded decodes to the same message, or is refused with a typed error; entries are encoded as
-//! the log stores them, checksum and all.
+//! the log stores them, checksum and all. The one exception is a commit index that does not belong to the sender's term
+//! ([`commit_within_term`]).
 //!
 //! Not here: how an entry is encoded (codec); how frames travel (link).
 
@@ -84,12 +85,25 @@ fn decode_whole<T: Decode<()>>(message: &'static str, bytes: &[u8]) -> Result<T,
     Ok(part)
 }
 
+/// Drops a commit index that a later leader than the sender of this vote established.
+///
+/// openraft 0.10.0-alpha.37 checks that a replication task's leader is still current and then reads the commit index from a
+/// channel that all terms share (`next_request` in `replication/stream_state.rs`; upstream issue 2245). A task that stalls between
+/// the two sends its old vote with the commit index of a later term. A follower that still accepts the old vote would then
+/// commit its whole log, including entries that the later leader replaced. A leader commits only entries of its own term, so
+/// the log id reveals the mismatch.
+///
+/// Both sides check, because either may run an older build.
+fn commit_within_term(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
+    commit.filter(|commit| commit.leader_id <= vote.leader_id)
+}
+
 /// Vote, previous log id, commit, number of entries; then each entry behind its length.
 pub(super) fn encode_append(request: &AppendEntriesRequest<ShardRaft>) -> Bytes {
     let head = (
         WireVote::from(&request.vote),
         request.prev_log_id.as_ref().map(WireLogId::from),
-        request.leader_commit.as_ref().map(WireLogId::from),
+        commit_within_term(&request.vote, request.leader_commit).as_ref().map(WireLogId::from),
         u32::try_from(request.entries.len()).expect("a request is bounded far below u32"),
     );
     let head = encode_part(&head);
@@ -135,12 +149,9 @@ pub(crate) fn decode_append(mut body: Bytes) -> Result<AppendEntriesRequest<Shar
     if !body.is_empty() {
         return Err(error(format!("{} bytes left over", body.len())));
     }
-    Ok(AppendEntriesRequest {
-        vote: vote.into(),
-        prev_log_id: prev.map(LogId::from),
-        entries,
-        leader_commit: commit.map(LogId::from),
-    })
+    let vote = Vote::from(vote);
+    let leader_commit = commit_within_term(&vote, commit.map(LogId::from));
+    Ok(AppendEntriesRequest { vote, prev_log_id: prev.map(LogId::from), entries, leader_commit })
 }
 
 #[derive(Encode, Decode)]
@@ -329,6 +340,7 @@ mod tests {
             leader_commit in proptest::option::of(log_ids()),
             entries in proptest::collection::vec(entries(), 0..5),
         ) {
+            let leader_commit = commit_within_term(&vote, leader_commit);
             let sent = AppendEntriesRequest::<ShardRaft> { vote, prev_log_id, entries, leader_commit };
             let got = decode_append(encode_append(&sent)).unwrap();
             prop_assert_eq!(format!("{sent:?}"), format!("{got:?}"));
@@ -362,6 +374,30 @@ mod tests {
             let _ = decode_transferred(&bytes);
             let _ = decode_hibernate(&bytes);
             let _ = decode_vote_alone(&bytes);
+        }
+    }
+
+    #[test]
+    fn the_commit_index_of_a_later_leader_is_neither_sent_nor_accepted_with_an_old_vote() {
+        let vote = Vote::new_committed(5, 2);
+        for (term, replica, is_kept) in [(4, 3, true), (5, 1, true), (5, 2, true), (5, 3, false), (6, 2, false)] {
+            let commit = WireLogId { term, replica, index: 9 };
+            let head =
+                |commit: Option<WireLogId>| encode_part(&(WireVote::from(&vote), None::<WireLogId>, commit, 0_u32));
+            let expected = is_kept.then_some(commit);
+            let request = AppendEntriesRequest::<ShardRaft> {
+                vote,
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: Some(commit.into()),
+            };
+            assert_eq!(encode_append(&request), head(expected), "sent with term {term}, replica {replica}");
+            let received = decode_append(head(Some(commit))).unwrap();
+            assert_eq!(
+                received.leader_commit,
+                expected.map(LogId::from),
+                "received with term {term}, replica {replica}"
+            );
         }
     }
 
