@@ -82,6 +82,13 @@ pub fn clock_ahead(shard: ShardId) -> ServiceError {
     ServiceError::ClockAhead { shard, retry_after: STOPPED_RETRY }
 }
 
+/// The request needs the current time, and the node's peers have not confirmed one yet.
+#[must_use]
+pub fn no_time() -> ServiceError {
+    let why = "its clock is not confirmed by other nodes yet".to_owned();
+    ServiceError::NotReady { why, retry_after: STOPPED_RETRY }
+}
+
 /// A view that could not be read.
 #[must_use]
 pub fn data(error: DataError, shard: &ShardInfo, asked: u64) -> ServiceError {

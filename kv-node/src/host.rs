@@ -57,6 +57,7 @@ pub struct Host {
     half_destroyed: Mutex<BTreeMap<ShardId, Arc<Replica>>>,
     /// Held while replicas are told, so that the last word said is the last one they hear.
     refusals: Mutex<Refusals>,
+    has_shard_ahead: AtomicBool,
     stopping: AtomicBool,
     reconciling: tokio::sync::Mutex<()>,
 }
@@ -68,7 +69,8 @@ impl Host {
         let (replicas, refusals) = (RwLock::default(), Mutex::default());
         let (stopping, reconciling) = (AtomicBool::new(false), tokio::sync::Mutex::default());
         let half_destroyed = Mutex::default();
-        Self { node, context, leaders, replicas, half_destroyed, refusals, stopping, reconciling }
+        let has_shard_ahead = AtomicBool::new(false);
+        Self { node, context, leaders, replicas, half_destroyed, refusals, has_shard_ahead, stopping, reconciling }
     }
 
     /// The running replica of a shard.
@@ -263,7 +265,18 @@ impl Host {
         self.refuse(|refusals| refusals.clock = verdict);
     }
 
-    /// The same because of the disk. Said again and again, since it depends on the disks of others.
+    /// Whether the timestamps of a data shard on this node were far ahead of the node's time at the last clock comparison.
+    #[must_use]
+    pub fn has_shard_ahead(&self) -> bool {
+        self.has_shard_ahead.load(Ordering::Relaxed)
+    }
+
+    /// Sets what [`Host::has_shard_ahead`] returns.
+    pub fn set_has_shard_ahead(&self, is_ahead: bool) {
+        self.has_shard_ahead.store(is_ahead, Ordering::Relaxed);
+    }
+
+    /// Refuses to lead because of the disk, or not any more. Said again and again, since it depends on the disks of others.
     pub fn set_disk(&self, refusal: Option<String>) {
         self.refuse(|refusals| refusals.disk = refusal);
     }

@@ -70,5 +70,6 @@ pub mod telemetry;
 pub mod config;
 
 pub mod open_files;
+pub mod time;
 
 pub mod version;

@@ -6,6 +6,7 @@
 //! Not here: what is listened on and served (listen, services).
 
 pub mod catch_up;
+pub mod clock;
 pub mod disk;
 pub mod distances;
 pub mod follow;

@@ -25,7 +25,7 @@ pub mod validate;
 
 use std::slice;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -457,10 +457,9 @@ fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned) -> KeyVal
     KeyValue { key, value, commit_timestamp: commit.0, ttl_ms: ends.at().map(ttl_ms), lease_id, expires_ms }
 }
 
-/// What is left until then, by the system's clock; at least a moment, since the log has not reached it.
+/// What is left until then, by the node's time; at least a moment, since the log has not reached it.
 fn ttl_ms(expires: Timestamp) -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    expires.millis().saturating_sub(u64::try_from(now.as_millis()).unwrap_or(u64::MAX)).max(1)
+    expires.millis().saturating_sub(crate::time::now_ms()).max(1)
 }
 
 /// As the log has it; None if there is none, or nothing in it.

@@ -45,19 +45,21 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, taker: &Sha
         return report(action, "waiting: one of the shards has no leader that answers");
     };
     let is_late = observed.now_ms.saturating_sub(action.started_ms) > GIVE_UP_MS;
+    // A merged shard has the later of both times, which would expire the other shard's keys early.
+    let refusal = if taking.is_ahead || giving.is_ahead {
+        Some("the timestamps of one of the shards are ahead of the clocks (see `kvctl doctor`)")
+    } else {
+        is_late.then_some("it took too long")
+    };
     let is_over = giving.frozen && taking.range_end == giver.end;
     let has_changed = taking.range_epoch > taker.range_epoch || giving.range_epoch > giver.range_epoch;
     if is_over || !giving.frozen && has_changed {
         let (end, takers_epoch) = (taking.range_end.clone(), taking.range_epoch);
-        let border = Border {
-            end,
-            takers_epoch,
-            givers_epoch: giving.range_epoch,
-            refusal: is_late.then(|| "it took too long".to_owned()),
-        };
+        let border =
+            Border { end, takers_epoch, givers_epoch: giving.range_epoch, refusal: refusal.map(str::to_owned) };
         return Some(follow(action, [taker, giver], &border, observed.now_ms));
     }
-    if !giving.frozen && is_late {
+    if !giving.frozen && refusal.is_some() {
         // Or it could be frozen yet, by an entry that is on its way.
         let (key, range_epoch, leader_node) = (Bytes::new(), giving.range_epoch, giving.leader_node);
         let (shard, epoch, kind) = (giver.shard_id, giver.epoch, GroupStepKind::GiveUpSplit { key, range_epoch });

@@ -44,6 +44,8 @@ pub struct Group {
     pub range_end: Bytes,
     /// It serves nothing: another shard is taking its keys over.
     pub frozen: bool,
+    /// Its timestamps are far ahead of the clocks.
+    pub is_ahead: bool,
 }
 
 /// The feature levels of a node.
@@ -177,6 +179,7 @@ impl Observed {
             range_epoch: replica.range_epoch,
             range_end: replica.range_end.clone(),
             frozen: replica.frozen,
+            is_ahead: replica.timestamps_ahead_ms > 0,
         };
         self.groups.insert(replica.shard_id, group);
         self.bytes.insert(replica.shard_id, replica.data_bytes);

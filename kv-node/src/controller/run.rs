@@ -40,6 +40,7 @@ use crate::catalog::{Records, view};
 use crate::config::{Config, live};
 use crate::host::Host;
 use crate::peers::Peers;
+pub use crate::time::now_ms;
 
 /// Between rounds while nothing is to do; balance and the end of an outage are noticed this late.
 const IDLE: Duration = Duration::from_secs(2);
@@ -449,11 +450,4 @@ fn wire(kind: &GroupStepKind) -> WireStep {
             WireStep::Split(SplitStep { key: key.clone(), new_shard_id: 0, range_epoch: *range_epoch, give_up: true })
         }
     }
-}
-
-/// Wall clock in milliseconds since the epoch.
-#[must_use]
-pub fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

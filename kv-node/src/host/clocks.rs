@@ -1,82 +1,168 @@
-//! Whether this node's clock is too far from the others' for it to lead. Pure.
+//! Decides which time this node uses, and whether its wall clock is good enough for it to lead. Pure.
 //!
-//! No safety property depends on clocks, but commit timestamps, leases and snapshots are only as good as they are.
+//! The time is the first of these that exists:
 //!
-//! Not here: measuring offsets (kv-raft, transport).
+//! 1. the wall clock that a majority of the answering nodes, this one included, agree on;
+//! 2. a time confirmed earlier whose node's wall clock still agrees with it, this node's first;
+//! 3. any other time confirmed earlier, this node's first;
+//! 4. after a timeout, the earlier of two wall clocks that disagree, or this node's if no peer answers.
+//!
+//! Until then the node has no time: a machine that has just booted may be off by years, and a commit timestamp cannot be
+//! taken back. A confirmed time runs on the monotonic clock, so it survives a step of the wall clock and the loss of all peers.
+//!
+//! Not here: measuring clocks (kv-raft, transport); using the time (kv-raft, clock); the loop that asks (`node/clock`).
 
 use std::time::Duration;
 
-/// A peer's clock as this node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerClock {
-    /// How far it is ahead of ours, in milliseconds.
-    pub offset_ms: i64,
-    /// Whether it was compared, and its node heard of lately.
-    pub is_current: bool,
-}
+use kv_raft::clock::{ClockSample, TimeBasis};
 
-/// For so long a second node may take to answer before anybody is told that this one waits for it.
-const QUIETLY: Duration = Duration::from_secs(2);
+/// How long a second peer may take to answer before the node reports that it waits.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 
-/// For so long a node waits for a third clock. Without one nobody can tell which of two is wrong, and both go on.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a node waits for a third clock when two disagree.
+const THIRD_CLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a node holds of its own clock.
+/// How long a node without a time waits for any peer. It then uses its wall clock for the shards whose only voter it is.
+const FIRST_PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether the node's clock permits it to lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing yet. A machine that has just booted may be off by years, and what it stamps is never taken back.
+    /// Not decided yet.
     #[default]
     Open,
-    /// It may stamp commits.
+    /// It may lead.
     Trusted,
     /// It may not, for this reason.
     Off(String),
 }
 
-/// The verdict after another look at the others. `members` counts this node too, and is 0 if they are not known;
-/// `alone_with_one` is for how long just one other node has been heard.
-#[must_use]
-pub fn judge(
-    before: Verdict,
-    peers: &[PeerClock],
-    members: usize,
-    alone_with_one: Duration,
-    max_offset: Duration,
-) -> Verdict {
-    let offsets: Vec<i64> = peers.iter().filter(|peer| peer.is_current).map(|peer| peer.offset_ms).collect();
-    let max = i64::try_from(max_offset.as_millis()).unwrap_or(i64::MAX);
-    let far = offsets.iter().filter(|offset| offset.saturating_abs() > max).count();
-    let off = |whom: &str| {
-        Verdict::Off(format!("its clock differs from {whom} by more than {max} ms (up to {} ms)", furthest(peers)))
-    };
-    match offsets.len() {
-        heard @ 2.. if far * 2 > heard => off(&format!("{far} of {heard} nodes")),
-        2.. => Verdict::Trusted,
-        _ if matches!(members, 1 | 2) => Verdict::Trusted,
-        0 if before == Verdict::Trusted => before,
-        0 => Verdict::Open,
-        _ if far == 0 || before == Verdict::Trusted || alone_with_one >= PATIENCE => Verdict::Trusted,
-        _ if alone_with_one >= QUIETLY => off("the only node that answers"),
-        _ => before,
-    }
+/// One comparison of clocks. All times are origins, as in [`ClockSample`].
+#[derive(Clone, Copy, Debug)]
+pub struct Comparison<'a> {
+    /// This node's clocks.
+    pub own: ClockSample,
+    /// The clocks of the peers that answer.
+    pub peers: &'a [ClockSample],
+    /// The number of nodes in the cluster, this one included; 0 if it is not known.
+    pub members: usize,
+    /// For how long the number of answering peers has been the same.
+    pub unchanged_for: Duration,
+    /// The time of the last change of the catalog. A clock that shows an earlier time is probably wrong.
+    pub not_before: i64,
+    /// How far two clocks may differ and still agree.
+    pub max_offset: Duration,
 }
 
-/// The largest offset of a peer that was heard of lately, in milliseconds.
-#[must_use]
-pub fn furthest(peers: &[PeerClock]) -> i64 {
-    let offsets = peers.iter().filter(|peer| peer.is_current).map(|peer| peer.offset_ms);
-    offsets.max_by_key(|offset| offset.saturating_abs()).unwrap_or(0)
+impl Comparison<'_> {
+    /// The time that the node uses from now on.
+    #[must_use]
+    pub fn basis(&self) -> TimeBasis {
+        if self.has_majority(self.own.wall) {
+            let is_single = self.peers.is_empty();
+            return if is_single { TimeBasis::SingleNode(self.own.wall) } else { TimeBasis::Wall(self.own.wall) };
+        }
+        let peers = || self.peers.iter();
+        // The earliest is the safe choice among several: a time that is behind expires no stored key.
+        let origin = (peers().map(|peer| peer.wall).filter(|wall| self.has_majority(*wall)).min())
+            .or_else(|| self.undisturbed(&self.own))
+            .or_else(|| peers().filter_map(|peer| self.undisturbed(peer)).min())
+            .or(self.own.confirmed)
+            .or_else(|| peers().filter_map(|peer| peer.confirmed).min())
+            .or_else(|| self.tie_break());
+        match origin {
+            Some(origin) if self.agree(origin, self.own.wall) => TimeBasis::Wall(origin),
+            Some(origin) => TimeBasis::Monotonic(origin),
+            None if self.peers.is_empty() && self.unchanged_for >= FIRST_PEER_TIMEOUT => {
+                TimeBasis::Assumed(self.own.wall)
+            }
+            None => TimeBasis::Unknown,
+        }
+    }
+
+    /// Whether the node may lead from now on.
+    #[must_use]
+    pub fn verdict(&self, before: Verdict) -> Verdict {
+        if self.has_majority(self.own.wall) {
+            return Verdict::Trusted;
+        }
+        match self.peers.len() {
+            0 if before == Verdict::Trusted => before,
+            0 => Verdict::Open,
+            // With one peer this node may be the only one that can lead. It then does so with the time from `basis`.
+            1 if self.undisturbed(&self.own).is_some() || self.has_waited_for_third_clock() => Verdict::Trusted,
+            1 if self.unchanged_for >= REPORT_AFTER => self.off("the only node that answers"),
+            1 => before,
+            answering => self.off(&format!("{} of {answering} nodes", answering - self.peers_near(self.own.wall))),
+        }
+    }
+
+    fn agree(&self, one: i64, other: i64) -> bool {
+        u128::from(one.abs_diff(other)) <= self.max_offset.as_millis()
+    }
+
+    fn peers_near(&self, wall: i64) -> usize {
+        self.peers.iter().filter(|peer| self.agree(peer.wall, wall)).count()
+    }
+
+    /// Whether most answering nodes have this wall clock. One node alone is a majority only in a cluster of one.
+    fn has_majority(&self, wall: i64) -> bool {
+        let agreeing = self.peers_near(wall) + usize::from(self.agree(self.own.wall, wall));
+        agreeing * 2 > self.peers.len() + 1 && (agreeing > 1 || self.members == 1)
+    }
+
+    /// A node's confirmed time, if its wall clock still agrees with it.
+    fn undisturbed(&self, sample: &ClockSample) -> Option<i64> {
+        sample.confirmed.filter(|confirmed| self.agree(*confirmed, sample.wall))
+    }
+
+    fn has_waited_for_third_clock(&self) -> bool {
+        matches!(self.members, 1 | 2) || self.unchanged_for >= THIRD_CLOCK_TIMEOUT
+    }
+
+    /// Chooses between two unconfirmed clocks; both nodes make the same choice.
+    fn tie_break(&self) -> Option<i64> {
+        let [peer] = self.peers else { return None };
+        let earlier = peer.wall.min(self.own.wall);
+        let later = peer.wall.max(self.own.wall);
+        let is_earlier_refuted = earlier < self.not_before && self.not_before <= later;
+        self.has_waited_for_third_clock().then_some(if is_earlier_refuted { later } else { earlier })
+    }
+
+    fn off(&self, peers: &str) -> Verdict {
+        let offsets = self.peers.iter().map(|peer| peer.wall.saturating_sub(self.own.wall));
+        let furthest = offsets.max_by_key(|offset| offset.unsigned_abs()).unwrap_or(0);
+        let max = self.max_offset.as_millis();
+        Verdict::Off(format!("its clock differs from {peers} by more than {max} ms (up to {furthest} ms)"))
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::TimeBasis::{Assumed, Monotonic, SingleNode, Unknown, Wall};
     use super::Verdict::{Off, Open, Trusted};
     use super::*;
 
+    const DAY: i64 = 86_400_000;
+
+    fn booted(wall: i64) -> ClockSample {
+        ClockSample { wall, confirmed: None }
+    }
+
+    /// A node whose confirmed time is 0, the right one.
+    fn confirmed(wall: i64) -> ClockSample {
+        ClockSample { wall, confirmed: Some(0) }
+    }
+
+    fn compare(own: ClockSample, peers: &[ClockSample], members: usize, seconds: u64) -> Comparison<'_> {
+        let unchanged_for = Duration::from_secs(seconds);
+        Comparison { own, peers, members, unchanged_for, not_before: -2 * DAY, max_offset: Duration::from_millis(500) }
+    }
+
     fn judged(before: Verdict, offsets: &[i64], members: usize, seconds: u64) -> Verdict {
-        let peers: Vec<_> =
-            offsets.iter().map(|offset_ms| PeerClock { offset_ms: *offset_ms, is_current: true }).collect();
-        judge(before, &peers, members, Duration::from_secs(seconds), Duration::from_millis(500))
+        let own = if before == Trusted { confirmed(0) } else { booted(0) };
+        let peers: Vec<_> = offsets.iter().copied().map(booted).collect();
+        compare(own, &peers, members, seconds).verdict(before)
     }
 
     #[test]
@@ -109,5 +195,54 @@ mod tests {
         assert!(matches!(judged(Off(String::new()), &[900], 3, 0), Off(_)));
         assert_eq!(judged(Off(String::new()), &[900], 3, 30), Trusted);
         assert_eq!(judged(Trusted, &[900], 3, 2), Trusted);
+    }
+
+    #[test]
+    fn a_node_that_boots_with_a_wrong_clock_uses_the_time_of_its_peers_until_its_clock_is_stepped() {
+        for wrong in [DAY, -DAY] {
+            assert_eq!(compare(booted(wrong), &[], 3, 0).basis(), Unknown);
+            assert_eq!(compare(booted(wrong), &[booted(0)], 3, 0).basis(), Unknown);
+            assert_eq!(compare(booted(wrong), &[booted(20), booted(0)], 3, 0).basis(), Monotonic(0));
+            assert_eq!(compare(confirmed(5), &[booted(20), booted(0)], 3, 0).basis(), Wall(5));
+        }
+    }
+
+    #[test]
+    fn with_a_node_down_the_confirmed_time_wins_however_long_the_clocks_disagree() {
+        for (wrong, members, seconds) in [(DAY, 3, 0), (-DAY, 3, 3600), (-DAY, 2, 0)] {
+            assert_eq!(compare(booted(wrong), &[confirmed(0)], members, seconds).basis(), Monotonic(0));
+            assert_eq!(compare(confirmed(0), &[booted(wrong)], members, seconds).basis(), Wall(0));
+            assert_eq!(compare(booted(0), &[confirmed(wrong)], members, seconds).basis(), Wall(0));
+        }
+        let drifted = ClockSample { wall: DAY, confirmed: Some(900) };
+        assert_eq!(compare(drifted, &[confirmed(0)], 3, 0).basis(), Monotonic(0));
+    }
+
+    #[test]
+    fn a_step_is_followed_only_if_a_majority_has_made_it() {
+        assert_eq!(compare(confirmed(DAY), &[], 3, 3600).basis(), Monotonic(0));
+        assert_eq!(compare(confirmed(DAY), &[confirmed(0), confirmed(0)], 3, 0).basis(), Monotonic(0));
+        assert_eq!(compare(confirmed(DAY), &[confirmed(DAY), confirmed(0)], 3, 0).basis(), Wall(DAY));
+        assert_eq!(compare(confirmed(0), &[confirmed(DAY), confirmed(DAY)], 3, 0).basis(), Monotonic(DAY));
+        assert_eq!(compare(confirmed(DAY), &[], 1, 0).basis(), SingleNode(DAY), "a single node is its own majority");
+        let half = [confirmed(0), booted(DAY), booted(DAY)];
+        assert_eq!(compare(confirmed(0), &half, 4, 0).basis(), Wall(0));
+        let other_half = [confirmed(0), confirmed(0), booted(DAY)];
+        assert_eq!(compare(booted(DAY), &other_half, 4, 0).basis(), Monotonic(0));
+    }
+
+    #[test]
+    fn of_two_unconfirmed_clocks_the_earlier_wins_unless_the_catalog_is_newer() {
+        assert_eq!(compare(booted(DAY), &[booted(0)], 3, 29).basis(), Unknown);
+        assert_eq!(compare(booted(DAY), &[booted(0)], 3, 30).basis(), Monotonic(0));
+        assert_eq!(compare(booted(0), &[booted(DAY)], 2, 0).basis(), Wall(0));
+        assert_eq!(compare(booted(-9 * DAY), &[booted(0)], 3, 30).basis(), Monotonic(0));
+        assert_eq!(compare(booted(0), &[booted(DAY), booted(-DAY)], 3, 3600).basis(), Unknown);
+    }
+
+    #[test]
+    fn a_node_that_reaches_no_peer_assumes_its_clock_but_is_not_trusted() {
+        let alone = compare(booted(DAY), &[], 3, 10);
+        assert_eq!((alone.basis(), alone.verdict(Open)), (Assumed(DAY), Open));
     }
 }

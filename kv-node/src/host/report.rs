@@ -55,6 +55,9 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         range_epoch: state.range_end.1,
         range_end: state.range_end.0.clone(),
         frozen: state.frozen,
+        timestamps_ahead_ms: state
+            .timestamps_ahead
+            .map_or(0, |ahead| u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX)),
         load: state.load.map(replica_load),
     }
 }

@@ -15,14 +15,11 @@ use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::pb::admin::v1::{Node, NodeState};
 use kv_proto::pb::raft::v1::{FetchCatalogRequest, FetchCatalogResponse, NodeAddress};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use super::status::peer_clock;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, LeaderRecord, store};
-use crate::host::clocks::{self, Verdict};
 use crate::readiness::Check;
 
 /// Between looks at the local state of shard 1; a look costs microseconds.
@@ -137,29 +134,6 @@ pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) 
         });
         let asks = futures::future::join_all(asks);
         if cancel.run_until_cancelled(asks).await.is_none() {
-            return;
-        }
-    }
-}
-
-/// Refuses to lead until the clock was compared with others, and while it is far off.
-pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    let transport = shared.host.context().transport();
-    let (mut compared, mut verdict, mut with_one_since) = (transport.watch_clocks(), Verdict::Open, None);
-    loop {
-        let clocks: Vec<_> = transport.peers().iter().map(peer_clock).collect();
-        let is_with_one = clocks.iter().filter(|clock| clock.is_current).count() == 1;
-        with_one_since = is_with_one.then(|| with_one_since.unwrap_or_else(Instant::now));
-        let with_one = with_one_since.as_ref().map(Instant::elapsed).unwrap_or_default();
-        let members = shared.view.load().members().count();
-        verdict = clocks::judge(verdict, &clocks, members, with_one, shared.config.clock_offset_max);
-        let check = match &verdict {
-            Verdict::Off(why) => Check::Warned(format!("refuses to lead: {why}")),
-            Verdict::Open | Verdict::Trusted => Check::Passed,
-        };
-        shared.readiness.set("clock", check);
-        shared.host.set_clock(verdict.clone());
-        if cancel.run_until_cancelled(timeout(GOSSIP, compared.changed())).await.is_none() {
             return;
         }
     }

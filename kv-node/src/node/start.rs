@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use kv_client::connection::{ConnectionOptions, NodePool};
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
-use kv_raft::clock::Clock;
+use kv_raft::clock::{Clock, TimeBasis};
 use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError};
 use kv_raft::failpoint;
 use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions, OpenError as LogOpenError};
@@ -25,9 +25,10 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::clock::watch_clock;
 use super::distances::watch_distances;
 use super::enter::Entry;
-use super::follow::{follow_catalog, follow_leaders, watch_clock};
+use super::follow::{follow_catalog, follow_leaders};
 use super::loads::follow_loads;
 use super::shared::{DISK_READS_MAX, NodeShared};
 use super::{Node, Owned};
@@ -187,6 +188,11 @@ impl Node {
         let past = starts::begin(folder.starts_file(), engines.log.position())?;
         let leaders = Arc::new(Leaders::default());
         let clock = Clock::new(config.clock_offset_max);
+        // The node that creates a cluster has no peers to compare its clock with.
+        if identity.stage != Stage::Bootstrapping {
+            clock.set_basis(TimeBasis::Unknown);
+        }
+        crate::time::install(&clock);
         let transport = transport(&identity, (&config, &keyring), past, &current, (&clock, &raft_metrics));
         if !is_new && identity.stage == Stage::Member {
             entry.come_back(&identity, &transport, early).await?;

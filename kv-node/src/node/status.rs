@@ -12,13 +12,12 @@ use kv_raft::transport::{PeerState, Refused};
 
 use super::shared::NodeShared;
 use crate::config::Config;
-use crate::host::clocks::{PeerClock, furthest};
 use crate::host::distance::too_far;
 use crate::host::report::replica_status;
 use crate::version::VERSION;
 
 /// A peer not heard of for this long tells nothing about clocks.
-const CLOCK_AGE_MAX: Duration = Duration::from_secs(5);
+pub(super) const CLOCK_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Clock ticks per second in /proc, fixed on every Linux that matters.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -30,7 +29,6 @@ const PAGE_BYTES: u64 = 4096;
 pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> NodeStatus {
     let view = shared.view.load();
     let peers = shared.host.context().transport().peers();
-    let clocks: Vec<PeerClock> = peers.iter().map(peer_clock).collect();
     let process = Process::read();
     let (disk_total_bytes, disk_free_bytes) = disk(&shared.config.data_dir);
     let may_not_lead = shared.host.may_not_lead();
@@ -44,7 +42,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         disk_free_bytes,
         disk_forecast: *shared.forecast.lock(),
         read_only: shared.is_read_only(),
-        clock_offset_ms: furthest(&clocks),
+        clock_offset_ms: furthest_clock(&peers),
         may_lead: may_not_lead.is_none(),
         may_not_lead_reason: may_not_lead.unwrap_or_default(),
         catalog_version: view.version(),
@@ -81,11 +79,12 @@ pub fn replica_statuses(shared: &Arc<NodeShared>, sizes: bool) -> Vec<ReplicaSta
     shared.host.replicas().iter().map(status).collect()
 }
 
-/// For the clock check.
-#[must_use]
-pub fn peer_clock(peer: &PeerState) -> PeerClock {
-    let is_current = peer.is_clock_compared && peer.last_heard.is_some_and(|heard| heard < CLOCK_AGE_MAX);
-    PeerClock { offset_ms: peer.clock_offset_ms, is_current }
+/// The largest offset of a peer's wall clock that is still current, in milliseconds.
+fn furthest_clock(peers: &[PeerState]) -> i64 {
+    let is_current =
+        |peer: &&PeerState| peer.is_clock_compared && peer.last_heard.is_some_and(|heard| heard < CLOCK_AGE_MAX);
+    let offsets = peers.iter().filter(is_current).map(|peer| peer.clock_offset_ms);
+    offsets.max_by_key(|offset| offset.unsigned_abs()).unwrap_or(0)
 }
 
 fn peer_status(peer: &PeerState, config: &Config) -> PeerStatus {

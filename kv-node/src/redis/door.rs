@@ -15,6 +15,7 @@ use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse};
 use kv_proto::pb::v1::watch_response::Response as Told;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, start_watch, watch_request};
 use kv_proto::slot::{SLOTS, Slot};
+use kv_raft::clock::TimeBasis;
 use kv_redis::Door;
 use kv_redis::node::{Facts, Lane, Node, Pending, Slots};
 use kv_values::rows::{DATABASES, head_key, keyspace};
@@ -82,7 +83,16 @@ impl Node for Behind {
     }
 
     /// No shard has this number either, so its rounds run here, and read every key by a request.
+    ///
+    /// Those rounds count TTLs from this node's time. Unless the wall clock is confirmed and no shard is known to be ahead of it,
+    /// the jobs go to the leaders instead.
     fn lane_across(&self, database: u32) -> Option<Lane> {
+        let shared = self.redis.shared();
+        if !matches!(shared.clock.basis(), TimeBasis::Wall(_) | TimeBasis::SingleNode(_))
+            || shared.host.has_shard_ahead()
+        {
+            return None;
+        }
         let view = self.redis.shared().view.load();
         let shards = view.shards_of(KeyspaceId(view.keyspace(self.names.get(database as usize)?)?.keyspace_id));
         (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(Lane { database, shard: Some(u64::MAX) })

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::calls::Database;
 use super::rows::{Home, READS_AT_ONCE, Reader};
 use super::{PATIENCE, ROUND_MIN, Redis, stopping};
-use crate::errors::{deadline, internal, locked};
+use crate::errors::{deadline, internal, locked, no_time};
 
 /// For each job of a bundle; None of one that is to be sent again.
 pub(super) type Answers = Result<Vec<Option<Answer>>, ServiceError>;
@@ -163,7 +163,9 @@ impl Redis {
             None => None,
         };
         let reader = Reader::new(database.clone(), home.clone());
-        context.now = self.shared().clock.now().millis();
+        let now = self.shared().clock.stamp().ok_or_else(|| Miss::Failed(no_time()))?;
+        // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at once.
+        context.now = home.as_ref().map_or(now, |home| now.max(home.view.last_commit())).millis();
         let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
         let is_scan = bundles.iter().flat_map(|bundle| &bundle.jobs).all(round::only_scans);
         let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));

@@ -38,7 +38,7 @@ impl Redis {
     }
 
     async fn sweep_one(&self, database: Database, finds_orphans: bool) {
-        let (reader, now) = (Reader::new(database.clone(), None), self.shared().clock.wall_millis());
+        let (reader, now) = (Reader::new(database.clone(), None), self.shared().clock.millis().unwrap_or(0));
         let swept = kv_raft::blocking::spawn_blocking(move || {
             let reader = Rc::new(reader);
             let commit = |batch: Batch| {

@@ -129,8 +129,9 @@ impl Call<'_> {
             Err(_) => return Err(errors::deadline("read", Outcome::NotApplied)),
         };
         let is_stale = matches!(mode, ReadMode::Stale { .. });
-        let wall = || Timestamp::from_millis(self.shared.clock.wall_millis());
-        let by_clock = |view: ReadView| if is_stale { view.as_of(wall()) } else { view };
+        // A node without a time goes by the log alone.
+        let now = || Timestamp::from_millis(self.shared.clock.millis().unwrap_or(0));
+        let by_clock = |view: ReadView| if is_stale { view.as_of(now()) } else { view };
         if mode == (ReadMode::Stale { max_staleness: None }) {
             // Whoever takes a state of any age does not wait for a newer one.
             return Ok((by_clock(view), at));
@@ -176,7 +177,7 @@ impl Call<'_> {
     /// read again, once the log does. A replica that does not lead goes by the log alone.
     pub async fn has_expired(&self, at: Option<Timestamp>, expires: Option<Timestamp>) -> Result<bool, ServiceError> {
         let Some(expires) = expires.filter(|_| at.is_none() && self.replica.is_leader()) else { return Ok(false) };
-        if expires.millis() > self.shared.clock.wall_millis() {
+        if self.shared.clock.millis().is_none_or(|now_ms| expires.millis() > now_ms) {
             return Ok(false);
         }
         match timeout_at(self.deadline, self.replica.reach(expires)).await {

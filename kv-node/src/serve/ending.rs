@@ -133,7 +133,7 @@ impl Server {
     }
 
     fn time_since(&self, began: Timestamp) -> Duration {
-        Duration::from_millis(self.shared.clock.wall_millis().saturating_sub(began.millis()))
+        Duration::from_millis(self.shared.clock.millis().unwrap_or(0).saturating_sub(began.millis()))
     }
 
     fn spawn_end_of(&self, unfinished: &Unfinished) {

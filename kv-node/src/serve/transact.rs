@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::ending::Ending;
 use super::{RouteStep, Server};
-use crate::errors::{cause, deadline as late, internal, outcome_unknown, range_changed, yielded};
+use crate::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
 use crate::requests::parts::{Part, Verdict, judge, parts, parts_of_snapshot, response};
 use crate::requests::{self, validate};
 
@@ -208,7 +208,7 @@ impl Server {
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
         let transaction = Named { session, participants: parts.iter().map(|(shard, _)| *shard).collect() };
         // Who was told to begin again is as old as it was.
-        let now = self.shared.clock.now();
+        let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);
         let left = deadline.saturating_duration_since(Instant::now());
         let ahead = u64::try_from((left + self.shared.config.clock_offset_max * 2).as_millis()).unwrap_or(u64::MAX);

@@ -129,8 +129,8 @@ impl Watching {
             Some(sealer) => opened(sealer, &key, &version.value)?,
             None => version.value,
         };
-        let wall = || self.feeds.shared.clock.wall_millis();
-        let ttl_ms = version.ends.at().map(|at| at.millis().saturating_sub(wall()));
+        let now_ms = || self.feeds.shared.clock.millis_or_wall();
+        let ttl_ms = version.ends.at().map(|at| at.millis().saturating_sub(now_ms()));
         let lease_id = if let Ends::With(lease) = version.ends { lease.0 } else { 0 };
         let expires_ms = version.ends.at().map_or(0, |at| at.millis());
         Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id, expires_ms })

@@ -322,7 +322,7 @@ impl Replica {
             // The successor of a handover must have every entry.
             return Err(ProposeError::Overloaded { queue: "the shard's queue of proposals" });
         }
-        match self.write_batch(CommandBatch::order(self.context.clock.now(), order)).await? {
+        match self.write_batch(CommandBatch::order(self.stamp()?, order)).await? {
             Ok(response) => Ok(response.log_id.index),
             Err(ClientWriteError::ForwardToLeader(forward)) => {
                 Err(ProposeError::NotLeader { leader: self.forwarded(&forward) })

@@ -9,6 +9,7 @@
 
 use std::time::Instant;
 
+use kv_proto::timestamp::Timestamp;
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
@@ -55,7 +56,13 @@ impl Replica {
     }
 
     async fn write(&self, commands: &[EncodedCommand]) -> Result<ClientWriteResult<ShardRaft>, ProposeError> {
-        self.write_batch(CommandBatch::new(self.context.clock.now(), commands)).await
+        self.write_batch(CommandBatch::new(self.stamp()?, commands)).await
+    }
+
+    /// The stamp of a new entry. A node without a time proposes nothing. It lacks one only while too few peers answer, so the
+    /// caller gets the same retryable error as without a quorum.
+    pub(super) fn stamp(&self) -> Result<Timestamp, ProposeError> {
+        self.context.clock.stamp().ok_or(ProposeError::NoQuorum)
     }
 
     pub(super) async fn write_batch(&self, batch: CommandBatch) -> Result<ClientWriteResult<ShardRaft>, ProposeError> {

@@ -41,7 +41,7 @@ impl Replica {
 
     /// Whether there may be more. What fails is tried again at the next look, by whoever leads then.
     async fn remove_some(&self) -> Result<bool, ProposeError> {
-        let (view, now) = (self.view().map_err(|_| ProposeError::Stopped)?, self.context.clock.now());
+        let (view, now) = (self.view().map_err(|_| ProposeError::Stopped)?, self.stamp()?);
         let is_heard = self.context.expired_keys.receiver_count() > 0;
         let found = spawn_blocking(move || {
             let expired = view.expired(now, KEYS_FOUND).ok()?;

@@ -59,7 +59,7 @@ impl Replica {
     /// What is left of a lease that ends when the session clock shows this, in milliseconds.
     #[must_use]
     pub fn lease_left(&self, until: u64) -> u64 {
-        let now = Timestamp::from_millis(self.context.clock.wall_millis());
+        let now = Timestamp::from_millis(self.context.clock.millis().unwrap_or(0));
         self.view().map_or(0, |view| until.saturating_sub(view.session_clock().at(now).0))
     }
 

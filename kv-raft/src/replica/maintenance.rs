@@ -102,7 +102,7 @@ pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
 /// Has the shards led here remove keys that have expired, and leases that were not renewed, and keep the past for as long as is wanted.
 pub(super) async fn expire(shared: Arc<Shared>) {
     let look = || {
-        let now = Timestamp::from_millis(shared.clock.wall_millis());
+        let Some(now) = shared.clock.millis().map(Timestamp::from_millis) else { return };
         for replica in shared.replicas() {
             replica.consider_expired(now);
             replica.consider_leases(now);

@@ -404,9 +404,13 @@ impl Replica {
         if view.last_commit() >= at {
             return Ok(view);
         }
+        // Without a time the node cannot tell whether the timestamp is too far ahead.
+        self.stamp()?;
         self.context.clock.observe(at)?;
         // Nothing was committed at or after it: a command that does nothing, stamped by a clock that is past it, is.
         self.reach(at).await?;
-        self.view()
+        let view = self.view()?;
+        // The clock may have been set back in between.
+        if view.last_commit() >= at { Ok(view) } else { Err(ReadError::NoQuorum) }
     }
 }

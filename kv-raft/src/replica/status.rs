@@ -73,10 +73,11 @@ impl Replica {
             hibernated: self.is_hibernated(),
             checked: self.checks.last_index(),
             quarantined: self.is_quarantined(),
+            timestamps_ahead: self.context.clock.excess(self.last_commit()),
             data_bytes: 0,
             load: self.load(),
             oldest_lock: self.locks.oldest().map(|transaction| {
-                let age = self.context.clock.wall_millis().saturating_sub(transaction.began.millis());
+                let age = self.context.clock.millis().unwrap_or(0).saturating_sub(transaction.began.millis());
                 (transaction, Duration::from_millis(age))
             }),
         }

@@ -112,12 +112,14 @@ impl Transport {
 impl Inner {
     /// What is said once per heartbeat; `echo_us` is what the hello it answers said of its time, or 0.
     pub(super) fn hello(&self, to: NodeId, echo_us: u64) -> Hello {
+        let reading = self.clock.read();
         Hello {
             cluster_id: self.config.cluster_id.clone(),
             from_node_id: self.config.node.0,
             to_node_id: to.0,
             format: TRANSPORT_FORMAT,
-            wall_ms: self.clock.wall_millis(),
+            wall_ms: reading.wall_ms,
+            confirmed_ms: self.clock.confirmed_millis(reading.elapsed_ms).unwrap_or(0),
             incarnation: self.config.incarnation,
             full: self.is_full(),
             position: self.starts.position(),

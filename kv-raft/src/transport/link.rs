@@ -372,7 +372,7 @@ async fn exchange(
                     }
                     inner.note(&hello, presence);
                     // Read before the round trip is, which then covers a stall in between.
-                    let (cell, own_wall_ms) = (presence.cell(), inner.clock.wall_millis());
+                    let (cell, own) = (presence.cell(), inner.clock.read());
                     // A node that does not say which hello it answers answers the last, if it is near.
                     let round_trip = (hello.echo_us > 0)
                         .then(|| Duration::from_micros(inner.peers.now_us().saturating_sub(hello.echo_us)));
@@ -380,7 +380,7 @@ async fn exchange(
                         cell.measured_round_trip(round_trip);
                     }
                     let round_trip = round_trip.unwrap_or_else(|| hello_sent.elapsed());
-                    cell.measured_offset(hello.wall_ms, own_wall_ms, round_trip);
+                    cell.measured_clock(&hello, own, round_trip);
                 }
                 for frame in answer.frames {
                     link.answer(frame);

@@ -70,7 +70,7 @@ use self::link::Link;
 use self::peers::Peers;
 use self::snapshot::Transfers;
 use self::starts::Starts;
-use crate::clock::Clock;
+use crate::clock::{Clock, ClockSample};
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
 use crate::timing::Timing;
@@ -259,6 +259,12 @@ impl Transport {
     /// Whether a node's clock is further from ours than those of leaders may be, unless most living nodes say that ours is off.
     pub(crate) fn is_clock_off(&self, node: NodeId) -> bool {
         self.inner.peers.is_clock_off(node, self.inner.clock.apart_max_ms(), self.inner.config.timing.silence())
+    }
+
+    /// The peers' clocks, as far as they were measured within `age_max`.
+    #[must_use]
+    pub fn clock_samples(&self, age_max: Duration) -> Vec<ClockSample> {
+        self.inner.peers.clock_samples(age_max)
     }
 
     /// Tells whenever this node's clock was compared with that of another process for the first time.

@@ -12,8 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kv_proto::ids::NodeId;
+use kv_proto::pb::raft::v1::Hello;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
+
+use crate::clock::{ClockSample, Reading, millis, signed};
 
 /// The living nodes with their incarnations.
 pub type Alive = BTreeMap<NodeId, u64>;
@@ -44,6 +47,8 @@ pub(super) struct PeerCell {
     heard: AtomicU64,
     offset_ms: AtomicI64,
     is_compared: AtomicBool,
+    /// The latest sample of the clocks of the process that is the node, and when it was taken.
+    sample: Mutex<Option<(ClockSample, Instant)>>,
     /// Told when the clock of a process was compared for the first time.
     compared: watch::Sender<()>,
     /// Microseconds; 0 if it was not measured.
@@ -122,6 +127,7 @@ impl PeerCell {
             // Until this process says what its build knows.
             self.set_known_level(0);
             self.is_compared.store(false, Ordering::Release);
+            *self.sample.lock() = None;
         }
         *streams += 1;
         drop(streams);
@@ -134,16 +140,25 @@ impl PeerCell {
         self.heard.fetch_max(now + 1, Ordering::Relaxed);
     }
 
-    /// The peer read its clock at some moment of the round trip, so the offset is changed only as far as the answer proves it
-    /// wrong: an end that stood still meanwhile does not look like a clock that is off.
-    pub(super) fn measured_offset(&self, peer_wall_ms: u64, own_wall_ms: u64, round_trip: Duration) {
-        let signed = |ms: u128| i64::try_from(ms).unwrap_or(i64::MAX);
-        let least = signed(peer_wall_ms.into()) - signed(own_wall_ms.into());
-        let most = least.saturating_add(signed(round_trip.as_millis()));
-        self.offset_ms.store(self.offset_ms.load(Ordering::Relaxed).clamp(least, most), Ordering::Relaxed);
-        if !self.is_compared.swap(true, Ordering::AcqRel) {
+    /// Records the clocks that the peer reports in an answer; `own` was read when the answer arrived.
+    pub(super) fn measured_clock(&self, hello: &Hello, own: Reading, round_trip: Duration) {
+        self.measured_offset(hello.wall_ms, own.wall_ms, round_trip);
+        let wall = own.wall_origin().saturating_add(self.offset_ms.load(Ordering::Relaxed));
+        let correction_ms = signed(hello.confirmed_ms) - signed(hello.wall_ms);
+        let confirmed = (hello.confirmed_ms != 0).then_some(wall.saturating_add(correction_ms));
+        let previous = self.sample.lock().replace((ClockSample { wall, confirmed }, Instant::now()));
+        if previous.is_none() {
             self.compared.send_replace(());
         }
+    }
+
+    /// The peer read its clock at some moment of the round trip, so the offset is changed only as far as the answer proves it
+    /// wrong: an end that stood still meanwhile does not look like a clock that is off.
+    fn measured_offset(&self, peer_wall_ms: u64, own_wall_ms: u64, round_trip: Duration) {
+        let least = signed(peer_wall_ms) - signed(own_wall_ms);
+        let most = least + signed(millis(round_trip));
+        self.offset_ms.store(self.offset_ms.load(Ordering::Relaxed).clamp(least, most), Ordering::Relaxed);
+        self.is_compared.store(true, Ordering::Release);
     }
 
     pub(super) fn measured_round_trip(&self, round_trip: Duration) {
@@ -212,6 +227,7 @@ impl Peers {
             heard: AtomicU64::new(0),
             offset_ms: AtomicI64::new(0),
             is_compared: AtomicBool::new(false),
+            sample: Mutex::new(None),
             compared: self.compared.clone(),
             round_trip: AtomicU64::new(0),
             incarnation: AtomicU64::new(0),
@@ -265,6 +281,13 @@ impl Peers {
             .collect();
         states.sort_by_key(|state| state.node);
         states
+    }
+
+    /// The clock samples that are younger than `age_max`, in no particular order.
+    pub(super) fn clock_samples(&self, age_max: Duration) -> Vec<ClockSample> {
+        let cells = self.cells.read();
+        let samples = cells.values().filter_map(|cell| *cell.sample.lock());
+        samples.filter(|(_, taken)| taken.elapsed() < age_max).map(|(sample, _)| sample).collect()
     }
 
     /// Publishes who is alive, if that changed, and how far away they are.
@@ -372,6 +395,22 @@ mod tests {
         assert_eq!(measured(1900, 1000, 20), 900);
         assert_eq!(measured(1900, 4000, 3020), 900, "a slow answer does not acquit either");
         assert_eq!(measured(300, 1000, 20), -680);
+    }
+
+    #[test]
+    fn a_clock_sample_is_independent_of_the_own_wall_clock_and_ends_with_its_process() {
+        let peers = Peers::new();
+        let cell = peers.cell(NodeId(2));
+        let life = cell.enter(7, SILENCE).unwrap();
+        for (own_wall_ms, confirmed_ms, confirmed) in [(5000, 0, None), (9_000_000, 8000, Some(7900))] {
+            let hello = Hello { wall_ms: 5000, confirmed_ms, ..Hello::default() };
+            cell.measured_clock(&hello, Reading { wall_ms: own_wall_ms, elapsed_ms: 100 }, Duration::ZERO);
+            assert_eq!(peers.clock_samples(SILENCE), [ClockSample { wall: 4900, confirmed }]);
+        }
+        assert_eq!(peers.clock_samples(Duration::ZERO), []);
+        drop(life);
+        let _life = cell.enter(8, SILENCE).unwrap();
+        assert_eq!(peers.clock_samples(SILENCE), []);
     }
 
     #[test]

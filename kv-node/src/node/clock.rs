@@ -1,0 +1,94 @@
+//! Compares this node's clock with those of its peers and applies the result: the node's time, and whether it may lead.
+//!
+//! Not here: the decision (`host/clocks`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_proto::ids::{NodeId, SYSTEM_SHARD};
+use kv_proto::timestamp::Timestamp;
+use kv_raft::clock::{Clock, TimeBasis};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::shared::NodeShared;
+use super::status::CLOCK_AGE_MAX;
+use crate::host::clocks::{Comparison, Verdict};
+use crate::readiness::Check;
+
+/// Between comparisons, and so about how long it takes to follow a step that the peers confirm.
+const COMPARE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs until cancelled.
+pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
+    let transport = shared.host.context().transport();
+    let mut compared = transport.watch_clocks();
+    let mut catalog = shared.current.watch();
+    let mut verdict = Verdict::Open;
+    let mut answering = 0;
+    let mut answering_since = Instant::now();
+    loop {
+        let peers = transport.clock_samples(CLOCK_AGE_MAX);
+        if std::mem::replace(&mut answering, peers.len()) != peers.len() {
+            answering_since = Instant::now();
+        }
+        let comparison = Comparison {
+            own: shared.clock.sample(),
+            peers: &peers,
+            members: members(&shared),
+            unchanged_for: answering_since.elapsed(),
+            not_before: shared.clock.origin_at(Timestamp(shared.view.load().version())),
+            max_offset: shared.config.clock_offset_max,
+        };
+        // In this order, so that a node that may lead has a time.
+        set_basis(&shared.clock, comparison.basis(), comparison.max_offset);
+        verdict = comparison.verdict(verdict);
+        let check = match &verdict {
+            Verdict::Off(why) => Check::Warned(format!("refuses to lead: {why}")),
+            Verdict::Open | Verdict::Trusted => Check::Passed,
+        };
+        shared.readiness.set("clock", check);
+        shared.host.set_clock(verdict.clone());
+        shared.host.set_has_shard_ahead(has_shard_ahead(&shared));
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            () = sleep(COMPARE_INTERVAL) => {}
+            Ok(()) = compared.changed() => {}
+            // The catalog may show that there is no peer to wait for.
+            Ok(()) = catalog.changed(), if verdict == Verdict::Open => {}
+        }
+    }
+}
+
+/// The nodes whose clocks can be compared. Nodes that `unsafe-recover-shard` gave up never answer again.
+fn members(shared: &NodeShared) -> usize {
+    let given_up = shared.host.context().transport().given_up();
+    shared.view.load().members().filter(|node| !given_up.contains(&NodeId(node.node_id))).count()
+}
+
+fn has_shard_ahead(shared: &NodeShared) -> bool {
+    let replicas = shared.host.replicas();
+    let newest = replicas.iter().filter(|replica| replica.shard() != SYSTEM_SHARD).map(|replica| replica.last_commit());
+    newest.max().is_some_and(|newest| shared.clock.excess(newest).is_some())
+}
+
+/// Sets the basis and logs the changes that an operator should be able to find.
+fn set_basis(clock: &Clock, basis: TimeBasis, max_offset: Duration) {
+    let before = clock.basis();
+    clock.set_basis(basis);
+    if let Some((old, new)) = before.origin().zip(basis.origin())
+        && u128::from(old.abs_diff(new)) > max_offset.as_millis()
+    {
+        tracing::info!(step_ms = new.saturating_sub(old), "the node's time follows a step of the clocks");
+    }
+    if std::mem::discriminant(&before) == std::mem::discriminant(&basis) {
+        return;
+    }
+    match basis {
+        TimeBasis::Unknown => tracing::info!("the node has no time until its peers confirm one"),
+        TimeBasis::Assumed(_) => tracing::info!("no peer answers: the node uses its unconfirmed wall clock"),
+        TimeBasis::SingleNode(_) => {}
+        TimeBasis::Wall(_) => tracing::info!("the wall clock is confirmed"),
+        TimeBasis::Monotonic(_) => tracing::info!("the wall clock is off: the node uses the cluster's time"),
+    }
+}
