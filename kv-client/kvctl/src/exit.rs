@@ -450,7 +450,7 @@ fn advice_of(error: &ServiceError) -> &'static str {
         ServiceError::Locked { .. } => {
             "kvctl doctor names transactions that do not end, and the shard that they wait for"
         }
-        ServiceError::ClockAhead { .. } => "kvctl doctor names nodes whose clock is off",
+        ServiceError::ClockAhead { .. } => "kvctl doctor names shards whose timestamps are ahead, and what to do",
         ServiceError::Overloaded { .. } => "try again in a moment, or send less at once",
         ServiceError::ReadOnly { .. } => "free disk space on that node; kvctl doctor names it",
         ServiceError::SnapshotUnavailable { .. } => {

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - what stands under the file's name is whole: it is written beside it and renamed at the end;
-//! - all entries are of one moment.
+//! - all entries are of one snapshot, unless `--no-snapshot` is given.
 //!
 //! Not here: the formats (`export/writer`), lists for people (scan).
 
@@ -67,6 +67,9 @@ pub(crate) struct ExportArgs {
     /// In CSV and TSV, do not put an apostrophe before text that begins with =, +, - or @; a spreadsheet may then evaluate it
     #[arg(long)]
     raw: bool,
+    /// Read the latest state page by page, for a keyspace that cannot take a snapshot; stop its writers first
+    #[arg(long)]
+    no_snapshot: bool,
 }
 
 /// How much was written.
@@ -95,8 +98,9 @@ impl Context {
         let scan = self.exported(args)?;
         let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
         let (writer, place) = open(args, format)?;
-        let at = self.exported_moment().await?;
-        let scan = scan.consistency(Consistency::Snapshot { at }).page_size(PAGE_ENTRIES_MAX);
+        let at = if args.no_snapshot { None } else { Some(self.exported_moment().await?) };
+        let consistency = at.map_or(Consistency::Linearizable, |at| Consistency::Snapshot { at });
+        let scan = scan.consistency(consistency).page_size(PAGE_ENTRIES_MAX);
         let is_shown = is_stream && io::stdout().is_terminal();
         let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
         let (mut cursor, mut done) = (None, Done::default());
@@ -128,7 +132,8 @@ impl Context {
             return Ok(Exit::Ok);
         }
         let file = args.file.display().to_string();
-        let json = json!({ "file": file, "entries": done.entries, "bytes": done.bytes, "snapshot": at.0.to_string() });
+        let snapshot = at.map(|at| at.0.to_string());
+        let json = json!({ "file": file, "entries": done.entries, "bytes": done.bytes, "snapshot": snapshot });
         self.output.show(json, |_| format!("{} in {file}", done.text()))?;
         Ok(Exit::Ok)
     }
@@ -241,7 +246,16 @@ mod tests {
     use super::*;
 
     fn args(file: PathBuf, overwrite: bool) -> ExportArgs {
-        ExportArgs { file, file_format: None, prefix: None, start: None, end: None, overwrite, raw: false }
+        ExportArgs {
+            file,
+            file_format: None,
+            prefix: None,
+            start: None,
+            end: None,
+            overwrite,
+            raw: false,
+            no_snapshot: false,
+        }
     }
 
     #[test]

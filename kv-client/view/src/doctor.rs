@@ -32,6 +32,7 @@ mod silent;
 mod standbys;
 #[cfg(test)]
 mod tests;
+mod timestamps;
 
 /// Why an endpoint did not answer that took too long.
 pub const NO_ANSWER_IN_TIME: &str = "no answer in time";
@@ -206,6 +207,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(distance::findings(&picture));
         findings.extend(security::findings(&picture));
         findings.extend(shards::findings(&picture));
+        findings.extend(timestamps::findings(&picture));
         findings.extend(leaders::finding_of(&picture));
         findings.extend(actions(&picture));
         findings.extend(backups::findings(&picture));

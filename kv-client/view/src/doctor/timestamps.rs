@@ -1,0 +1,78 @@
+//! The rule about shards whose commit timestamps are ahead of the clocks, because a leader once had a wrong time.
+//!
+//! Timestamps never go back, so the remedies are to wait or to copy the keyspace into new shards.
+//!
+//! Not here: clocks that are off now (nodes).
+
+use std::time::Duration;
+
+use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind, ShardListing};
+
+use super::{Finding, Picture, Severity, finding};
+use crate::human;
+
+/// One finding for each keyspace with such shards.
+pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
+    picture.facts.keyspaces.iter().filter_map(|keyspace| finding_of(keyspace, &picture.facts.shards)).collect()
+}
+
+fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
+    let lead = |listing: &ShardListing| {
+        let shard = listing.shard.as_ref().filter(|shard| shard.keyspace_id == keyspace.keyspace_id)?;
+        let ahead_ms = listing.replicas.iter().map(|replica| replica.timestamps_ahead_ms).max()?;
+        (ahead_ms > 0).then_some((shard.shard_id, ahead_ms))
+    };
+    let (mut ids, ahead_ms): (Vec<u64>, Vec<u64>) = shards.iter().filter_map(lead).unzip();
+    ids.sort_unstable();
+    let ahead = human::left(Duration::from_millis(ahead_ms.into_iter().max()?));
+    let subject = human::shards(&ids);
+    let name = &keyspace.name;
+    let cause = format!("the timestamps of {subject} (keyspace {name}) are up to {ahead} ahead of the clocks");
+    let wait = format!("if the clocks are right, it ends by itself in {ahead}");
+    if keyspace.keyspace_id == SYSTEM_KEYSPACE.0 {
+        let what = format!("{cause}; this does not affect requests");
+        return Some(finding(Severity::Note, "timestamps-ahead", subject, what).help(wait, "kvctl doctor"));
+    }
+    let what = format!(
+        "{cause}. Until the clocks catch up, backups of the keyspace and transactions across its shards fail with \
+         CLOCK_AHEAD, and TTLs there do not run down"
+    );
+    let kind = if keyspace.kind() == KeyspaceKind::Range { "--range" } else { "--hash" };
+    let copy = [
+        format!("kvctl -k {name} export {name}.jsonl --no-snapshot"),
+        format!("kvctl keyspace delete {name} --yes"),
+        format!("kvctl keyspace create {name} {kind} --replicas {}", keyspace.replicas),
+        format!("kvctl -k {name} import {name}.jsonl"),
+    ];
+    let found = finding(Severity::Critical, "timestamps-ahead", subject, what)
+        .help("first check on each machine that the clocks are not behind", "timedatectl timesync-status")
+        .help(wait, "kvctl doctor")
+        .help(
+            "or stop the keyspace's writers and recreate it, with its other settings and grants (docs/operations.md)",
+            copy.join(" && "),
+        );
+    Some(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::ids::SYSTEM_KEYSPACE;
+
+    use super::super::tests::{healthy, names, text};
+
+    #[test]
+    fn shards_whose_timestamps_are_ahead_are_named_once_per_keyspace_with_a_way_out() {
+        let mut facts = healthy();
+        facts.shards[1].replicas[0].timestamps_ahead_ms = 60_000;
+        facts.shards[3].replicas[2].timestamps_ahead_ms = 7_200_000;
+        assert_eq!(names(&facts), ["critical timestamps-ahead shards 3 and 5"]);
+        let (what, commands) = text(&facts, "timestamps-ahead");
+        assert!(what.contains("(keyspace default) are up to 2h 0m ahead"), "{what}");
+        assert!(commands[2].starts_with("kvctl -k default export default.jsonl --no-snapshot && "), "{commands:?}");
+
+        facts.keyspaces[0].keyspace_id = SYSTEM_KEYSPACE.0;
+        facts.shards[1].shard.as_mut().unwrap().keyspace_id = SYSTEM_KEYSPACE.0;
+        assert!(names(&facts).contains(&"note timestamps-ahead shard 3".to_owned()), "{:?}", names(&facts));
+    }
+}
