@@ -1,11 +1,12 @@
 //! Tokens of an identity provider (JWT), checked by the keys in a file (JWKS).
 //!
-//! Invariants: issuer, audience and expiry are always checked; the kind of signature is the key's, whatever the token says; a token signed
+//! Invariants: issuer, audience, `exp` and `nbf` are always checked; the kind of signature is the key's, whatever the token says; a token signed
 //! with a shared secret is refused.
 //!
 //! Not here: what the roles in a token allow (catalog, access).
 
 use std::collections::HashMap;
+use std::time::UNIX_EPOCH;
 
 use jsonwebtoken::jwk::JwkSet;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
@@ -14,7 +15,7 @@ use serde_json::Value;
 use super::credentials::Shown;
 
 /// How far clocks may differ.
-const LEEWAY_SECONDS: u64 = 30;
+const LEEWAY_SECONDS: f64 = 30.0;
 
 /// An identity provider that the cluster believes.
 pub struct Provider {
@@ -57,10 +58,11 @@ impl Provider {
         let key = key.ok_or("the key set has no key that the token names: is jwks_file the provider's newest?")?;
         let key = DecodingKey::from_jwk(key).map_err(wrong)?;
         let mut validation = Validation::new(algorithm);
-        validation.leeway = LEEWAY_SECONDS;
+        // `valid_until_ms` checks the times, for any JSON number.
+        validation.validate_exp = false;
         validation.set_issuer(&[&self.issuer]);
         validation.set_audience(&[&self.audience]);
-        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        validation.set_required_spec_claims(&["iss", "aud", "sub"]);
         let claims = decode::<HashMap<String, Value>>(text.trim(), &key, &validation).map_err(wrong)?.claims;
         let name = claims.get("sub").and_then(Value::as_str).ok_or("the token names nobody (sub)")?.to_owned();
         let roles = match claims.get(&self.roles) {
@@ -70,9 +72,32 @@ impl Provider {
             Some(Value::Array(roles)) => roles.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
             Some(_) | None => Vec::new(),
         };
-        let expires = claims.get("exp").and_then(Value::as_u64).unwrap_or_default() + LEEWAY_SECONDS;
-        Ok(Shown::Named { name, roles, expires_ms: expires.saturating_mul(1000) })
+        let now_seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+        Ok(Shown::Named { name, roles, expires_ms: valid_until_ms(&claims, now_seconds)? })
     }
+}
+
+/// When a token expires, in milliseconds since the Unix epoch; fails if the token is not valid at `now_seconds`.
+///
+/// `exp` and `nbf` are NumericDates (RFC 7519): seconds of any size, which may have a fraction.
+fn valid_until_ms(claims: &HashMap<String, Value>, now_seconds: f64) -> Result<u64, String> {
+    let seconds = |claim: &str| {
+        let value = claims.get(claim).filter(|value| !value.is_null());
+        value
+            .map(|value| value.as_f64().ok_or_else(|| format!("the token's {claim} claim is not a number")))
+            .transpose()
+    };
+    if seconds("nbf")?.is_some_and(|not_before| now_seconds < not_before - LEEWAY_SECONDS) {
+        return Err(
+            "the token is not valid yet (nbf): check the clocks of the identity provider and the node".to_owned()
+        );
+    }
+    let expires = seconds("exp")?.ok_or("the token has no exp claim")? + LEEWAY_SECONDS;
+    if expires <= now_seconds {
+        return Err("the token has expired (exp): get a new one from the identity provider".to_owned());
+    }
+    // The cast saturates.
+    Ok((expires * 1000.0) as u64)
 }
 
 #[cfg(test)]
@@ -86,6 +111,30 @@ mod tests {
 
     fn encode(bytes: impl AsRef<[u8]>) -> String {
         URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    #[test]
+    fn a_token_is_valid_from_nbf_until_exp_with_leeway() {
+        let until = |claims: Value| valid_until_ms(&serde_json::from_value(claims).unwrap(), 1000.0);
+        for (claims, expected) in [
+            (json!({ "exp": 2000 }), 2_030_000),
+            (json!({ "exp": 970.5 }), 1_000_500),
+            (json!({ "exp": u64::MAX, "nbf": i64::MIN }), u64::MAX),
+            (json!({ "exp": 2000, "nbf": 1030 }), 2_030_000),
+        ] {
+            assert_eq!(until(claims.clone()), Ok(expected), "{claims}");
+        }
+        for (claims, reason) in [
+            (json!({}), "no exp"),
+            (json!({ "exp": 970 }), "has expired"),
+            (json!({ "exp": -30 }), "has expired"),
+            (json!({ "exp": "2000" }), "exp claim is not a number"),
+            (json!({ "exp": 2000, "nbf": 1030.5 }), "not valid yet"),
+            (json!({ "exp": u64::MAX, "nbf": u64::MAX }), "not valid yet"),
+            (json!({ "exp": 2000, "nbf": "0" }), "nbf claim is not a number"),
+        ] {
+            assert!(until(claims.clone()).unwrap_err().contains(reason), "{claims}");
+        }
     }
 
     #[test]
@@ -113,7 +162,11 @@ mod tests {
         };
         let wrong =
             [with("iss", json!("x")), with("aud", json!("x")), with("exp", json!(now - 60)), with("sub", json!(7))];
-        for claims in wrong {
+        for exp in [json!(u64::MAX), json!(1e300), json!(now as f64 + 60.5)] {
+            let shown = provider.read(&token(header.clone(), with("exp", exp.clone())));
+            assert!(matches!(shown, Ok(Shown::Named { expires_ms, .. }) if expires_ms > now * 1000), "{exp}");
+        }
+        for claims in wrong.into_iter().chain([with("nbf", json!(now + 86_400)), with("exp", Value::Null)]) {
             assert!(provider.read(&token(header.clone(), claims.clone())).is_err(), "{claims}");
         }
         for header in
