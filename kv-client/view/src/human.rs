@@ -127,15 +127,20 @@ pub fn age(now_ms: u64, then_ms: u64) -> String {
     if then_ms == 0 { NOTHING.to_owned() } else { duration(Duration::from_millis(now_ms.saturating_sub(then_ms))) }
 }
 
-/// A moment in milliseconds since the epoch, in UTC.
+/// A time in milliseconds since the epoch, in UTC. RFC 3339 ends with the year 9999, and later times are shown as its end.
 pub fn moment(ms: u64) -> String {
-    let time = std::time::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
+    let time = std::time::UNIX_EPOCH.checked_add(Duration::from_millis(ms.min(kv_proto::limits::EXPIRES_MS_MAX)));
     time.map_or_else(|| NOTHING.to_owned(), |time| humantime::format_rfc3339_millis(time).to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_after_the_year_9999_is_shown_as_its_end() {
+        assert_eq!(moment(u64::MAX), "9999-12-31T23:59:59.999Z");
+    }
 
     #[test]
     fn durations_keep_the_two_largest_units() {

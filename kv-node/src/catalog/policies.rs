@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kv_proto::limits::TTL_MS_MAX;
 use kv_proto::pb::access::v1::{AuditLevel, Tenant};
 use kv_proto::pb::admin::v1::Keyspace;
 
@@ -15,7 +16,7 @@ pub struct Policy {
     pub tenant: Option<Arc<Tenant>>,
     /// What is recorded of reads and writes.
     pub audit: AuditLevel,
-    /// Milliseconds after which keys cease to exist at the latest.
+    /// Milliseconds after which keys expire at the latest. It becomes the TTL of writes, so it is a valid TTL.
     pub max_age: Option<u64>,
 }
 
@@ -37,7 +38,8 @@ impl Policies {
                 keyspace: keyspace.name.clone(),
                 tenant: tenants.get(&keyspace.tenant_id).cloned(),
                 audit: keyspace.audit(),
-                max_age: (keyspace.max_age_seconds > 0).then(|| keyspace.max_age_seconds.saturating_mul(1000)),
+                max_age: (keyspace.max_age_seconds > 0)
+                    .then(|| keyspace.max_age_seconds.saturating_mul(1000).min(TTL_MS_MAX)),
             };
             let records = !matches!(policy.audit, AuditLevel::Unspecified | AuditLevel::Off);
             let is_one = policy.tenant.is_some() || records || policy.max_age.is_some();

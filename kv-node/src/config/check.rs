@@ -11,6 +11,9 @@ use super::{Config, Memory};
 /// More than any machine has cores: a slip of the pen.
 const WORKER_THREADS_MAX: u32 = 1024;
 
+/// Timers add and multiply their settings, which cannot overflow below this.
+const TIMER_MAX: Duration = Duration::from_secs(10_000 * 366 * 24 * 3600);
+
 /// Where collectors take OTLP over gRPC.
 const OTLP_PORT: u16 = 4317;
 
@@ -103,6 +106,12 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
         ("shutdown_timeout", config.shutdown_timeout),
     ] {
         need(!value.is_zero(), key, "must be more than zero".to_owned());
+        need(value <= TIMER_MAX, key, "must be at most 10000 years".to_owned());
+    }
+    for (key, value) in
+        [("election_timeout_max", config.election_timeout_max), ("check_interval", config.check_interval)]
+    {
+        need(value <= TIMER_MAX, key, "must be at most 10000 years".to_owned());
     }
     let silence = config.node_silence_max;
     need(

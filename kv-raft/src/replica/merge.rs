@@ -30,7 +30,7 @@ impl Replica {
         for _ in 0..TRIES {
             self.confirmed_status().await?;
             let (range, now) = self.range().map_err(|_| MembershipError::Stopped)?;
-            if self.is_frozen() && now == range_epoch + 1 {
+            if self.is_frozen() && range_epoch.checked_add(1) == Some(now) {
                 if let Some(piece) = self.piece(takers_epoch, together).await.map_err(|_| MembershipError::Stopped)? {
                     return Ok(piece);
                 }

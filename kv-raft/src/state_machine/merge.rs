@@ -72,7 +72,9 @@ impl Core {
             let (stamp, value) = read_version(row)?;
             if let Ends::Lease(until) = stamp.ends {
                 // What is left of it is the same by this shard's clock.
-                let ends = Ends::Lease(progress.session_clock.now().0 + until.saturating_sub(piece.session_time));
+                let ends = Ends::Lease(
+                    progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time)),
+                );
                 batch.put_cf(store.table(Table::Latest), latest, version(Stamp { ends, ..stamp }, value));
             } else {
                 batch.put_cf(store.table(Table::Latest), latest, row);

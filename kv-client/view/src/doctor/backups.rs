@@ -32,7 +32,7 @@ fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
     if !state.failure.is_empty() {
         return Some(format!("the backups of schedule {} fail, {last}: {}", schedule.name, state.failure));
     }
-    if state.done_ms.max(schedule.first_ms) + 2 * every_ms < now_ms {
+    if now_ms.saturating_sub(state.done_ms.max(schedule.first_ms)) > every_ms.saturating_mul(2) {
         let every = human::duration(Duration::from_secs(schedule.every_seconds));
         return Some(format!("schedule {} makes a backup every {every}, and {last}", schedule.name));
     }
@@ -44,7 +44,7 @@ fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
     }
     let since = state.archived_ms.max(schedule.first_ms);
     let behind = || format!("schedule {} has archived no change for {}", schedule.name, human::age(now_ms, since));
-    (since + ARCHIVE_MS < now_ms).then(behind)
+    (now_ms.saturating_sub(since) > ARCHIVE_MS).then(behind)
 }
 
 #[cfg(test)]
