@@ -18,6 +18,7 @@ use kv_net::listen::TcpStream;
 use kv_net::tls::TlsStream;
 use kv_net::tls::acceptor::{Acceptor, is_tls};
 use kv_net::tls::authority::Proven;
+use kv_raft::panics::{Scope, contain_future};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -127,7 +128,8 @@ pub fn accept(
             let late = place.is_late().then(|| Arc::downgrade(&place));
             let (opened, tls) = (Opened::new(place, Arc::clone(&metrics)), Arc::clone(&tls));
             owner.spawn(stop.run_until_cancelled_owned(async move {
-                if let Some(connection) = opened.begin(stream, address, &tls, silence).await {
+                let handshake = contain_future(Scope::Request, opened.begin(stream, address, &tls, silence));
+                if let Ok(Some(connection)) = handshake.await {
                     // The server is gone only when the node stops.
                     let _ = begun.send(Ok(connection)).await;
                 }

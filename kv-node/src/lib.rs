@@ -70,6 +70,8 @@ pub mod telemetry;
 pub mod config;
 
 pub mod open_files;
+
+mod panics;
 pub mod time;
 
 pub mod version;

@@ -161,6 +161,7 @@ impl Telemetry {
     pub fn new(kinds: &[&'static str]) -> Self {
         let mut registry = Registry::default();
         registry.register("kv_build", "Which build this is", Info::new([("version", VERSION)]));
+        crate::panics::register(&mut registry);
         let raft = Arc::new(RaftMetrics::new(&mut registry));
         let edge = Arc::new(EdgeMetrics::new(&mut registry, kinds));
         Self { registry, raft, edge }

@@ -28,6 +28,7 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse, ParticipateRequest, RequestHeader, TransactionState};
+use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
@@ -160,6 +161,7 @@ impl Server {
             Ok((permit, sealer, timeout)) => Admitted { request, permit, sealer, arrived, deadline: arrived + timeout },
             Err(error) => return ControlFlow::Break(self.ended(&request, arrived, Err(error.into()))),
         };
+        panic_failpoint!("request.admitted", call.request);
         if !requests::is_write(&call.request) {
             return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
         }
@@ -210,6 +212,7 @@ impl Server {
     }
 
     fn served(&self, Admitted { request, permit, sealer, arrived, .. }: Admitted, response: Response) -> Served {
+        panic_failpoint!("request.served", request);
         self.ended(&request, arrived, held(&request, permit, sealer, response))
     }
 

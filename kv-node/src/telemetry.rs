@@ -1,11 +1,10 @@
-//! Log lines, and what happens when a thread panics.
+//! Log lines.
 //!
-//! Invariants: a panic is logged and then ends the process; recovery replays the log. A failure of storage is told by one line.
+//! Invariants: a storage failure is reported in one line.
 //!
-//! Not here: metrics (http, metrics).
+//! Not here: metrics (http, metrics); what a panic does (panics).
 
 use std::fmt::Debug;
-use std::io::Write as _;
 use std::sync::OnceLock;
 
 use tracing::field::{Field, Visit};
@@ -16,7 +15,6 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::config::{Config, LogFormat};
-use crate::version::VERSION;
 
 /// Why log lines cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -120,15 +118,9 @@ pub fn start(config: &Config) -> Result<(), TelemetryError> {
     set.map_err(|_| TelemetryError::AlreadySet)
 }
 
-/// From here on a panic on any thread is logged and aborts the process: a node that lost a part of itself must not go on.
+/// Installs the node's panic hook: a panic is logged, and aborts the process unless a request or job [contains](kv_raft::panics) it.
 pub fn abort_on_panic() {
-    std::panic::set_hook(Box::new(|info| {
-        let backtrace = std::backtrace::Backtrace::force_capture();
-        tracing::error!(%info, %backtrace, version = VERSION, "panic: the process aborts; a restart replays the log");
-        // In case log lines are not set up yet, or are filtered away.
-        let _ = writeln!(std::io::stderr(), "kv-node {VERSION}: {info}");
-        std::process::abort();
-    }));
+    std::panic::set_hook(Box::new(crate::panics::hook));
 }
 
 #[cfg(test)]

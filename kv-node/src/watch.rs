@@ -22,6 +22,7 @@ use std::sync::Arc;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::keys::Layout;
+use kv_raft::panics::{Scope, contain_future};
 use kv_raft::replica::Replica;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -73,7 +74,9 @@ impl Feeds {
         self.shared.note_followed(feeds.keys().copied());
         let (feeds, own, leader) = (Arc::clone(self), Arc::clone(&feed), replica.watch_leader());
         self.tasks.spawn(async move {
-            own.run(leader, &feeds.stop).await;
+            // After a panic too, the watches continue from their positions with a new feed.
+            let _ = contain_future(Scope::Job, own.run(leader, &feeds.stop)).await;
+            own.end();
             let mut all = feeds.feeds.lock();
             if all.get(&shard).is_some_and(|feed| Arc::ptr_eq(feed, &own)) {
                 all.remove(&shard);

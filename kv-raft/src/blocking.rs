@@ -4,10 +4,16 @@
 
 use tokio::task::JoinHandle;
 
-/// As [`tokio::task::spawn_blocking`].
+/// As [`tokio::task::spawn_blocking`]. The work inherits the caller's [panic scope](crate::panics), and a contained panic is the error
+/// of the handle. Work that this crate starts is storage work, which inherits no scope.
 #[cfg(not(kv_sim))]
+#[track_caller]
 pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    tokio::task::spawn_blocking(run)
+    let scope = crate::panics::containing_scope(std::panic::Location::caller().file());
+    tokio::task::spawn_blocking(move || {
+        let _scope = crate::panics::enter(scope);
+        run()
+    })
 }
 
 /// Runs the work when a drawn time has passed; a crash before that leaves it undone.

@@ -15,15 +15,34 @@ pub use noted::come_to;
 macro_rules! failpoint {
     ($name:literal) => {
         #[cfg(feature = "failpoints")]
-        $crate::failpoint::come_to($name);
-        #[cfg(feature = "failpoints")]
-        ::fail::fail_point!($name);
+        {
+            $crate::failpoint::come_to($name);
+            // `panic` simulates a crash, so no scope contains it.
+            let _fatal = $crate::panics::enter(None);
+            ::fail::fail_point!($name);
+        }
     };
     ($name:literal, $error:expr) => {
         #[cfg(feature = "failpoints")]
-        $crate::failpoint::come_to($name);
+        {
+            $crate::failpoint::come_to($name);
+            let _fatal = $crate::panics::enter(None);
+            ::fail::fail_point!($name, |_| Err($error));
+        }
+    };
+}
+
+/// A failpoint that simulates a bug: with the action `return(TEXT)` it panics if the `Debug` form of `$subject` contains TEXT.
+/// The node treats that panic like any other in the same place.
+#[macro_export]
+macro_rules! panic_failpoint {
+    ($name:literal, $subject:expr) => {
         #[cfg(feature = "failpoints")]
-        ::fail::fail_point!($name, |_| Err($error));
+        {
+            $crate::failpoint::come_to($name);
+            let matches = |text: Option<String>| format!("{:?}", $subject).contains(&text.unwrap_or_default());
+            assert!(::fail::eval($name, matches) != Some(true), "failpoint {}", $name);
+        }
     };
 }
 

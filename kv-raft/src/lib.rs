@@ -21,6 +21,7 @@ pub mod command;
 pub mod order;
 pub mod transaction;
 pub mod failpoint;
+pub mod panics;
 pub mod background;
 mod direct;
 mod failure;

@@ -8,8 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1::kv_service_server::KvServiceServer;
+use kv_raft::panics::{Scope, contain_future};
 use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -23,6 +27,8 @@ use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, places};
 use crate::listen::unsent::Unsent;
+use crate::node::NodeShared;
+use crate::panics::{self, supervise};
 use crate::readiness::Readiness;
 use crate::serve::Server;
 use crate::services::kv::KvApi;
@@ -86,9 +92,9 @@ impl Grpc {
         let mut grpc = Self { serving, places, routes, feeds, streams, stop_streams, health };
         let shared = Arc::clone(services.server.shared());
         let admission = Arc::clone(&shared.admission);
-        let ends = services.server.clone().end_transactions(grpc.serving.stop().clone());
-        grpc.serving.tasks().spawn(ends);
-        grpc.serving.tasks().spawn(services.server.end_leases(grpc.serving.stop().clone()));
+        let (tasks, stop) = (grpc.serving.tasks(), grpc.serving.stop());
+        tasks.spawn(supervise("transaction recovery", services.server.clone(), stop.clone(), Server::end_transactions));
+        tasks.spawn(supervise("lease cleanup", services.server, stop.clone(), Server::end_leases));
         let api = KvServiceServer::new(api)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -104,7 +110,7 @@ impl Grpc {
             .layer(axum::middleware::map_response(malformed::respond))
             .layer(axum::middleware::from_fn(overdue::answer))
             .layer(axum::middleware::map_response(watch))
-            .layer(axum::middleware::from_fn_with_state(shared, gate::admit));
+            .layer(axum::middleware::from_fn_with_state(shared, admit_contained));
         let routes = grpc.routes.clone().layer(axum::middleware::from_fn(places::admit));
         let stop = grpc.serving.stop().clone();
         let server = Transport::builder()
@@ -160,6 +166,13 @@ impl Listener for Grpc {
     async fn close(&self) {
         self.serving.close().await;
     }
+}
+
+/// Passes a call through the gate to its service, and answers INTERNAL if either panics. A layer of its own would cost every call
+/// an allocation.
+async fn admit_contained(shared: State<Arc<NodeShared>>, request: Request, next: Next) -> Response {
+    let response = contain_future(Scope::Request, gate::admit(shared, request, next)).await;
+    response.unwrap_or_else(|panicked| tonic::Status::from(panics::error(panicked)).into_http())
 }
 
 async fn set_serving(health: &HealthReporter, serving: bool) {

@@ -6,6 +6,7 @@
 //! Not here: the checks (readiness); routes and pages (kv-web); grpc.health.v1 (grpc).
 
 mod connections;
+mod contain;
 mod bridge;
 mod scrape;
 
@@ -94,6 +95,7 @@ impl Http {
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(readyz))
             .fallback(web)
+            .layer(axum::middleware::from_fn(contain::respond))
             .with_state(Arc::clone(&status));
         let listener = Limited { listener, tls, places: Arc::new(Semaphore::new(connections_max as usize)), life };
         let routes = routes.into_make_service_with_connect_info::<Remote>();

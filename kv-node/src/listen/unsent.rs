@@ -19,13 +19,17 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body::Frame;
+use kv_raft::panics::{Panicked, Scope, contain};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 use crate::admission::{Admission, Permit};
+use crate::panics;
 
 /// As much is handed to the transport at once: a frame of HTTP/2.
 const PIECE: usize = 16 << 10;
@@ -126,6 +130,15 @@ impl Answer {
 }
 
 impl Content {
+    /// Drops a body that panicked, and returns the trailers that end the call with an error.
+    fn fail(&mut self, panicked: Panicked) -> Frame<Bytes> {
+        self.body = Body::empty();
+        let mut trailers = HeaderMap::new();
+        // Trailers without a status are an error for the client too.
+        let _ = Status::from(panics::error(panicked)).add_header(&mut trailers);
+        Frame::trailers(trailers)
+    }
+
     /// The next piece of what the body gave. A slice of more than itself would keep all of it in memory.
     fn piece(&mut self) -> Frame<Bytes> {
         let piece = self.rest.split_to(self.rest.len().min(PIECE));
@@ -157,7 +170,9 @@ impl HttpBody for Watched {
         if !content.rest.is_empty() {
             return Poll::Ready(Some(Ok(content.piece())));
         }
-        match Pin::new(&mut content.body).poll_frame(context) {
+        // Streamed responses run their handler's code here, and all responses are encoded here.
+        let polled = contain(Scope::Request, || Pin::new(&mut content.body).poll_frame(context));
+        match polled.unwrap_or_else(|panicked| Poll::Ready(Some(Ok(content.fail(panicked))))) {
             Poll::Pending => {
                 answer.state = State::AwaitsMessage;
                 Poll::Pending

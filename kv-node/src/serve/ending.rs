@@ -20,6 +20,7 @@ use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Command;
 use kv_raft::failpoint;
+use kv_raft::panics::{Scope, contain_future};
 use kv_raft::transaction::{Commit, TransactionId, Unfinished};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
@@ -147,7 +148,8 @@ impl Server {
         let Some(id) = transaction.id().filter(|id| self.coordinator.ending.lock().insert(*id)) else { return };
         let (server, stop) = (self.clone(), self.coordinator.stop.clone());
         self.coordinator.tasks.spawn(async move {
-            if let Some(Err(error)) = stop.run_until_cancelled(server.end(&transaction, ending)).await {
+            let end = contain_future(Scope::Job, server.end(&transaction, ending));
+            if let Some(Ok(Err(error))) = stop.run_until_cancelled(end).await {
                 tracing::debug!(transaction = %id, %error, "a transaction has not ended yet");
             }
             server.coordinator.ending.lock().remove(&id);
@@ -212,7 +214,7 @@ impl Server {
     fn spawn_forget(&self, forget: ParticipateRequest) {
         let (server, stop) = (self.clone(), self.coordinator.stop.clone());
         self.coordinator.tasks.spawn(async move {
-            let _ = stop.run_until_cancelled(server.insist(forget)).await;
+            let _ = stop.run_until_cancelled(contain_future(Scope::Job, server.insist(forget))).await;
         });
     }
 

@@ -19,6 +19,7 @@ use kv_proto::pb::v1::{
     ScanStreamRequest, ScanStreamResponse, TakeSnapshotRequest, TakeSnapshotResponse, TraceContext, TransactRequest,
     TransactResponse, WatchRequest, WatchResponse,
 };
+use kv_raft::panics::{Scope, contain_future};
 use kv_raft::replica::{ProposeResult, ProposeResults};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,12 +31,12 @@ use super::pipeline::{self, MESSAGES_UNSENT, Serve, StreamLimits, Unread};
 use crate::access::caller::Caller;
 use crate::admission::Permit;
 use crate::connections::places::Peer;
-use crate::requests;
 use crate::requests::validate::{self, GrpcTimeout};
 use crate::serve::{Begun, Running, Served, Server, Write};
 use crate::services::malformed::described;
 use crate::watch::stream::UNSENT;
 use crate::watch::{self, Feeds};
+use crate::{panics, requests};
 
 /// The service.
 pub struct KvApi {
@@ -199,7 +200,11 @@ impl KvService for KvApi {
             let metrics = server.metrics();
             metrics.streams.inc();
             let calls = StreamCalls { server: &server, caller, answers: ProposeResults::default() };
-            pipeline::run(inbound, outbound, calls, limits, (metrics, stop)).await;
+            let stream = pipeline::run(inbound, outbound.clone(), calls, limits, (metrics, stop));
+            if let Err(panicked) = contain_future(Scope::Request, stream).await {
+                // If there is no room for the error, the end of the stream leaves the outcomes of its calls unknown too.
+                let _ = outbound.try_send((Err(panics::error(panicked).into()), Vec::new()));
+            }
             metrics.streams.dec();
             drop((stranger, counted));
         });
@@ -212,7 +217,7 @@ impl KvService for KvApi {
         let (out, messages) = mpsc::channel(UNSENT);
         let (feeds, requests) = (Arc::clone(&self.feeds), request.into_inner());
         self.tasks.spawn(async move {
-            watch::stream::run(feeds, caller, requests, out).await;
+            let _ = contain_future(Scope::Request, watch::stream::run(feeds, caller, requests, out)).await;
             drop(counted);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(messages).map(Ok))))

@@ -6,13 +6,14 @@
 //! - what a reply holds is held until the transport asks for more than the message it is in (a small message it gathers
 //!   into a piece with the next one);
 //! - when the client vanishes, all it had in flight is dropped;
-//! - a call at fault fails alone; every call read is answered once, unless the stream ends first.
+//! - a call that is invalid or panics fails alone; every call read is answered once, unless the stream ends first.
 //!
 //! Not here: what a call does (serve); clients that are there and read nothing (unsent).
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -23,6 +24,7 @@ use kv_proto::limits::{ANSWER_BYTES_MAX, PIPELINE_CALLS_MAX};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{PipelineCall, PipelineReply, PipelineRequest, PipelineResponse};
+use kv_raft::panics::{Panicked, Scope, contain};
 use kv_raft::replica::ProposeResult;
 use prost::Message as _;
 use slab::Slab;
@@ -31,8 +33,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::metrics::EdgeMetrics;
-use crate::requests;
 use crate::serve::{Begun, Served};
+use crate::{panics, requests};
 
 /// Messages handed to the transport and not taken yet: one is sent while the next is gathered.
 pub const MESSAGES_UNSENT: usize = 2;
@@ -42,6 +44,10 @@ const GATHERED_BYTES: usize = 1 << 20;
 
 /// With this many bytes of replies waiting to be sent, nothing more is read and no call goes on.
 const UNSENT_BYTES: usize = 4 << 20;
+
+/// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that call may have
+/// been proposed, and its answer must not reach the next call in the same slot.
+const SLOTS: usize = 1 << (usize::BITS / 2);
 
 const _: () = assert!(2 * GATHERED_BYTES <= ANSWER_BYTES_MAX, "also with the tags and lengths of many small ones");
 
@@ -138,7 +144,8 @@ pub trait Serve {
     fn answered(&self, call: Self::Proposed, answer: ProposeResult) -> ControlFlow<Served<Self::Held>, Self::Running>;
 }
 
-/// Runs a stream until its client closed it and everything is answered, or the client vanished, or `stop`.
+/// Runs a stream until its client closed it and everything is answered, or the client vanished, or `stop`. The caller must
+/// poll it within a panic scope.
 pub async fn run<S: Serve>(
     inbound: impl Stream<Item = Result<PipelineRequest, Status>>,
     outbound: mpsc::Sender<Outgoing<S::Held>>,
@@ -149,6 +156,7 @@ pub async fn run<S: Serve>(
     let mut inbound = std::pin::pin!(inbound);
     // Most writes wait in here: a future for each would cost more than all else that is done for it.
     let mut proposed = Slab::new();
+    let mut first_number = 0_usize;
     let mut answers = VecDeque::new();
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0_u64;
@@ -163,8 +171,12 @@ pub async fn run<S: Serve>(
         while ready.bytes < UNSENT_BYTES
             && let Some((number, answer)) = answers.pop_front()
         {
-            let (id, bytes, call) = proposed.remove(number);
-            match serve.answered(call, answer) {
+            if !matches!(proposed.get(number % SLOTS), Some((expected, _, _, _)) if *expected == number) {
+                continue;
+            }
+            let (_, id, bytes, call) = proposed.remove(number % SLOTS);
+            let next = contain(Scope::Request, || serve.answered(call, answer));
+            match next.unwrap_or_else(|panicked| ControlFlow::Break(failed(panicked))) {
                 ControlFlow::Continue(call) => running.push(to_reply(id, bytes, call)),
                 ControlFlow::Break(served) => {
                     running_bytes -= bytes;
@@ -209,9 +221,15 @@ pub async fn run<S: Serve>(
                                 let bytes = requests::cost(&request);
                                 running_bytes += bytes;
                                 let place = proposed.vacant_entry();
-                                match serve.begin(Box::new(request), place.key()) {
+                                let number = first_number + place.key();
+                                let begun = contain(Scope::Request, || serve.begin(Box::new(request), number));
+                                let begun = begun.unwrap_or_else(|panicked| {
+                                    first_number = first_number.wrapping_add(SLOTS);
+                                    ControlFlow::Break(failed(panicked))
+                                });
+                                match begun {
                                     ControlFlow::Continue(Begun::Proposed(call)) => {
-                                        place.insert((id, bytes, call));
+                                        place.insert((number, id, bytes, call));
                                     }
                                     ControlFlow::Continue(Begun::Runs(call)) => {
                                         running.push(to_reply(id, bytes, call));
@@ -257,7 +275,12 @@ fn to_reply<H>(
     bytes: u64,
     call: impl Future<Output = Served<H>>,
 ) -> impl Future<Output = ((PipelineReply, Option<H>), u64)> {
-    call.map(move |served| (reply(id, served), bytes))
+    let served = AssertUnwindSafe(call).catch_unwind();
+    served.map(move |served| (reply(id, served.unwrap_or_else(|payload| failed(payload.into()))), bytes))
+}
+
+fn failed<H>(panicked: Panicked) -> Served<H> {
+    Err(panics::error(panicked).into())
 }
 
 fn reply<H>(id: u64, served: Served<H>) -> (PipelineReply, Option<H>) {

@@ -316,6 +316,10 @@ impl Feed {
                 () = stop.cancelled() => break,
             }
         }
+    }
+
+    /// Releases all watches, after [`Feed::run`] has ended.
+    pub(super) fn end(&self) {
         let mut state = self.state.lock();
         state.ended = true;
         state.all_leave();

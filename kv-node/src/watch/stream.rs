@@ -18,6 +18,8 @@ use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{StartWatch, UserRange, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::slot::{SLOTS, Slots};
+use kv_raft::panic_failpoint;
+use kv_raft::panics::{Scope, contain, contain_future};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -28,6 +30,7 @@ use super::index::Which;
 use super::watching::{self, Wants, Watching, span};
 use crate::access::caller::Caller;
 use crate::errors::overloaded;
+use crate::panics;
 use crate::requests::validate::{Faults, header_of};
 
 /// Watches of one stream: each takes about a kibibyte.
@@ -97,7 +100,10 @@ pub async fn run(
         };
         let Some(Ok(WatchRequest { watch_id, request })) = next else { break };
         let begun = match request {
-            Some(Request::Start(start)) => begin(&feeds, &caller, (watch_id, start), &out, &running),
+            Some(Request::Start(start)) => {
+                contain(Scope::Request, || begin(&feeds, &caller, (watch_id, start), &out, &running))
+                    .unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
+            }
             Some(Request::Stop(_)) => {
                 running.lock().remove(&watch_id);
                 Ok(())
@@ -184,7 +190,11 @@ fn begin(
     tasks.spawn(async move {
         feeds.metrics.watches.inc();
         let goes_on = async {
-            if let Err(error) = watching.run(from).await {
+            let run = contain_future(Scope::Request, async {
+                panic_failpoint!("watch.run", watching.which.to_pb());
+                watching.run(from).await
+            });
+            if let Err(error) = run.await.unwrap_or_else(|panicked| Err(panics::error(panicked).into())) {
                 // Dropped, it would end this before it is said.
                 let _stop = running.lock().remove(&id);
                 let _ = watching.out.send(ended(id, &error)).await;

@@ -359,6 +359,7 @@ impl Replica {
         caller: impl FnOnce() -> Caller,
         begins: bool,
     ) -> Result<(bool, bool, usize), ProposeError> {
+        crate::panic_failpoint!("replica.enqueue", command.as_bytes());
         self.check_leads().map_err(|error| self.count_overload(error))?;
         self.touch_and_wake();
         let mut queue = self.proposals.queue.lock();

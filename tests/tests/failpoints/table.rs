@@ -22,6 +22,8 @@ pub(crate) enum Provoked {
     Join,
     Transact,
     Border,
+    /// Panics as a bug would, for chosen requests: see the module `panics`.
+    Bug,
 }
 
 fn workspace() -> PathBuf {
@@ -46,6 +48,7 @@ pub(crate) fn table() -> Result<BTreeMap<String, Provoked>> {
             "truncate" => Provoked::Truncate,
             "transact" => Provoked::Transact,
             "border" => Provoked::Border,
+            "bug" => Provoked::Bug,
             other => anyhow::bail!("{name} is provoked by {other:?}"),
         };
         ensure!(found.insert(name.to_owned(), provoked).is_none(), "{name} stands there twice");
