@@ -132,7 +132,7 @@ impl Keyring {
     /// Which file is at fault, and why.
     pub fn open(config: &Config) -> Result<Self, KeyringError> {
         let keyring = Self::default();
-        keyring.look(config)?;
+        keyring.reload(config)?;
         Ok(keyring)
     }
 
@@ -148,7 +148,7 @@ impl Keyring {
             fs::rename(&beside, &path)
         });
         written.map_err(unwritable)?;
-        self.look(config)
+        self.reload(config)
     }
 
     /// The token by which a node joins that does not know the secret; empty without one.
@@ -197,7 +197,7 @@ impl Keyring {
     pub async fn follow(&self, config: &Config, cancel: CancellationToken) {
         let mut said = String::new();
         while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
-            let why = self.look(config).map_or_else(|error| error.to_string(), |()| String::new());
+            let why = self.reload(config).map_or_else(|error| error.to_string(), |()| String::new());
             if why != said && !why.is_empty() {
                 tracing::warn!(why, "the keys in force stay");
             }
@@ -205,10 +205,11 @@ impl Keyring {
         }
     }
 
-    /// Takes in what the files hold if it is new, or if the node's certificate is no longer.
-    fn look(&self, config: &Config) -> Result<(), KeyringError> {
-        let files = Files::read(config)?;
+    /// Reads the files, and puts them in force if they have changed or the node's own certificate is due for renewal.
+    pub(crate) fn reload(&self, config: &Config) -> Result<(), KeyringError> {
+        // Locked first, so that a concurrent reload cannot put older contents in force.
         let mut in_force = self.in_force.lock();
+        let files = Files::read(config)?;
         if in_force.as_ref().is_some_and(|held| held.files == files && !held.is_old()) {
             return Ok(());
         }
@@ -303,7 +304,7 @@ mod tests {
         let keyring = Keyring::open(&config).unwrap();
         assert!(keyring.connector().is_set());
         fs::write(&path, "half a sec").unwrap();
-        let refused = keyring.look(&config).unwrap_err().to_string();
+        let refused = keyring.reload(&config).unwrap_err().to_string();
         assert!(
             refused.starts_with(&format!("cluster_secret_file: {}: line 1 is no secret", path.display())),
             "{refused}"
@@ -311,7 +312,7 @@ mod tests {
         assert_eq!(keyring.secrets().first(), Some(&first));
         let second = ClusterSecret::generate().unwrap();
         fs::write(&path, format!("{}\n{}", second.reveal(), first.reveal())).unwrap();
-        keyring.look(&config).unwrap();
+        keyring.reload(&config).unwrap();
         assert_eq!(*keyring.secrets(), [second, first]);
     }
 

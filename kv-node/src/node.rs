@@ -60,6 +60,15 @@ impl Owned {
         self.tasks.spawn(run(self.cancel.clone()));
     }
 
+    /// Spawns a job that is restarted if it panics.
+    fn supervise<S, F>(&self, name: &'static str, state: S, job: fn(S, CancellationToken) -> F)
+    where
+        S: Clone + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.spawn(|cancel| crate::panics::supervise(name, state, cancel, job));
+    }
+
     async fn stop(&self) {
         self.cancel.cancel();
         self.tasks.close();

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, bind, share};
 use kv_raft::log_store::LogMetrics;
+use kv_raft::panics::{Scope, contain};
 use kv_redis::Port as Clients;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,7 @@ use crate::metrics::Telemetry;
 use crate::node::disk;
 use crate::node::{Node, StartError, StartParts, catch_up, forecast, spans};
 use crate::open_files::OpenFiles;
+use crate::panics::supervise;
 use crate::readiness::{Check, Readiness};
 use crate::requests;
 use crate::serve::Server;
@@ -113,13 +115,25 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<Ended, RunError>> {
 
 async fn run_to_end(config: Config) -> Result<Ended, RunError> {
     let mut signals = Signals::new()?;
+    let hangups = signal(SignalKind::hangup()).map_err(RunError::Signals)?;
     tracing::info!(version = VERSION, "starting");
-    let ended = serve(Arc::new(config), &mut signals).await?;
+    let ended = serve(Arc::new(config), &mut signals, hangups).await?;
     let is_stopped = ended == Ended::Refused && tokio::time::timeout(REFUSED, signals.next()).await.is_ok();
     Ok(if is_stopped { Ended::Stopped } else { ended })
 }
 
-async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunError> {
+/// Reloads certificates and key files at each SIGHUP.
+async fn reload_on_hangup(mut hangups: Signal, keyring: Arc<Keyring>, config: Arc<Config>) {
+    while hangups.recv().await.is_some() {
+        match contain(Scope::Job, || keyring.reload(&config)) {
+            Ok(Ok(())) => tracing::info!("SIGHUP: certificates and key files were reloaded"),
+            Ok(Err(error)) => tracing::warn!(%error, "SIGHUP: the reload failed, and the previous keys stay in use"),
+            Err(error) => tracing::warn!(%error, "SIGHUP: the reload failed"),
+        }
+    }
+}
+
+async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> Result<Ended, RunError> {
     let (grpc_listener, early_listener) = share(bind(config.listen).await?, config.listen)?;
     let http_listener = bind(config.http_listen).await?;
     let mut redis_ports = Vec::new();
@@ -143,6 +157,9 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     let admission = Arc::new(Admission::new(config.requests_max, config.memory().requests));
     let cancel = CancellationToken::new();
     let keyring = Arc::new(Keyring::open(&config)?);
+    let watchers = TaskTracker::new();
+    let reloads = reload_on_hangup(hangups, Arc::clone(&keyring), Arc::clone(&config));
+    watchers.spawn(cancel.clone().run_until_cancelled_owned(reloads));
     let http = Http::start(http_listener, Arc::clone(&status), Arc::clone(keyring.acceptor()), files.probes);
     let port = |listener| Port {
         listener,
@@ -170,7 +187,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
         }
     };
     let shared = Arc::clone(node.shared());
-    let (watchers, serving) = (TaskTracker::new(), cancel.child_token());
+    let serving = cancel.child_token();
     watchers.spawn(catch_up::check(Arc::clone(&shared), serving.clone()));
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
     let redis = RedisPorts::new(server.clone());
@@ -178,17 +195,24 @@ async fn serve(config: Arc<Config>, signals: &mut Signals) -> Result<Ended, RunE
     let grpc = Grpc::start(port(grpc_listener), services, &config).await;
     redis.start(&grpc, redis_ports, port);
     status.started(Arc::clone(&shared), &grpc);
-    watchers.spawn(forecast::follow(Arc::clone(&shared), serving.clone()));
-    watchers.spawn(spans::export(Arc::clone(&shared), serving.clone()));
-    let (ticks, until) = (Arc::clone(&shared), serving.clone());
-    watchers.spawn(async move { ticks.activity.tick(until).await });
+    watchers.spawn(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
+    watchers.spawn(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
+    watchers.spawn(supervise("activity", Arc::clone(&shared), serving.clone(), |shared, until| async move {
+        shared.activity.tick(until).await;
+    }));
     let tell = move |room, why: Option<String>| {
         shared.host.context().set_room(room);
         shared.host.set_disk(why.clone());
         shared.admission.set_read_only(why);
     };
-    let (follows, until) = (Arc::clone(&config), cancel.clone());
-    watchers.spawn(async move { keyring.follow(&follows, until).await });
+    watchers.spawn(supervise(
+        "key files",
+        (keyring, Arc::clone(&config)),
+        cancel.clone(),
+        |(keyring, config), until| async move {
+            keyring.follow(&config, until).await;
+        },
+    ));
     watchers.spawn(disk::watch(Arc::clone(&config), Arc::clone(&readiness), cancel.clone(), tell));
     #[cfg(not(kv_sim))]
     watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));

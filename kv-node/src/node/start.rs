@@ -266,31 +266,35 @@ impl Node {
     /// What runs until shutdown.
     fn begin(&self, changed: Arc<Notify>) {
         let shared = &self.shared;
-        let controller = Controller::new(
-            shared.cluster_id().to_owned(),
-            Arc::clone(&shared.host),
-            Arc::clone(&shared.current),
-            shared.peers.clone(),
-            Arc::clone(&changed),
-        )
-        .configured(Arc::clone(&shared.config))
-        .showing(&shared.sight);
-        self.controller.spawn(|cancel| controller.run(cancel));
+        self.controller.supervise("controller", (Arc::clone(shared), Arc::clone(&changed)), run_controller);
+        // A node must not serve without the jobs that are not supervised, so their panics end the process.
         self.background.spawn(|cancel| follow_catalog(Arc::clone(shared), changed, cancel));
-        self.background.spawn(|cancel| follow_leaders(Arc::clone(shared), cancel));
+        self.background.supervise("leader tracking", Arc::clone(shared), follow_leaders);
         self.background.spawn(|cancel| watch_clock(Arc::clone(shared), cancel));
-        self.background.spawn(|cancel| watch_distances(Arc::clone(shared), cancel));
-        self.background.spawn(|cancel| follow_loads(Arc::clone(shared), cancel));
+        self.background.supervise("distance measurement", Arc::clone(shared), watch_distances);
+        self.background.supervise("load measurement", Arc::clone(shared), follow_loads);
         let (host, current) = (Arc::clone(&shared.host), Arc::clone(&shared.current));
         self.background.spawn(|cancel| async move { host.follow(&current, &cancel).await });
         let (host, current) = (Arc::clone(&shared.host), Arc::clone(&shared.current));
         self.background.spawn(|cancel| async move { host.follow_births(&current, &cancel).await });
-        self.background.spawn(|cancel| tenants::follow(Arc::clone(shared), cancel));
-        self.background.spawn(|cancel| settings::follow(Arc::clone(shared), cancel));
+        self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
+        self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
-        self.background.spawn(|cancel| announce(Arc::clone(shared), cancel));
-        self.background.spawn(|cancel| look_for_members(Arc::clone(shared), cancel));
+        self.background.supervise("announcement", Arc::clone(shared), announce);
+        self.background.supervise("member discovery", Arc::clone(shared), look_for_members);
     }
+}
+
+/// Runs a new controller, which resumes all actions from the catalog.
+async fn run_controller((shared, changed): (Arc<NodeShared>, Arc<Notify>), cancel: CancellationToken) {
+    let controller = Controller::new(
+        shared.cluster_id().to_owned(),
+        Arc::clone(&shared.host),
+        Arc::clone(&shared.current),
+        shared.peers.clone(),
+        changed,
+    );
+    controller.configured(Arc::clone(&shared.config)).showing(&shared.sight).run(cancel).await;
 }
 
 /// Has the node's connections follow whether the cluster is closed.
