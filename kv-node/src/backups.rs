@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_raft::background;
+use kv_raft::panics::{Scope, contain};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -39,8 +41,10 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let turn = cancel.child_token();
         let (ended, mut end) = oneshot::channel::<()>();
         let (of_work, until) = (Arc::clone(&shared), turn.clone());
+        let node_runtime = Handle::current();
         let begun = background::spawn(move || {
-            work::run(of_work, &until);
+            // After a panic, the next iteration starts a new thread.
+            let _ = contain(Scope::Job, || work::run(of_work, node_runtime, &until));
             drop(ended);
         });
         if let Err(error) = begun {

@@ -6,6 +6,8 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +24,9 @@ use kv_backup::prune::prune;
 use kv_backup::target::Target;
 use kv_client::{Client, Timestamp};
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
-use tokio::runtime::Builder;
+use kv_raft::panic_failpoint;
+use kv_raft::panics::{self, Scope, contain_future};
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -34,6 +38,7 @@ use crate::catalog::edits::backups::note;
 use crate::controller::run::now_ms;
 use crate::editor::Limits;
 use crate::node::NodeShared;
+use crate::panics::supervise;
 
 /// Between two looks at the schedules.
 const LOOK: Duration = Duration::from_secs(1);
@@ -49,8 +54,10 @@ const PAUSE: Duration = Duration::from_secs(10);
 const NOTE: Duration = Duration::from_secs(10);
 
 /// Until cancelled, on the calling thread.
-pub(super) fn run(shared: Arc<NodeShared>, until: &CancellationToken) {
-    let runtime = match Builder::new_current_thread().enable_all().build() {
+pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &CancellationToken) {
+    // The blocking threads of this runtime work only on backups, so they stay in the scope until they end.
+    let contain_thread = || std::mem::forget(panics::enter(Some(Scope::Job)));
+    let runtime = match Builder::new_current_thread().enable_all().on_thread_start(contain_thread).build() {
         Ok(runtime) => runtime,
         Err(error) => return tracing::warn!(%error, "no backups are made here now"),
     };
@@ -59,7 +66,7 @@ pub(super) fn run(shared: Arc<NodeShared>, until: &CancellationToken) {
         builder = builder.cluster_id(shared.cluster_id()).tls(shared.keyring.connector().clone());
         match builder.build_lazy() {
             Ok(client) => {
-                let worker = Worker { shared, client, turn: Mutex::default() };
+                let worker = Worker { shared, node_runtime, client, turn: Mutex::default() };
                 _ = until.run_until_cancelled(worker.follow()).await;
                 worker.client.close().await;
             }
@@ -68,8 +75,16 @@ pub(super) fn run(shared: Arc<NodeShared>, until: &CancellationToken) {
     });
 }
 
+/// Turns a panic into the failure of one backup or archive run, which the schedule's state then shows.
+async fn contained<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = contain_future(Scope::Job, work).await;
+    result.unwrap_or_else(|panicked| Err(BackupError::Target(format!("internal error: {panicked}"))))
+}
+
 struct Worker {
     shared: Arc<NodeShared>,
+    /// The runtime of consensus, which outlives the runtime of this thread.
+    node_runtime: Handle,
     client: Client,
     /// Held by whoever makes a backup.
     turn: Mutex<()>,
@@ -92,7 +107,8 @@ impl Worker {
         loop {
             for schedule in self.shared.view.load().catalog().backup_schedules.clone() {
                 if known.insert(schedule.schedule_id) {
-                    working.push(self.work_on(schedule).boxed_local());
+                    let work = |schedule, _| self.work_on(schedule);
+                    working.push(supervise("backup schedule", schedule, CancellationToken::new(), work).boxed_local());
                 }
             }
             // Those that are gone have ended.
@@ -154,7 +170,7 @@ impl Worker {
         let _turn = self.turn.lock().await;
         let begun_ms = now_ms();
         tracing::info!(schedule = schedule.name, is_incremental, "a backup begins");
-        let made = self.make(&schedule, is_incremental).await;
+        let made = contained(self.make(&schedule, is_incremental)).await;
         match &made {
             Ok(manifest) => tracing::info!(schedule = schedule.name, backup = manifest.id, "a backup is done"),
             Err(error) => tracing::warn!(schedule = schedule.name, %error, "a backup failed"),
@@ -201,6 +217,7 @@ impl Worker {
 
     /// The target, if it is the one that was written to before.
     async fn open(&self, schedule: &BackupSchedule) -> Result<Target> {
+        panic_failpoint!("backup.open", schedule.name);
         place::check(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
         place::check_mounted(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
         let target = Target::open(&schedule.target, true)?;
@@ -247,10 +264,11 @@ impl Worker {
         };
         let following = async {
             loop {
-                let ended = match self.open(schedule).await {
-                    Ok(target) => archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told).await,
-                    Err(error) => Err(error),
-                };
+                let ended = contained(async {
+                    let target = self.open(schedule).await?;
+                    archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told).await
+                })
+                .await;
                 reached_ms.set(0);
                 archived.has_begun.set(true);
                 if let Err(error) = ended {
@@ -279,8 +297,14 @@ impl Worker {
         let limits = Limits { may_go_on: false, until: Instant::now() + NOTE, is_dry: false };
         let decide = |records: &Records| Ok((note(records, schedule.schedule_id, &edit), ()));
         // Nothing is sent on: where shard 1 is led elsewhere somebody else works on schedules.
-        let noted = self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()).await;
-        if let Err(error) = noted {
+        let mut edit = pin!(self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()));
+        // The catalog's replica spawns its read and proposal tasks on the current runtime. If they ended with this thread's
+        // runtime, the replica would wait for them forever.
+        let noted = poll_fn(|context| {
+            let _runtime = self.node_runtime.enter();
+            edit.as_mut().poll(context)
+        });
+        if let Err(error) = noted.await {
             tracing::info!(%error, schedule = schedule.name, "what became of a backup is not noted");
         }
     }
