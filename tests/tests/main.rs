@@ -9,6 +9,7 @@ mod bad_disks;
 mod bad_input;
 mod balance;
 mod catch_up;
+mod clock_steps;
 mod clocks;
 mod closing;
 mod command_line;

@@ -6,6 +6,7 @@
 //! Not here: when (storm).
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -26,6 +27,8 @@ use crate::network::rules::{Link, Party, Rule};
 
 /// Milliseconds; far beyond `clock_offset_max`.
 const CLOCK_JUMP: i64 = 600_000;
+/// Milliseconds; longer than the TTL of the keys that `expiry` checks.
+const CLOCK_BOOT: i64 = 86_400_000;
 /// Percent; leases allow for a tenth.
 const CLOCK_DRIFT: u32 = 5;
 /// Left of a disk that is filled: too little to take writes, and less than the engines of a node that goes on writing fill.
@@ -42,6 +45,8 @@ pub(super) enum Undo {
     Resume(usize, Option<u32>),
     /// Start it again with the right clock.
     Clock(usize),
+    /// Step its wall clock to the right time.
+    StepClock(usize),
     /// End the fault of the network of this name.
     Links(u64),
     /// Make room again.
@@ -81,6 +86,13 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
             let milliseconds = if random.random_bool(0.5) { CLOCK_JUMP } else { -CLOCK_JUMP };
             set_clock(cluster, number, Some(Wrong::By(milliseconds))).await?;
             Ok(Some(Some(Undo::Clock(number))))
+        }
+        Kind::ClockBoot => {
+            // Each node has its own offset: wrong clocks that agree could form a majority.
+            let offset = CLOCK_BOOT * i64::try_from(number)?;
+            let milliseconds = if random.random_bool(0.5) { offset } else { -offset };
+            set_clock(cluster, number, Some(Wrong::UntilStepped(milliseconds))).await?;
+            Ok(Some(Some(Undo::StepClock(number))))
         }
         Kind::ClockDrift => {
             let percent = if random.random_bool(0.5) { 100 + CLOCK_DRIFT } else { 100 - CLOCK_DRIFT };
@@ -141,6 +153,10 @@ pub(super) async fn undo(cluster: &mut Cluster, undo: Undo) -> Result<()> {
             if same { cluster.node(number).resume() } else { Ok(()) }
         }
         Undo::Clock(number) => set_clock(cluster, number, None).await,
+        Undo::StepClock(number) => {
+            cluster.node_mut(number).preload(None);
+            clock::step(&clock_directory(cluster, number)?)
+        }
         Undo::Links(fault) => {
             network(cluster)?.rules().end(fault);
             Ok(())
@@ -153,10 +169,14 @@ fn network(cluster: &Cluster) -> Result<&Network> {
     cluster.network().context("a storm needs a cluster whose network can be broken")
 }
 
+fn clock_directory(cluster: &Cluster, number: usize) -> Result<PathBuf> {
+    Ok(cluster.node(number).log().parent().context("a log lies in a directory")?.to_owned())
+}
+
 /// Starts it again with a wrong clock or the right one; if it is down, its next start has that clock.
 async fn set_clock(cluster: &mut Cluster, number: usize, wrong: Option<Wrong>) -> Result<()> {
+    let folder = clock_directory(cluster, number)?;
     let node = cluster.node_mut(number);
-    let folder = node.log().parent().context("a log lies in a folder")?.to_owned();
     node.preload(wrong.map(|wrong| clock::library(wrong, &folder)).transpose()?);
     if node.is_started() {
         node.kill().await?;
@@ -211,6 +231,7 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
         | Kind::Pause
         | Kind::Restart
         | Kind::ClockJump
+        | Kind::ClockBoot
         | Kind::ClockDrift
         | Kind::HalfOpen
         | Kind::Reset

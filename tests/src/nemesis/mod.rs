@@ -8,5 +8,6 @@
 pub mod storm;
 mod recovery;
 mod large;
+mod expiry;
 mod action;
 pub mod schedule;

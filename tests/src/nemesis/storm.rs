@@ -19,6 +19,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::action::{self, Undo};
+use super::expiry::ExpiryCheck;
 use super::large::Reader;
 use super::recovery;
 use super::schedule::{Kind, Schedule};
@@ -123,6 +124,7 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
     languages.iter().for_each(|language| holders.add(language, &recorder));
     let leaseholders = Leaseholders::start(&client, &recorder);
     let large = Reader::start(&client, cluster.endpoints()).await?;
+    let expiry = ExpiryCheck::start(&client).await?;
     let mut faults = Faults::new(schedule.seed, recorder.clone());
     faults.run(cluster, schedule).await?;
     let under_faults = recorder.with(|history| history.operations.len());
@@ -132,6 +134,7 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> 
         leader_kills.push(recovery::of_a_killed_leader(cluster, &client, &recorder).await?);
     }
     large.finish().await?;
+    expiry.finish().await?;
     replicas::check_all(cluster, &recorder).await?;
     holders.stop().await?;
     leaseholders.stop().await?;
