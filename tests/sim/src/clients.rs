@@ -25,6 +25,7 @@ use tonic::transport::Channel;
 
 use crate::node::{PORT, name};
 use crate::plan::Plan;
+use crate::times;
 use crate::world::World;
 
 /// Time a request gets: long enough for an election, short enough that outcomes stay unknown now and then.
@@ -81,6 +82,10 @@ impl User {
     async fn one(&mut self) {
         let key = format!("k{}", self.rng.random_range(0..self.world.plan.keys));
         let writes_too = !self.world.state.lock().only_reads;
+        if self.world.plan.wrong_boots && writes_too && self.rng.random_bool(0.05) {
+            let key = format!("lasting/{}", self.value());
+            return times::write_lasting_key(&self.world, &self.client, key).await;
+        }
         match self.rng.random_range(0..if writes_too { 14 } else { 3 }) {
             0..=2 => _ = self.read(&key).await,
             3..=5 => self.write(&key).await,
@@ -312,5 +317,5 @@ pub(crate) async fn prove(world: World) -> Result<(), kv_client::Error> {
         prover.end(operation, outcome);
         found?;
     }
-    Ok(())
+    times::check_lasting_keys(&prover.world, &prover.client).await
 }

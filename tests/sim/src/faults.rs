@@ -34,6 +34,8 @@ use crate::world::World;
 /// How much faster a node's clocks may run, in thousandths: a fast one among slow ones, each off by a twentieth. Leases
 /// must bear a tenth.
 const DRIFT_MAX: u64 = 100;
+/// How far a clock is off at boot: more than the TTL in `times`, and spread so widely that no two wrong clocks agree.
+const BOOT_OFFSETS_MS: std::ops::Range<i64> = 86_400_000..1_000 * 86_400_000;
 /// Administrative calls that may wait; more faults than this at once do not fit a run.
 const CALLS_MAX: usize = 256;
 
@@ -247,6 +249,16 @@ impl Faults {
                 let ahead = ahead / if self.rng.random_bool(0.4) { 1 } else { 1_000 };
                 self.seat(node, |seat| seat.clock_ms += ahead);
                 self.after(now, 100..8_000, End::Clock(node));
+            }
+            Kind::ClockBoot => {
+                let offset_ms = self.rng.random_range(BOOT_OFFSETS_MS);
+                let offset_ms = if self.rng.random_bool(0.5) { offset_ms } else { -offset_ms };
+                if !self.is_down(node) {
+                    self.crash(sim, node);
+                    self.after(now, 20..1_000, End::Start(node));
+                }
+                self.seat(node, |seat| seat.clock_ms = offset_ms);
+                self.after(now, 500..8_000, End::Clock(node));
             }
             Kind::Drift => {
                 let thousandths = self.rng.random_range(1..=DRIFT_MAX);

@@ -19,6 +19,8 @@ mod watchers;
 #[cfg(kv_sim)]
 mod clients;
 #[cfg(kv_sim)]
+mod times;
+#[cfg(kv_sim)]
 mod node;
 
 #[cfg(kv_sim)]

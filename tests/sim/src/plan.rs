@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     SlowDisk,
     /// A node's wall clock jumps, by up to ten minutes.
     Clock,
+    /// A node boots with a wall clock that is days off, and the clock is stepped later. Only seeds from [`WRONG_BOOTS`] on draw it.
+    ClockBoot,
     /// A node's clocks run faster than those of others, by up to a tenth.
     Drift,
     /// The leader of a shard stops dead.
@@ -107,6 +109,7 @@ impl Kind {
             Self::Loss => "loss",
             Self::SlowDisk => "slow_disk",
             Self::Clock => "clock",
+            Self::ClockBoot => "clock_boot",
             Self::Drift => "drift",
             Self::CrashLeader => "crash_leader",
             Self::CutLeader => "cut_leader",
@@ -252,11 +255,16 @@ pub(crate) struct Plan {
     /// The cluster begins at the first feature level, with nodes of which some know no other. Whoever starts again may know the
     /// newest, or may have been taken back, until all know it.
     pub(crate) upgrades: bool,
+    /// Nodes boot with wrong clocks, and clients check that no key expires early.
+    pub(crate) wrong_boots: bool,
 }
 
-/// Seeds from here on may have watchers, and fresh ones are drawn from there. Those that were kept before there were any play without: one more
+/// Seeds from here on may have watchers. Those that were kept before there were any play without: one more
 /// client would make each another run.
-pub(crate) const WATCHED: u64 = 1 << 48;
+const WATCHED: u64 = 1 << 48;
+
+/// Seeds from here on may boot nodes with wrong clocks, and fresh ones are drawn from here. Lower seeds keep their plans.
+pub(crate) const WRONG_BOOTS: u64 = 1 << 49;
 
 impl Plan {
     /// What clients use.
@@ -293,11 +301,18 @@ impl Plan {
             snapshot_bytes_per_second: if rng.random_bool(0.5) { rng.random_range(1..=32) << 10 } else { 64 << 20 },
             log_bytes_held: if rng.random_bool(0.3) { 0 } else { 64 << 20 },
             upgrades: rng.random_bool(0.4),
+            wrong_boots: false,
         };
         if seed >= WATCHED {
             plan.watchers = rng.random_range(0..=2);
         }
-        Shape::of(seed).apply(&mut plan);
+        let shape = Shape::of(seed);
+        shape.apply(&mut plan);
+        plan.wrong_boots =
+            seed >= WRONG_BOOTS && (shape == Shape::Clocks || shape == Shape::Any && rng.random_bool(0.5));
+        if plan.wrong_boots {
+            plan.kinds.push(Kind::ClockBoot);
+        }
         plan
     }
 }

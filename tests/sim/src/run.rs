@@ -19,6 +19,7 @@ use crate::clients;
 use crate::faults::{self, Faults};
 use crate::node;
 use crate::plan::{Plan, Shape};
+use crate::times;
 use crate::watchers;
 use crate::world::World;
 
@@ -32,6 +33,8 @@ const ANSWER_WITHIN: u64 = 6_000;
 const SERVE_WITHIN: u64 = 30_000;
 /// Its replicas agree by then.
 const AGREE_WITHIN: u64 = 60_000;
+/// Every node has the true time by then.
+const CLOCKS_WITHIN: u64 = 10_000;
 /// Those who watch have been told of everything by then.
 const TELL_WITHIN: u64 = 30_000;
 
@@ -115,6 +118,7 @@ impl Run {
             return;
         }
         self.agree();
+        self.follow_clocks();
         self.tell();
         let mut state = self.world.state.lock();
         state.over = true;
@@ -193,6 +197,19 @@ impl Run {
         }
     }
 
+    /// Until every node has followed the step of its clock.
+    fn follow_clocks(&mut self) {
+        let end = self.now + CLOCKS_WITHIN;
+        while !times::are_right(&self.world) {
+            if self.now > end {
+                self.world.violated(format!("not within {CLOCKS_WITHIN} ms: every node has the true time"));
+            }
+            if !self.step() {
+                return;
+            }
+        }
+    }
+
     /// Until those who watch have been told of everything; what is missing in the end, the judgement says.
     fn tell(&mut self) {
         let end = self.now + TELL_WITHIN;
@@ -248,6 +265,7 @@ impl Run {
             ("snapshots", counts.snapshots),
             ("reads", counts.reads),
             ("recoveries", counts.recoveries),
+            ("lasting_keys", state.lasting_keys.len() as u64),
         ]);
         judged.extend(history.judged());
         json!({

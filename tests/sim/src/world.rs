@@ -50,6 +50,8 @@ pub(crate) struct State {
     pub(crate) oracle: Oracle,
     pub(crate) history: History,
     pub(crate) seats: Vec<Seat>,
+    /// Acknowledged keys whose TTL outlasts the run.
+    pub(crate) lasting_keys: Vec<String>,
     /// Milliseconds of the simulation.
     pub(crate) now: u64,
     /// Clients hold still.
@@ -86,6 +88,7 @@ impl World {
             oracle: Oracle::default(),
             history: History::new(plan.seed),
             seats,
+            lasting_keys: Vec::new(),
             now: 0,
             silent: false,
             only_reads: false,
