@@ -74,6 +74,8 @@ pub struct LeaseId(pub u64);
 pub const SYSTEM_SHARD: ShardId = ShardId(1);
 /// What the keys of all leases begin with.
 pub const LEASE_PREFIX: &str = "lease:";
+/// The hexadecimal digits of a lease's id.
+const LEASE_DIGITS: usize = 16;
 /// The keyspace of the catalog: a range keyspace named "system", not writable through `kv.v1`.
 pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(1);
 
@@ -88,7 +90,15 @@ impl LeaseId {
     #[must_use]
     pub fn of_key(key: &[u8]) -> Option<Self> {
         let digits = std::str::from_utf8(key.strip_prefix(LEASE_PREFIX.as_bytes())?).ok()?;
-        digits.parse().ok().filter(|id: &Self| id.key() == key)
+        let is_digit = |digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+        let is_canonical = digits.len() == LEASE_DIGITS && digits.bytes().all(is_digit);
+        is_canonical.then(|| digits.parse().ok())?
+    }
+
+    /// Returns the lease whose key these bytes end with, as its encoded key does in every keyspace.
+    #[must_use]
+    pub fn of_key_suffix(encoded: &[u8]) -> Option<Self> {
+        Self::of_key(encoded.get(encoded.len().checked_sub(LEASE_PREFIX.len() + LEASE_DIGITS)?..)?)
     }
 }
 
@@ -130,6 +140,8 @@ mod tests {
         let lease = LeaseId(0xa7);
         assert_eq!(lease.key(), "lease:00000000000000a7");
         assert_eq!(LeaseId::of_key(&lease.key()), Some(lease));
+        assert_eq!(LeaseId::of_key_suffix(&[&[0, 0, 0, 2], &lease.key()[..]].concat()), Some(lease));
+        assert_eq!(LeaseId::of_key_suffix(b"lease:a7"), None);
         for other in ["lease:a7", "lease:00000000000000A7", "lease:+0000000000000a7", "lease:", "lock:00000000000000a7"]
         {
             assert_eq!(LeaseId::of_key(other.as_bytes()), None, "{other}");

@@ -1,110 +1,187 @@
-//! Has everything deleted that lived as long as a lease which has ended: the lease's own key may lie in any shard of the keyspace.
+//! Finds the leases that have ended among those with keys in the shards that this node leads, and has those keys deleted.
 //!
-//! Invariants: nothing is deleted before the shard of the lease has said that it is gone.
+//! The key of a lease may lie in any shard of the keyspace, its home. A lease is checked at its home as soon as a replica on this
+//! node has applied its deletion. A periodic poll of all leases covers homes without a replica here, failed checks and new leaders.
 //!
-//! Not here: how a lease ends (kv-raft, replica, leases).
+//! Invariants: nothing is deleted before the home has confirmed that the lease is gone; a shard that cannot answer or cannot
+//! delete delays no other shard.
+//!
+//! Not here: how a lease expires and how keys are deleted (kv-raft, replica, leases); who may use a lease (lease_access).
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use kv_proto::errors::ServiceError;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::keys;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{BatchGetRequest, RequestHeader};
 use kv_raft::replica::Replica;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::Server;
 use crate::catalog::view::layout;
+use crate::errors::internal;
 
-/// Between two looks, and how often as long as the last one took: with many leases they take no more than a tenth of the time.
-const LOOK: Duration = Duration::from_secs(1);
-const REST: u32 = 9;
-const LOOK_MAX: Duration = Duration::from_secs(5);
+/// The poll interval grows with the number of leases, which bounds its share of the CPU: one second up to 50,000 leases.
+const POLL_INTERVAL_PER_LEASE: Duration = Duration::from_micros(20);
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// Leases that one question is of, and questions at once.
-const AT_ONCE: usize = 512;
-const QUESTIONS: usize = 16;
+/// Hints are taken at most this often, because each time every replica of the node is visited.
+const HINT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a shard may take to say whether a lease is there.
-const ANSWER: Duration = Duration::from_secs(2);
+/// Leases that one read checks.
+const LEASES_PER_READ: usize = 2048;
 
-/// For one shard's leases. What was not deleted by then is at the next look.
-const WITHIN: Duration = Duration::from_secs(5);
+/// Homes that are read concurrently.
+const CONCURRENT_HOMES: usize = 64;
 
-/// Where something lives as long as a lease.
-type Keeping = BTreeMap<LeaseId, Vec<Arc<Replica>>>;
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Leases to check, each with a shard that has keys of it.
+type Candidates = BTreeSet<(LeaseId, ShardId)>;
 
 impl Server {
-    /// Looks after what the shards led here keep for leases, until `stop`.
+    /// Deletes the keys of ended leases in the shards that this node leads, until `stop`.
     pub async fn end_leases(self, stop: CancellationToken) {
-        let mut took = Duration::ZERO;
-        while stop.run_until_cancelled(sleep((took * REST).clamp(LOOK, LOOK_MAX))).await.is_some() {
-            let begun = Instant::now();
-            // Those of a shard that cannot answer, or not delete, wait for the next look alone.
-            let looks =
-                self.keeping().into_iter().map(|(home, keeping)| timeout(WITHIN, self.release_ended(home, keeping)));
-            let looks: Vec<_> = looks.collect();
-            let look = stream::iter(looks).buffer_unordered(QUESTIONS).map(drop).collect::<Vec<()>>();
-            stop.run_until_cancelled(look).await;
-            took = begun.elapsed();
-        }
-    }
-
-    /// By the shard that holds the key of each lease.
-    fn keeping(&self) -> BTreeMap<ShardId, Keeping> {
-        let view = self.shared.view.load();
-        let mut homes: BTreeMap<ShardId, Keeping> = BTreeMap::new();
-        for replica in self.shared.host.replicas() {
-            for lease in replica.keeping_leases() {
-                let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
-                let key =
-                    keyspace.map(|keyspace| keys::encode(keyspace.keyspace_id.into(), layout(keyspace), &lease.key()));
-                let Some(home) = key.and_then(|key| view.shard_of_key(&key)) else { continue };
-                homes.entry(home.id()).or_default().entry(lease).or_default().push(Arc::clone(&replica));
+        let hints = self.shared.host.context().data().lease_ends();
+        let mut waiting: BTreeMap<ShardId, Candidates> = BTreeMap::new();
+        let mut busy_homes = BTreeSet::new();
+        let mut checks = FuturesUnordered::new();
+        let mut next_poll = Instant::now() + POLL_INTERVAL_MIN;
+        let mut next_hints = Instant::now();
+        loop {
+            let hinted = async move {
+                sleep_until(next_hints).await;
+                hints.added().await;
+            };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                Some(home) = checks.next() => {
+                    busy_homes.remove(&home);
+                }
+                () = hinted => {
+                    let leases: BTreeSet<LeaseId> = hints.take().into_iter().collect();
+                    self.add_candidates(&mut waiting, |replica| replica.keeping_leases_among(&leases));
+                    next_hints = Instant::now() + HINT_INTERVAL;
+                }
+                () = sleep_until(next_poll) => {
+                    let count = self.add_candidates(&mut waiting, Replica::keeping_leases);
+                    next_poll = Instant::now() + poll_interval(count);
+                }
+            }
+            let idle = waiting.keys().copied().filter(|home| !busy_homes.contains(home));
+            let idle: Vec<ShardId> = idle.take(CONCURRENT_HOMES.saturating_sub(busy_homes.len())).collect();
+            for home in idle {
+                busy_homes.insert(home);
+                checks.push(self.release_ended(home, waiting.remove(&home).unwrap_or_default()));
             }
         }
-        homes
     }
 
-    async fn release_ended(&self, home: ShardId, keeping: Keeping) {
-        let leases: Vec<LeaseId> = keeping.keys().copied().collect();
-        let mut parts: Vec<&[LeaseId]> = leases.chunks(AT_ONCE).collect();
+    /// Adds the leases that `leases_of` names for each replica, by their home. Returns how many it named.
+    fn add_candidates(
+        &self,
+        by_home: &mut BTreeMap<ShardId, Candidates>,
+        leases_of: impl Fn(&Replica) -> Vec<LeaseId>,
+    ) -> usize {
+        let view = self.shared.view.load();
+        let mut count = 0;
+        for replica in self.shared.host.replicas() {
+            let leases = leases_of(&replica);
+            if leases.is_empty() {
+                continue;
+            }
+            count += leases.len();
+            let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
+            let Some(keyspace) = keyspace else { continue };
+            for lease in leases {
+                let key = keys::encode(keyspace.keyspace_id.into(), layout(keyspace), &lease.key());
+                if let Some(home) = view.shard_of_key(&key) {
+                    by_home.entry(home.id()).or_default().insert((lease, replica.shard()));
+                }
+            }
+        }
+        count
+    }
+
+    /// Checks leases at their home and releases the keys of those that are gone. Returns `home`.
+    async fn release_ended(&self, home: ShardId, candidates: Candidates) -> ShardId {
+        let mut leases: Vec<LeaseId> = candidates.iter().map(|(lease, _)| *lease).collect();
+        leases.dedup();
+        let mut parts: Vec<&[LeaseId]> = leases.chunks(LEASES_PER_READ).collect();
         while let Some(part) = parts.pop() {
             match self.gone(home, part).await {
                 Ok(ended) => {
-                    for lease in ended {
-                        for replica in keeping.get(&lease).into_iter().flatten() {
-                            // What fails is tried again at the next look, by whoever leads then.
-                            let released = replica.release(lease).await;
-                            tracing::debug!(shard = %replica.shard(), %lease, ?released, "a lease has ended");
+                    for (shard, ended) in by_shard(&candidates, &ended) {
+                        if let Some(replica) = self.shared.host.replica(shard) {
+                            replica.release(ended);
                         }
                     }
                 }
-                // Their values may be more than one answer takes.
+                // Their values are larger than one response may be.
                 Err(ServiceError::Invalid { .. }) if part.len() > 1 => {
                     let (one, other) = part.split_at(part.len() / 2);
                     parts.extend([one, other]);
                 }
-                Err(error) => tracing::debug!(shard = %home, %error, "whether leases have ended is not known"),
+                Err(error) => {
+                    tracing::debug!(shard = %home, %error, "could not check leases; the next poll retries");
+                    break;
+                }
             }
         }
+        home
     }
 
-    /// Those of some leases that are gone.
+    /// Returns those of `leases` that no longer exist.
     async fn gone(&self, home: ShardId, leases: &[LeaseId]) -> Result<Vec<LeaseId>, ServiceError> {
         let header = RequestHeader { shard_id: home.0, ..RequestHeader::default() };
         let keys = leases.iter().map(|lease| lease.key()).collect();
         let request = Request::BatchGet(BatchGetRequest { header: Some(header), keys, read: None });
-        let Response::BatchGet(answer) = self.placed(&request, Instant::now() + ANSWER, Vec::new()).await? else {
-            return Ok(Vec::new());
+        let Response::BatchGet(found) = self.placed(&request, Instant::now() + READ_TIMEOUT, Vec::new()).await? else {
+            return Err(internal("a batch get had a response of another kind", Outcome::NotApplied));
         };
-        let there = answer.entries.iter().filter_map(|entry| LeaseId::of_key(&entry.key)).collect::<Vec<_>>();
-        Ok(leases.iter().filter(|lease| !there.contains(lease)).copied().collect())
+        let alive: BTreeSet<LeaseId> = found.entries.iter().filter_map(|entry| LeaseId::of_key(&entry.key)).collect();
+        Ok(leases.iter().filter(|lease| !alive.contains(lease)).copied().collect())
+    }
+}
+
+fn poll_interval(leases: usize) -> Duration {
+    let interval = POLL_INTERVAL_PER_LEASE.saturating_mul(u32::try_from(leases).unwrap_or(u32::MAX));
+    interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
+}
+
+/// Groups ended leases by the shards that have keys of them.
+fn by_shard(candidates: &Candidates, ended: &[LeaseId]) -> BTreeMap<ShardId, Vec<LeaseId>> {
+    let mut shards: BTreeMap<ShardId, Vec<LeaseId>> = BTreeMap::new();
+    for lease in ended {
+        for (_, shard) in candidates.range((*lease, ShardId(0))..=(*lease, ShardId(u64::MAX))) {
+            shards.entry(*shard).or_default().push(*lease);
+        }
+    }
+    shards
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shard_releases_all_of_its_ended_leases_together() {
+        let candidates =
+            [(1, 7), (1, 8), (2, 7), (3, 7), (4, 9)].map(|(lease, shard)| (LeaseId(lease), ShardId(shard)));
+        let grouped = by_shard(&candidates.into(), &[LeaseId(1), LeaseId(3)]);
+        let expected = [(ShardId(7), vec![LeaseId(1), LeaseId(3)]), (ShardId(8), vec![LeaseId(1)])];
+        assert_eq!(grouped, BTreeMap::from(expected));
+    }
+
+    #[test]
+    fn the_poll_interval_grows_with_the_number_of_leases() {
+        assert_eq!([0, 50_000, 100_000, usize::MAX].map(poll_interval), [1, 1, 2, 5].map(Duration::from_secs));
     }
 }

@@ -117,6 +117,17 @@ impl Leased {
         self.0.lock().as_ref().map(|known| known.kept.keys().copied().collect()).unwrap_or_default()
     }
 
+    /// Returns those of `leases` that have keys here, in a time that grows with the smaller of the two sets.
+    pub(crate) fn keeping_among(&self, leases: &BTreeSet<LeaseId>) -> Vec<LeaseId> {
+        let known = self.0.lock();
+        let Some(Known { kept, .. }) = known.as_ref() else { return Vec::new() };
+        if kept.len() < leases.len() {
+            kept.keys().filter(|lease| leases.contains(lease)).copied().collect()
+        } else {
+            leases.iter().filter(|lease| kept.contains_key(lease)).copied().collect()
+        }
+    }
+
     /// What lives as long as a lease.
     pub(crate) fn kept(&self, lease: LeaseId) -> Vec<Bytes> {
         let known = self.0.lock();

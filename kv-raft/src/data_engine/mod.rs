@@ -20,6 +20,7 @@ mod extents;
 mod held;
 pub(crate) mod format1;
 mod holding;
+mod lease_ends;
 mod leased;
 pub(crate) mod keys;
 mod levels;
@@ -67,6 +68,7 @@ pub(crate) use self::extents::{Extent, Journal};
 pub(crate) use self::held::{Held, accesses, ranges};
 pub use self::holding::ReplicaRecord;
 pub(crate) use self::holding::{Holding, Progress, safepoint};
+pub use self::lease_ends::LeaseEnds;
 pub(crate) use self::leased::Leased;
 pub(crate) use self::locks::{Access, Locks};
 pub use self::locks::{Among, Waits};
@@ -111,6 +113,7 @@ struct Inner {
     holdings: RwLock<BTreeMap<ShardId, Arc<Holding>>>,
     /// How often any of their ranges was changed.
     ranges: watch::Sender<u64>,
+    lease_ends: LeaseEnds,
     /// One creation or destruction at a time.
     roster: Mutex<()>,
     /// One flush at a time; those that wait find their work done.
@@ -153,6 +156,7 @@ impl Checked {
             extents,
             holdings: RwLock::new(holdings),
             ranges: watch::Sender::new(0),
+            lease_ends: LeaseEnds::default(),
             roster: Mutex::new(()),
             flushing: Mutex::new(()),
             background,
@@ -169,6 +173,12 @@ impl DataEngine {
         let safepoints = Arc::<Safepoints>::default();
         let (store, format) = Store::open(dir, options, &safepoints)?;
         Ok(Checked { store: Arc::new(store), safepoints, format })
+    }
+
+    /// Returns the hints about leases that have ended in any replica of this node.
+    #[must_use]
+    pub fn lease_ends(&self) -> &LeaseEnds {
+        &self.0.lease_ends
     }
 
     /// Opens or creates the folder. Blocking.

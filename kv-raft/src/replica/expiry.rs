@@ -52,7 +52,7 @@ impl Replica {
         let Ok(Some((expired, ended))) = found.await else { return Err(ProposeError::Stopped) };
         let operations: Vec<_> =
             expired.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
-        self.collect(&operations).await?;
+        self.collect(&operations, KEYS_AT_ONCE).await?;
         if !ended.is_empty() {
             let _ = self.context.expired_keys.send(ended);
         }
@@ -61,8 +61,8 @@ impl Replica {
     }
 
     /// Has keys removed whose time is over, many at once.
-    pub(super) async fn collect(&self, operations: &[Operation<'_>]) -> Result<(), ProposeError> {
-        for operations in operations.chunks(KEYS_AT_ONCE) {
+    pub(super) async fn collect(&self, operations: &[Operation<'_>], per_command: usize) -> Result<(), ProposeError> {
+        for operations in operations.chunks(per_command) {
             let begun = Instant::now();
             let command = Command { session: None, conditions: Vec::new(), operations: operations.to_vec() };
             self.propose(EncodedCommand::new(&command)).await?;

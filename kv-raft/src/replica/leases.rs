@@ -7,10 +7,12 @@
 //!
 //! Not here: which keys those are (data engine, leased); whether a lease of another shard has ended (kv-node, serve).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 use kv_proto::levels::LEASES;
 use kv_proto::timestamp::Timestamp;
@@ -24,6 +26,26 @@ const TICK_MS: u64 = 8_000;
 
 /// A new leader ends no lease before this: owners may not have reached anybody for a while.
 const RENEWED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The most keys that one command deletes: 100,000 keys take 49 commits, and other writes wait for one command at most.
+const COMMAND_KEYS_MAX: usize = 2048;
+
+/// The most bytes of keys in one command.
+const COMMAND_BYTES_MAX: usize = 512 << 10;
+
+/// Ended leases whose keys in this shard are still to be deleted. They wait while a command is in flight, and share the next one.
+#[derive(Debug, Default)]
+pub(super) struct ReleaseQueue {
+    ended: BTreeSet<LeaseId>,
+    /// Whether a task is emptying the queue.
+    has_task: bool,
+}
+
+/// Returns how many of these keys fit into one command.
+fn keys_per_command<'k>(keys: impl Iterator<Item = &'k Bytes>) -> usize {
+    let longest = keys.map(Bytes::len).max().unwrap_or(0);
+    (COMMAND_BYTES_MAX / longest.max(1)).clamp(1, COMMAND_KEYS_MAX)
+}
 
 impl Replica {
     /// Begins to end leases whose time is over, if this replica leads and there are any.
@@ -89,7 +111,7 @@ impl Replica {
         let ended = self.leased.ended(view()?.session_clock().now().0);
         // Those that were renewed meanwhile, or that a transaction goes by, stay as they are.
         let operations: Vec<_> = ended.iter().map(|key| Operation::Collect { key, expired: LEASED }).collect();
-        self.collect(&operations).await
+        self.collect(&operations, keys_per_command(ended.iter())).await
     }
 
     /// Leases that something in this shard lives as long as, if this replica leads it.
@@ -98,10 +120,61 @@ impl Replica {
         if self.is_leader() { self.leased.keeping() } else { Vec::new() }
     }
 
-    /// Has everything deleted here that lived as long as a lease which has ended.
-    pub async fn release(&self, lease: LeaseId) -> Result<(), ProposeError> {
-        let kept = self.leased.kept(lease);
-        let operations: Vec<_> = kept.iter().map(|key| Operation::Release { key, lease }).collect();
-        self.collect(&operations).await
+    /// Returns those of `leases` that have keys in this shard, if this replica leads it.
+    #[must_use]
+    pub fn keeping_leases_among(&self, leases: &BTreeSet<LeaseId>) -> Vec<LeaseId> {
+        if self.is_leader() { self.leased.keeping_among(leases) } else { Vec::new() }
+    }
+
+    /// Deletes this shard's keys of leases that have ended, in the background.
+    ///
+    /// Keys that are left after a failure or a leader change, or that a transaction has locked, stay in
+    /// [`Replica::keeping_leases`] of the leader, so the caller finds them again.
+    pub fn release(&self, ended: Vec<LeaseId>) {
+        let Some(replica) = self.arc() else { return };
+        let had_task = {
+            let mut queue = self.releases.lock();
+            queue.ended.extend(ended);
+            std::mem::replace(&mut queue.has_task, true)
+        };
+        if !had_task {
+            self.tasks.spawn(replica.release_queued());
+        }
+    }
+
+    async fn release_queued(self: Arc<Self>) {
+        while let Some(ended) = self.take_releases() {
+            let keys_of = |lease: &LeaseId| self.leased.kept(*lease).into_iter().zip(std::iter::repeat(*lease));
+            let mut keys: Vec<(Bytes, LeaseId)> = ended.iter().flat_map(keys_of).collect();
+            // Neighbouring keys share blocks of the data engine.
+            keys.sort_unstable();
+            let operations: Vec<_> =
+                keys.iter().map(|(key, lease)| Operation::Release { key, lease: *lease }).collect();
+            let per_command = keys_per_command(keys.iter().map(|(key, _)| key));
+            let result = self.stopping.run_until_cancelled(self.collect(&operations, per_command)).await;
+            tracing::debug!(shard = %self.shard, leases = ended.len(), keys = keys.len(), ?result, "deleted keys of ended leases");
+        }
+    }
+
+    /// Empties the queue. None means that it was empty, and the task must end.
+    fn take_releases(&self) -> Option<BTreeSet<LeaseId>> {
+        let mut queue = self.releases.lock();
+        queue.has_task = !queue.ended.is_empty();
+        queue.has_task.then(|| std::mem::take(&mut queue.ended))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::limits::KEY_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn a_command_that_deletes_leased_keys_is_bounded_in_keys_and_bytes() {
+        let keys = [Bytes::from("session/1"), Bytes::from(vec![0; KEY_BYTES_MAX])];
+        assert_eq!(keys_per_command(keys.iter().take(0)), COMMAND_KEYS_MAX);
+        assert_eq!(keys_per_command(keys.iter().take(1)), COMMAND_KEYS_MAX);
+        assert_eq!(keys_per_command(keys.iter()) * KEY_BYTES_MAX, COMMAND_BYTES_MAX);
     }
 }

@@ -137,6 +137,7 @@ pub struct Replica {
     /// A task removes keys that have expired.
     removes_expired: AtomicBool,
     ends_leases: AtomicBool,
+    releases: parking_lot::Mutex<leases::ReleaseQueue>,
     /// Since when its leader knows of leases.
     led_since: parking_lot::Mutex<Option<std::time::Instant>>,
     retention: Wanted,
@@ -209,6 +210,7 @@ impl Replica {
             locks,
             removes_expired: AtomicBool::new(false),
             ends_leases: AtomicBool::new(false),
+            releases: parking_lot::Mutex::default(),
             led_since: parking_lot::Mutex::default(),
             retention: Wanted::default(),
             durable: AtomicU64::new(record.applied.map_or(0, |applied| applied.index)),

@@ -240,6 +240,7 @@ impl Core {
         }
         self.transactions.release()?;
         first_expiry.into_iter().for_each(|expires| holding.expiries.came(expires));
+        self.engine.lease_ends().record(&leased);
         holding.leased.came(leased);
         if let Some(checked) = quarantined {
             holding.quarantine(checked);
