@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let build = tonic_prost_build::configure()
         .bytes(".")
         .boxed(".kv.v1.ParticipateRequest.kept")
+        .boxed(".kv.v1.RequestHeader.lease_caller")
         .boxed(".kv.v1.RequestHeader.trace");
     build.compile_fds(descriptors)?;
     Ok(())

@@ -18,6 +18,7 @@ mod transact;
 mod writes;
 pub mod scan;
 
+pub mod lease_access;
 pub mod local;
 pub mod parts;
 pub mod sealed;
@@ -30,7 +31,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
-use kv_proto::levels::{ACCESS, EXPIRY, FIRST, LEASES, TRANSACTIONS};
+use kv_proto::keys::Layout;
+use kv_proto::levels::{ACCESS, EXPIRY, FIRST, LEASE_OWNERS, LEASES, TRANSACTIONS};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::expiry::When;
@@ -44,7 +46,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{Command, Condition, EncodedCommand, Ends, Expected, Expiry, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
-use crate::access::caller::{Reach, Standing};
+use crate::access::caller::Reach;
 use crate::catalog::ShardInfo;
 use crate::errors::{self, internal, overloaded};
 use crate::requests::local::Call;
@@ -259,16 +261,6 @@ pub fn check(request: &Request, cluster_id: &str, grpc: GrpcTimeout) -> Result<D
     faults.finish(header(request), cluster_id, grpc)
 }
 
-/// Refuses a request that its caller may not make.
-pub fn permit(request: &Request, standing: &Standing, situation: &Situation<'_>) -> Result<(), ServiceError> {
-    if matches!(standing, Standing::Free) {
-        return Ok(());
-    }
-    let space = situation.space(header(request))?;
-    let keyspace = situation.view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
-    kind(request).reaches(&|verb, reach| standing.may_touch(verb, (space.id.0, keyspace), &reach))
-}
-
 /// Has a write of a user be remembered as that user's: whoever learns the id of another one's client cannot make its writes look like
 /// repeats.
 pub fn mix_session(request: &mut Request, mask: &[u8; 16]) {
@@ -329,7 +321,8 @@ pub fn changes_keys(request: &Request) -> bool {
 /// The feature level from which on the log may hold what a request changes.
 #[must_use]
 pub fn level(request: &Request) -> u32 {
-    kind(request).level()
+    let own = kind(request).level();
+    if header(request).lease_caller.is_some() { own.max(LEASE_OWNERS) } else { own }
 }
 
 /// Whether a write is refused while the disk is nearly full.
@@ -369,9 +362,13 @@ pub fn changes<'k>(request: &'k Request, keys: &'k Keys) -> Result<Changes<'k>, 
 }
 
 /// What a write has replicas do.
-pub fn command(request: &Request, keys: &Keys) -> Result<EncodedCommand, ServiceError> {
+pub fn command(request: &Request, keys: &Keys, layout: Layout) -> Result<EncodedCommand, ServiceError> {
     let session = validate::session_tag(header(request));
-    let (conditions, operations) = changes(request, keys)?;
+    let mut changes = changes(request, keys)?;
+    if let Some(caller) = &header(request).lease_caller {
+        lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);
+    }
+    let (conditions, operations) = changes;
     Ok(EncodedCommand::new(&Command { session, conditions, operations }))
 }
 
@@ -398,6 +395,10 @@ pub fn response(request: &Request, header: ResponseHeader, reply: Reply) -> Resu
         Reply::Aborted => write.stepped(header, Stepped::Aborted).ok_or_else(no_step),
         Reply::ClockAhead { .. } => Err(errors::clock_ahead(shard)),
         Reply::Moved => Err(errors::range_changed()),
+        Reply::NotOwner { key } => {
+            let who = self::header(request).lease_caller.as_ref().map(|caller| caller.name.clone());
+            Err(lease_access::not_owner(who.unwrap_or_default(), LeaseId::of_key_suffix(&key).unwrap_or_default()))
+        }
     }
 }
 
@@ -454,7 +455,16 @@ fn condition_bytes(condition: &WireCondition) -> usize {
 fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned) -> KeyValue {
     let lease_id = if let Ends::With(lease) = ends { lease.0 } else { 0 };
     let expires_ms = ends.at().map_or(0, Timestamp::millis);
-    KeyValue { key, value, commit_timestamp: commit.0, ttl_ms: ends.at().map(ttl_ms), lease_id, expires_ms }
+    let lease_owner = ends.lease_owner();
+    KeyValue {
+        key,
+        value,
+        commit_timestamp: commit.0,
+        lease_owner,
+        ttl_ms: ends.at().map(ttl_ms),
+        lease_id,
+        expires_ms,
+    }
 }
 
 /// What is left until then, by the node's time; at least a moment, since the log has not reached it.

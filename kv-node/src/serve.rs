@@ -11,6 +11,7 @@
 
 mod ending;
 mod forward;
+mod lease_access;
 mod leases;
 mod policy;
 mod record;
@@ -36,12 +37,12 @@ use self::ending::{Coordinator, is_inquiry};
 pub use self::policy::Use;
 use crate::access::caller::{Caller, Reach, Standing};
 use crate::admission::Permit;
-use crate::audit::chain::Event;
 use crate::catalog::{CatalogView, LeaderRecord, ShardInfo};
 use crate::controller::run::now_ms;
 use crate::errors;
 use crate::metrics::EdgeMetrics;
 use crate::node::NodeShared;
+use crate::requests::lease_access::LeaseCheck;
 use crate::requests::validate::{self, GrpcTimeout};
 use crate::requests::{self, Keys, local};
 use crate::router::{RoutePlan, Space};
@@ -89,8 +90,19 @@ struct Admitted {
     permit: Permit,
     /// Opens the values of its answer, if they are sealed.
     sealer: Option<Arc<Sealer>>,
+    /// What remains of its authorization.
+    lease_check: Option<Box<LeaseCheck>>,
     arrived: Instant,
     deadline: Instant,
+}
+
+/// What admission grants a call. The fields are those of [`Admitted`].
+struct Admission {
+    permit: Permit,
+    sealer: Option<Arc<Sealer>>,
+    lease_check: Option<Box<LeaseCheck>>,
+    /// How long the caller waits.
+    timeout: Duration,
 }
 
 /// What a call came to, with what it holds until its response is sent.
@@ -158,11 +170,15 @@ impl Server {
     ) -> ControlFlow<Served, Begun<Write, Running<'_>>> {
         let arrived = Instant::now();
         let call = match self.admit(caller, &mut request, grpc) {
-            Ok((permit, sealer, timeout)) => Admitted { request, permit, sealer, arrived, deadline: arrived + timeout },
+            Ok(Admission { permit, sealer, lease_check, timeout }) => {
+                Admitted { request, permit, sealer, lease_check, arrived, deadline: arrived + timeout }
+            }
             Err(error) => return ControlFlow::Break(self.ended(&request, arrived, Err(error.into()))),
         };
         panic_failpoint!("request.admitted", call.request);
-        if !requests::is_write(&call.request) {
+        if !requests::is_write(&call.request)
+            || call.lease_check.as_ref().is_some_and(|check| !check.attachments.is_empty())
+        {
             return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
         }
         let (here, keys) = match self.step(&call.request, &[], true) {
@@ -202,6 +218,9 @@ impl Server {
 
     /// Ends a call by an error, told with its cause.
     fn failed(&self, call: &Admitted, error: ServiceError) -> Served {
+        if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.lease_check, &error) {
+            self.audit_refusal(format!("user {}", check.principal.user.name), &call.request, &error);
+        }
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
             let view = self.shared.view.load();
@@ -221,20 +240,16 @@ impl Server {
         served
     }
 
-    /// What a call holds, what opens its answer, and how long its caller waits.
-    fn admit(
-        &self,
-        caller: &Caller,
-        request: &mut Request,
-        grpc: GrpcTimeout,
-    ) -> Result<(Permit, Option<Arc<Sealer>>, Duration), ServiceError> {
+    /// Validates and authorizes a call, and reserves what it holds.
+    fn admit(&self, caller: &Caller, request: &mut Request, grpc: GrpcTimeout) -> Result<Admission, ServiceError> {
         let timeout = requests::check(request, self.shared.cluster_id(), grpc)?;
         let view = self.shared.view.load();
         if *caller != Caller::Node && view.access().is_required() {
             // Only nodes send on what was judged before.
             requests::header_mut(request).hops = 0;
         }
-        if let Standing::Bound(principal) = self.permit(caller, &view, request)? {
+        let (standing, lease_check) = self.permit(caller, &view, request)?;
+        if let Standing::Bound(principal) = standing {
             requests::mix_session(request, &principal.mask);
         }
         let sealer = self.apply_policy(caller, &view, request)?;
@@ -250,30 +265,18 @@ impl Server {
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied));
         }
-        Ok((permit, sealer, timeout))
-    }
-
-    /// Refuses a call that its caller may not make: before anything is told of where its keys lie.
-    fn permit(&self, caller: &Caller, view: &CatalogView, request: &Request) -> Result<Standing, ServiceError> {
-        let permitted = caller
-            .standing(view.access(), now_ms)
-            .and_then(|standing| requests::permit(request, &standing, &self.shared.situation(view)).map(|()| standing));
-        if let Err(error) = &permitted {
-            self.shared.audit.refused(Event {
-                time_ms: now_ms(),
-                who: caller.name(view.access()),
-                does: requests::LABELS.get(requests::position(request)).copied().unwrap_or_default().to_owned(),
-                outcome: error.to_string(),
-                ..Event::default()
-            });
-        }
-        permitted
+        Ok(Admission { permit, sealer, lease_check, timeout })
     }
 
     /// Looks for whoever serves a call, until it is answered.
     fn place(&self, call: Admitted, tried: Vec<NodeId>) -> Running<'_> {
         Box::pin(async move {
-            match self.placed(&call.request, call.deadline, tried).await {
+            let answer = match &call.lease_check {
+                None => self.placed(&call.request, call.deadline, tried).await,
+                // Boxed: every other call would carry its space.
+                Some(check) => Box::pin(self.placed_with_check(check, &call.request, call.deadline, tried)).await,
+            };
+            match answer {
                 Ok(response) => self.served(call, response),
                 Err(error) => self.failed(&call, error),
             }
@@ -509,7 +512,7 @@ fn propose(
     call.check_level(requests::level(request))?;
     call.check_link(request)?;
     call.follow(requests::header(request));
-    call.propose(requests::command(request, keys)?, place, requests::patience(request))
+    call.propose(requests::command(request, keys, call.space.layout)?, place, requests::patience(request))
 }
 
 fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) -> Result<Response, ServiceError> {

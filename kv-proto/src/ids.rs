@@ -74,6 +74,10 @@ pub struct LeaseId(pub u64);
 pub const SYSTEM_SHARD: ShardId = ShardId(1);
 /// What the keys of all leases begin with.
 pub const LEASE_PREFIX: &str = "lease:";
+/// What the keys of all locks begin with; the name of the lock follows.
+pub const LOCK_PREFIX: &str = "lock:{";
+/// What the keys of all consumer groups begin with; the name of the group follows.
+pub const CONSUMER_PREFIX: &str = "consumer:{";
 /// The hexadecimal digits of a lease's id.
 const LEASE_DIGITS: usize = 16;
 /// The keyspace of the catalog: a range keyspace named "system", not writable through `kv.v1`.

@@ -13,7 +13,7 @@
 pub const FIRST: u32 = 1;
 
 /// The newest that this build knows.
-pub const NEWEST: u32 = 10;
+pub const NEWEST: u32 = 11;
 
 /// Up to here a cluster rises by itself: builds that know no levels do not open a data folder that this build has used, so
 /// no node could go back to one anyway.
@@ -46,6 +46,9 @@ pub const SETTINGS: u32 = 9;
 /// Nodes evaluate the commands of Redis for each other.
 pub const REDIS: u32 = 10;
 
+/// A lease records the user that owns it, and commands may require that owner.
+pub const LEASE_OWNERS: u32 = 11;
+
 /// The level in force, and the one on its way that nodes note before it is, which is the same if there is none; from what a catalog says.
 #[must_use]
 pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
@@ -54,6 +57,7 @@ pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
 }
 
 const _: () = assert!(FIRST <= BY_ITSELF && BY_ITSELF <= NEWEST);
+const _: () = assert!(LEASE_OWNERS <= NEWEST);
 const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTIONS <= NEWEST && ACCESS <= NEWEST);
 const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST && SETTINGS <= NEWEST);
 const _: () = assert!(REDIS <= NEWEST);

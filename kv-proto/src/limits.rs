@@ -64,6 +64,9 @@ pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
 /// Last moment at which a key may be told to expire, in milliseconds since 1970: the end of the year 9999.
 pub const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 
+/// Longest value of a lease's key that a user may write without a grant on that key: it holds a duration and a label, not data.
+pub const LEASE_VALUE_BYTES_MAX: usize = 4 << 10;
+
 /// Longest pattern that a scan chooses keys by: it is compared with every key.
 pub const PATTERN_BYTES_MAX: usize = 256;
 

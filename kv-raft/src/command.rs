@@ -65,6 +65,14 @@ pub enum Expected<'a> {
     /// Holds a value that one of these marks is of ([`seal_mark`]), one after the other. Of feature level
     /// [`kv_proto::levels::ACCESS`].
     SealedAs(&'a [u8]),
+    /// Is absent, or a lease of this user. This is checked before all other conditions, and its failure is [`Reply::NotOwner`]. Of
+    /// feature level [`kv_proto::levels::LEASE_OWNERS`].
+    OwnedBy {
+        /// The user's id.
+        user: u64,
+        /// Whether a key without an owner passes too.
+        or_unowned: bool,
+    },
 }
 
 /// Bytes of a mark.
@@ -101,7 +109,17 @@ pub enum Expiry {
     Lease(u64),
     /// Once this lease has ended.
     With(LeaseId),
+    /// As [`Expiry::Lease`], and a new lease belongs to a user. Of feature level [`kv_proto::levels::LEASE_OWNERS`].
+    OwnedLease {
+        /// Milliseconds for which it lasts without a renewal.
+        ms: u64,
+        /// The user's id.
+        owner: u64,
+    },
 }
+
+/// The owner of a lease that belongs to no user.
+pub const NO_OWNER: u64 = 0;
 
 /// What ends a version, beside another write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -111,8 +129,13 @@ pub enum Ends {
     Never,
     /// The log has reached this time.
     At(Timestamp),
-    /// The shard's session clock has reached this many milliseconds, and the leader has it deleted. It is a lease.
-    Lease(u64),
+    /// The shard's session clock has reached a time, and the leader has it deleted. It is a lease.
+    Lease {
+        /// That time, in milliseconds.
+        until: u64,
+        /// The id of the user that the lease belongs to, or [`NO_OWNER`].
+        owner: u64,
+    },
     /// This lease has ended, and the leader has it deleted.
     With(LeaseId),
 }
@@ -122,6 +145,12 @@ impl Ends {
     #[must_use]
     pub fn at(self) -> Option<Timestamp> {
         if let Self::At(at) = self { Some(at) } else { None }
+    }
+
+    /// Returns the owner of a lease, which may be [`NO_OWNER`]; None for a version that is not a lease.
+    #[must_use]
+    pub fn lease_owner(self) -> Option<u64> {
+        if let Self::Lease { owner, .. } = self { Some(owner) } else { None }
     }
 
     /// Whether what ends so exists at a time of the log.
@@ -135,7 +164,7 @@ impl Ends {
         match self {
             Self::Never => None,
             Self::At(at) => Some(at),
-            Self::Lease(_) | Self::With(_) => Some(LEASED),
+            Self::Lease { .. } | Self::With(_) => Some(LEASED),
         }
     }
 }
@@ -496,6 +525,11 @@ pub enum Reply {
     },
     /// Not all of its keys are in the shard's range, which was changed; nothing was applied, and nothing remembered.
     Moved,
+    /// An [`Expected::OwnedBy`] does not hold; nothing was applied, and nothing remembered.
+    NotOwner {
+        /// The encoded key of that condition.
+        key: Bytes,
+    },
 }
 
 impl Reply {
@@ -511,6 +545,7 @@ impl Reply {
             | Self::Prepared(_)
             | Self::Aborted
             | Self::ClockAhead { .. }
+            | Self::NotOwner { .. }
             | Self::Moved => None,
         }
     }

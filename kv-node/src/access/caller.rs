@@ -8,11 +8,13 @@
 use std::sync::Arc;
 
 use kv_proto::errors::ServiceError;
+use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::access::v1::Verb;
 
 use crate::access::credentials::{Shown, is_same};
 use crate::catalog::access::{Access, Principal};
+use crate::catalog::rights::Rights;
 
 /// Who asks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,6 +52,33 @@ pub enum Reach<'a> {
     Some,
     /// What only nodes ask each other.
     OfNodes,
+}
+
+impl Reach<'_> {
+    /// Whether `rights` allow `verb` on these keys. A grant on a prefix includes the locks and consumer groups whose names begin with it.
+    #[must_use]
+    pub fn is_granted(&self, rights: &Rights, verb: Verb, keyspace: u32) -> bool {
+        let allows = |reach: &Reach<'_>| match reach {
+            Reach::Key(key) => rights.allow_key(verb, keyspace, key),
+            Reach::Range(range) => rights.allow_range(verb, keyspace, range),
+            Reach::Some => rights.allow_some(verb, keyspace),
+            Reach::OfNodes => false,
+        };
+        allows(self) || self.by_name().is_some_and(|by_name| allows(&by_name))
+    }
+
+    /// Of keys of locks or of consumer groups: the same keys from the name on, which is what a grant's prefix is compared with.
+    fn by_name(&self) -> Option<Reach<'_>> {
+        [LOCK_PREFIX, CONSUMER_PREFIX].into_iter().map(str::as_bytes).find_map(|prefix| match self {
+            Self::Key(key) => key.strip_prefix(prefix).map(Reach::Key),
+            Self::Range(range) => {
+                let start = range.start().slice_ref(range.start().strip_prefix(prefix)?);
+                let end = range.end().slice_ref(range.end().strip_prefix(prefix)?);
+                KeyRange::new(start, end).map(Reach::Range)
+            }
+            Self::Some | Self::OfNodes => None,
+        })
+    }
 }
 
 const ASKED: &str = "this cluster asks callers who they are: give the client a key or a password, and TLS; \
@@ -140,23 +169,19 @@ impl Standing {
     /// Whether this may be done to keys of a keyspace.
     pub fn may_touch(&self, verb: Verb, (keyspace, name): (u32, &str), reach: &Reach<'_>) -> Result<(), ServiceError> {
         let Self::Bound(principal) = self else { return Ok(()) };
-        let rights = &principal.rights;
-        let allowed = match reach {
-            Reach::Key(key) => rights.allow_key(verb, keyspace, key),
-            Reach::Range(range) => rights.allow_range(verb, keyspace, range),
-            Reach::Some => rights.allow_some(verb, keyspace),
-            Reach::OfNodes => false,
-        };
-        if allowed {
+        if reach.is_granted(&principal.rights, verb, keyspace) {
             return Ok(());
         }
         let does = if verb == Verb::Write { "write" } else { "read" };
-        let what = match reach {
+        let mut what = match reach {
             Reach::Key(key) => format!("{does} key {:?} of keyspace {name:?}", key.escape_ascii().to_string()),
             Reach::Range(_) => format!("{does} all keys of this range of keyspace {name:?}"),
             Reach::Some => format!("{does} keyspace {name:?}"),
             Reach::OfNodes => "speak for a node".to_owned(),
         };
+        if reach.by_name().is_some() {
+            what += &format!(": begin the name of the lock or consumer with a prefix that the user may {does}");
+        }
         Err(ServiceError::PermissionDenied { who: self.name(), what })
     }
 }
@@ -206,6 +231,28 @@ mod tests {
         assert!(standing.may(Verb::Manage, "make users").is_err());
         assert!(shown(1).standing(&closed, || 5).is_err() && shown(2).standing(&closed, || 10).is_err());
         assert!(shown(2).standing(&access(SecurityMode::Required, User { user_id: 8, ..ann() }), || 5).is_err());
+    }
+
+    #[test]
+    fn a_prefix_includes_the_locks_and_consumers_named_under_it() {
+        let access = access(SecurityMode::Required, ann());
+        let standing = Standing::Bound(Arc::clone(access.user(7).unwrap()));
+        let may = |verb, reach: Reach<'_>| standing.may_touch(verb, (3, "x"), &reach);
+        let range = |start: &'static str, end: &'static str| Reach::Range(KeyRange::new(start, end).unwrap());
+        for key in ["lock:{a:job}", "lock:{a:job}:7", "consumer:{a:mails}:part:0"] {
+            assert!(may(Verb::Read, Reach::Key(key.as_bytes())).is_ok(), "{key}");
+            assert!(may(Verb::Write, Reach::Key(key.as_bytes())).is_err(), "{key}");
+        }
+        for key in ["lock:{a}:7", "lock:{b:a:}", "lock:a:job", "consumer:{", "lock:{lock:{a:"] {
+            assert!(may(Verb::Read, Reach::Key(key.as_bytes())).is_err(), "{key}");
+        }
+        assert!(may(Verb::Read, range("lock:{a:job}:", "lock:{a:job};")).is_ok());
+        for end in ["lock:{b", "lock:|", ""] {
+            assert!(may(Verb::Read, range("lock:{a:", end)).is_err(), "{end}");
+        }
+        assert!(may(Verb::Read, range("consumer:{a:", "lock:{a;")).is_err());
+        let refusal = may(Verb::Read, Reach::Key(b"lock:{job}")).unwrap_err().to_string();
+        assert!(refusal.ends_with("with a prefix that the user may read"), "{refusal}");
     }
 
     #[test]

@@ -152,7 +152,7 @@ impl Call<'_> {
     pub fn key_value(&self, key: Bytes, found: Versioned) -> KeyValue {
         let ends = found.ends;
         let told = key_value(key, found);
-        if let Ends::Lease(until) = ends {
+        if let Ends::Lease { until, .. } = ends {
             KeyValue { ttl_ms: Some(self.replica.lease_left(until)), ..told }
         } else {
             told

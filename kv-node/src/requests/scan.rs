@@ -92,6 +92,11 @@ pub(super) async fn read(
     if call.has_expired(at, page.expires).await? {
         page = read_page(scan, bounds, from, call).await?.0;
     }
+    for (index, until) in &page.leases {
+        if let Some(entry) = page.entries.get_mut(*index) {
+            entry.ttl_ms = Some(call.replica.lease_left(*until));
+        }
+    }
     let shard = call.shard;
     // A scan of one named shard ends with it; another goes on in the next shard.
     let one_shard = validate::header_of(&scan.header).shard_id != 0;

@@ -48,6 +48,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     seen_timestamp: 0,
     link: 0,
     trace: None,
+    lease_caller: None,
 };
 
 /// What `grpc-timeout` said.

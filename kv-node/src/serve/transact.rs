@@ -235,6 +235,7 @@ impl Server {
             let own = requests::header_mut(&mut request);
             (own.reserve, own.seen_timestamp, own.link) = (header.reserve, header.seen_timestamp, header.link);
             own.trace.clone_from(&header.trace);
+            own.lease_caller.clone_from(&header.lease_caller);
             self.prepare(request, part, by)
         });
         let answers = join_all(prepares).await;

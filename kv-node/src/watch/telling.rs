@@ -133,7 +133,8 @@ impl Watching {
         let ttl_ms = version.ends.at().map(|at| at.millis().saturating_sub(now_ms()));
         let lease_id = if let Ends::With(lease) = version.ends { lease.0 } else { 0 };
         let expires_ms = version.ends.at().map_or(0, |at| at.millis());
-        Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id, expires_ms })
+        let lease_owner = version.ends.lease_owner();
+        Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id, expires_ms, lease_owner })
     }
 }
 

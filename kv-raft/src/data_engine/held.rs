@@ -142,7 +142,11 @@ pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
     let copy = Bytes::copy_from_slice;
     let asked = command.conditions.iter().filter_map(move |condition| match condition.expected {
         Expected::NoOthers(before) => KeyRange::new(copy(condition.key), copy(before)),
-        Expected::Value(_) | Expected::SealedAs(_) | Expected::WrittenAt(_) | Expected::Exists(_) => None,
+        Expected::Value(_)
+        | Expected::SealedAs(_)
+        | Expected::WrittenAt(_)
+        | Expected::Exists(_)
+        | Expected::OwnedBy { .. } => None,
     });
     asked.chain(is_cut(command).then(KeyRange::all))
 }

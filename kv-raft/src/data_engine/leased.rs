@@ -20,7 +20,7 @@ use super::options::Table;
 use super::parts::Part;
 use super::read::ReadView;
 use super::rows::{damaged, read_version};
-use crate::command::{Ends, LEASED};
+use crate::command::{Ends, LEASED, NO_OWNER};
 
 /// See the module. None while this replica does not lead, or has not looked yet.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ impl Known {
             }
         }
         match ends {
-            Ends::Lease(until) => {
+            Ends::Lease { until, .. } => {
                 self.leases.insert(key, until);
             }
             Ends::With(lease) => {
@@ -160,6 +160,6 @@ impl ReadView {
         let latest = keys::latest(self.areas().of(key), key);
         let row = self.store().checked(snapshot.get_pinned_cf(self.store().table(Table::Latest), latest))?;
         let ends = row.map(|row| read_version(&row).map(|(stamp, _)| stamp.ends)).transpose()?;
-        Ok(ends.filter(|ends| ends.marked() == Some(LEASED)).unwrap_or(Ends::Lease(0)))
+        Ok(ends.filter(|ends| ends.marked() == Some(LEASED)).unwrap_or(Ends::Lease { until: 0, owner: NO_OWNER }))
     }
 }

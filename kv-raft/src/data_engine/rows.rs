@@ -8,7 +8,7 @@
 //! of all attributes (2) comes first, then each in the order of the flags: whoever only wants the value skips them. From feature
 //! level 3 on the first is used: the timestamp (8) from which on the version is gone. From level 7 on a lease has the second, and what lives as
 //! long as one the third: when the lease ends by the session clock (8), unless it is renewed, or the lease's number (8). No version has
-//! two of them.
+//! two of them. From level 11 on a lease may also have the fourth: the id of the user that owns it (8).
 //!
 //! Invariants: a row decodes to what was encoded, or the folder is damaged.
 //!
@@ -24,7 +24,7 @@ use prost::Message;
 
 use super::error::DataError;
 use super::session_clock::SessionClock;
-use crate::command::{Ends, Versioned};
+use crate::command::{Ends, NO_OWNER, Versioned};
 use crate::types::{Birth, LeaderId, LogId, Member, Membership, StoredMembership};
 
 /// Of a version that ceases to exist by itself.
@@ -33,9 +33,12 @@ const EXPIRES: u8 = 1;
 const LEASE: u8 = 2;
 /// Of a version that lives as long as a lease.
 const WITH: u8 = 4;
+/// Of a lease that belongs to a user: the flag of its owner, together with [`LEASE`].
+const OWNED_LEASE: u8 = 8 | LEASE;
 const VERSION_BYTES: usize = 9;
-/// The length of all attributes, and the only one there is.
+/// The length of all attributes, and the first one.
 const ATTRIBUTES_BYTES: usize = 2 + 8;
+const OWNER_BYTES: usize = 8;
 
 /// When a version was written, and what ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,26 +62,33 @@ pub(crate) fn version(stamp: Stamp, value: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn version_bytes(stamp: Stamp, value: &[u8]) -> usize {
-    VERSION_BYTES + if stamp.ends == Ends::Never { 0 } else { ATTRIBUTES_BYTES } + value.len()
+    let attributes = match stamp.ends {
+        Ends::Never => 0,
+        Ends::At(_) | Ends::Lease { owner: NO_OWNER, .. } | Ends::With(_) => ATTRIBUTES_BYTES,
+        Ends::Lease { .. } => ATTRIBUTES_BYTES + OWNER_BYTES,
+    };
+    VERSION_BYTES + attributes + value.len()
 }
 
 pub(crate) fn write_version(out: &mut Vec<u8>, Stamp { commit, ends }: Stamp, value: &[u8]) {
     out.extend_from_slice(&commit.0.to_be_bytes());
-    let attribute = match ends {
-        Ends::Never => None,
-        Ends::At(at) => Some((EXPIRES, at.0)),
-        Ends::Lease(until) => Some((LEASE, until)),
-        Ends::With(lease) => Some((WITH, lease.0)),
-    };
-    match attribute {
-        None => out.push(0),
-        Some((flag, attribute)) => {
-            out.push(flag);
-            out.extend_from_slice(&8_u16.to_be_bytes());
-            out.extend_from_slice(&attribute.to_be_bytes());
-        }
+    match ends {
+        Ends::Never => out.push(0),
+        Ends::At(at) => write_attributes(out, EXPIRES, &[at.0]),
+        Ends::Lease { until, owner: NO_OWNER } => write_attributes(out, LEASE, &[until]),
+        Ends::Lease { until, owner } => write_attributes(out, OWNED_LEASE, &[until, owner]),
+        Ends::With(lease) => write_attributes(out, WITH, &[lease.0]),
     }
     out.extend_from_slice(value);
+}
+
+fn write_attributes(out: &mut Vec<u8>, flags: u8, attributes: &[u64]) {
+    let length = u16::try_from(size_of_val(attributes)).expect("a version has two attributes at most");
+    out.push(flags);
+    out.extend_from_slice(&length.to_be_bytes());
+    for attribute in attributes {
+        out.extend_from_slice(&attribute.to_be_bytes());
+    }
 }
 
 /// When it was written, and the value.
@@ -92,10 +102,14 @@ pub(crate) fn read_version(bytes: &[u8]) -> Result<(Stamp, &[u8]), DataError> {
     }
     let (attributes, value) = rest.split_at_checked(ATTRIBUTES_BYTES).ok_or_else(version)?;
     let attribute = attributes.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(version)?;
-    let ends = match *flags {
-        EXPIRES => Ends::At(Timestamp(attribute)),
-        LEASE => Ends::Lease(attribute),
-        WITH => Ends::With(LeaseId(attribute)),
+    let (ends, value) = match *flags {
+        EXPIRES => (Ends::At(Timestamp(attribute)), value),
+        LEASE => (Ends::Lease { until: attribute, owner: NO_OWNER }, value),
+        OWNED_LEASE => {
+            let (owner, value) = value.split_first_chunk::<OWNER_BYTES>().ok_or_else(version)?;
+            (Ends::Lease { until: attribute, owner: u64::from_be_bytes(*owner) }, value)
+        }
+        WITH => (Ends::With(LeaseId(attribute)), value),
         _ => return Err(damaged("flags of a version")),
     };
     Ok((Stamp { commit, ends }, value))
@@ -372,6 +386,18 @@ mod tests {
             decode::<MembershipRow>(&none, "membership").unwrap().restore().unwrap(),
             StoredMembership::default()
         );
+    }
+
+    #[test]
+    fn only_a_lease_with_an_owner_is_stored_in_a_new_form() {
+        let stamp = |owner| Stamp { commit: Timestamp(1), ends: Ends::Lease { until: 5, owner } };
+        assert_eq!(version(stamp(NO_OWNER), b"v"), b"\0\0\0\0\0\0\0\x01\x02\0\x08\0\0\0\0\0\0\0\x05v");
+        for owner in [NO_OWNER, 7, u64::MAX] {
+            let row = version(stamp(owner), b"v");
+            assert_eq!(row.len(), version_bytes(stamp(owner), b"v"));
+            assert_eq!(read_version(&row).unwrap(), (stamp(owner), &b"v"[..]));
+            assert!(read_version(&row[..row.len() - 2]).is_err());
+        }
     }
 
     #[test]

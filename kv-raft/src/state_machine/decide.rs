@@ -21,8 +21,8 @@ use super::session::{Admission, Outcome, Remembered, Sessions};
 use super::steps;
 use super::transactions::Transactions;
 use crate::command::{
-    Command, Condition, Ends, Expected, Expiry, LEASED, Operation, Reply, SEAL_MARK_BYTES, SessionTag, Versioned,
-    seal_mark,
+    Command, Condition, Ends, Expected, Expiry, LEASED, NO_OWNER, Operation, Reply, SEAL_MARK_BYTES, SessionTag,
+    Versioned, seal_mark,
 };
 use crate::data_engine::rows::Stamp;
 use crate::data_engine::{Access, Held};
@@ -106,6 +106,9 @@ pub(crate) fn decide<'a, V: View>(
     if view.transactions().lock_out(command) {
         return Ok(Decision { reply: Reply::Locked, edits: Vec::new() });
     }
+    if let Some(denial) = denial(view, commit, &command.conditions)? {
+        return Ok(Decision { reply: denial, edits: Vec::new() });
+    }
     let (then, otherwise) = command.either();
     let refusal = refusal(view, commit, &command.conditions)?;
     let is_refused = refusal.is_some();
@@ -132,6 +135,25 @@ pub(super) fn cut<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
     command.operations.iter().find_map(|operation| {
         if let Operation::Cut { keep_ms } = operation { Some(Edit::Cut { keep_ms: *keep_ms, since }) } else { None }
     })
+}
+
+/// Returns the reply to a command that names a lease which its user does not own. No other condition may be evaluated before,
+/// because a refusal shows the key.
+pub(super) fn denial<V: View>(
+    view: &V,
+    at: Timestamp,
+    conditions: &[Condition<'_>],
+) -> Result<Option<Reply>, V::Error> {
+    for Condition { key, expected } in conditions {
+        let Expected::OwnedBy { user, or_unowned } = *expected else { continue };
+        let Some(stamp) = view.stamp(key)?.filter(|stamp| stamp.is_alive(at)) else { continue };
+        let owner = stamp.ends.lease_owner().unwrap_or(NO_OWNER);
+        let is_allowed = if owner == NO_OWNER { or_unowned } else { owner == user };
+        if !is_allowed {
+            return Ok(Some(Reply::NotOwner { key: Bytes::copy_from_slice(key) }));
+        }
+    }
+    Ok(None)
 }
 
 /// The answer that the first condition gives which does not hold; None if all do.
@@ -206,12 +228,15 @@ fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>) -> Result<
         Expected::Exists(exists) => stamp()?.is_some() == exists,
         // It is of no key.
         Expected::NoOthers(_) => false,
+        // Checked by `denial`.
+        Expected::OwnedBy { .. } => true,
     })
 }
 
-/// The keys of all conditions that are of one.
+/// The keys of the client's conditions that are of one key.
 fn named_keys<'a>(conditions: &[Condition<'a>]) -> BTreeSet<&'a [u8]> {
-    let is_of_key = |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_));
+    let is_of_key =
+        |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_) | Expected::OwnedBy { .. });
     conditions.iter().filter(is_of_key).map(|condition| condition.key).collect()
 }
 
@@ -252,7 +277,8 @@ impl<'a, V: View> Changes<'a, '_, V> {
         match expiry {
             Expiry::After(ms) => Ends::At(within_time(self.commit.millis().saturating_add(ms))),
             Expiry::At(ms) => Ends::At(within_time(ms)),
-            Expiry::Lease(ms) => Ends::Lease(self.lived().saturating_add(ms)),
+            Expiry::Lease(ms) => Ends::Lease { until: self.lived().saturating_add(ms), owner: NO_OWNER },
+            Expiry::OwnedLease { ms, owner } => Ends::Lease { until: self.lived().saturating_add(ms), owner },
             Expiry::With(lease) => Ends::With(lease),
         }
     }
@@ -306,8 +332,9 @@ impl<'a, V: View> Changes<'a, '_, V> {
             None => self.view.version(key)?.map(|version| Cow::Owned(version.value.into_owned())),
         };
         let Some(value) = value else { return Ok(()) };
-        if let (Ends::Lease(_), Ends::Lease(_)) = (found.ends, ends) {
-            let stamp = Stamp { ends, ..found };
+        if let (Ends::Lease { owner, .. }, Ends::Lease { until, .. }) = (found.ends, ends) {
+            // A renewal never changes the owner.
+            let stamp = Stamp { ends: Ends::Lease { until, owner }, ..found };
             self.touch(key, Some(stamp));
             self.edits.push(Edit::Renew { key, value, stamp });
             return Ok(());
@@ -322,7 +349,7 @@ impl<'a, V: View> Changes<'a, '_, V> {
         let is_over = match ends {
             Ends::Never => false,
             Ends::At(at) => at <= self.commit,
-            Ends::Lease(until) => until <= self.lived(),
+            Ends::Lease { until, .. } => until <= self.lived(),
             Ends::With(lease) => ended == Some(lease),
         };
         if ends.marked() != Some(expired) {

@@ -70,11 +70,10 @@ impl Core {
         for (key, row) in &piece.latest {
             let latest = Part::Latest.under(extent.id().0, key);
             let (stamp, value) = read_version(row)?;
-            if let Ends::Lease(until) = stamp.ends {
+            if let Ends::Lease { until, owner } = stamp.ends {
                 // What is left of it is the same by this shard's clock.
-                let ends = Ends::Lease(
-                    progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time)),
-                );
+                let until = progress.session_clock.now().0.saturating_add(until.saturating_sub(piece.session_time));
+                let ends = Ends::Lease { until, owner };
                 batch.put_cf(store.table(Table::Latest), latest, version(Stamp { ends, ..stamp }, value));
             } else {
                 batch.put_cf(store.table(Table::Latest), latest, row);

@@ -4,7 +4,8 @@
 //! `alone.FROM=BEFORE`, a session `client=N seq=N low=N`, and the leader's stamp `time=MILLIS`. After `ttl=MILLIS` what is put expires; `expire=K` changes when, to
 //! never without a `ttl`, and `collect.K=MILLIS` removes what is left. After `lease=MILLIS` a key is a lease, which `expire=K` renews and
 //! `collect.K=lease` ends; after `with=N` it lives as long as lease N, whose end `release.K=N` tells. `pass seconds=N` has the leader write every second for so
-//! long. Timestamps are shown as milliseconds and counter.
+//! long. `lease.USER=MILLIS` makes leases of a user; `own.K=USER` and `own_or_unowned.K=USER` require that owner. Timestamps are shown as
+//! milliseconds and counter.
 //!
 //! Steps of a transaction over several shards, of which this is shard 1, are commands of their own with the same arguments: `prepare`
 //! with `shards=HOME/OTHER` and perhaps `latest=MILLIS`; `inquire`; `finish`, with `commit=TIMESTAMP` or `commit_otherwise=TIMESTAMP` unless it is given up; `forget`.
@@ -25,7 +26,7 @@ use super::decide::{Decision, Edit, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::Transactions;
-use crate::command::{Command, Condition, Ends, Expected, Expiry, LEASED, Operation, Reply, SessionTag};
+use crate::command::{Command, Condition, Ends, Expected, Expiry, LEASED, NO_OWNER, Operation, Reply, SessionTag};
 use crate::data_engine::Held;
 use crate::data_engine::rows::Stamp;
 use crate::transaction::{Commit, Prepared, Step, encode_participants};
@@ -87,7 +88,8 @@ fn until(ends: Ends) -> String {
     match ends {
         Ends::Never => String::new(),
         Ends::At(at) => format!(" until {}", stamp(at)),
-        Ends::Lease(until) => format!(" unless renewed until {until}"),
+        Ends::Lease { until, owner: NO_OWNER } => format!(" unless renewed until {until}"),
+        Ends::Lease { until, owner } => format!(" of user {owner} unless renewed until {until}"),
         Ends::With(lease) => format!(" as long as lease {lease}"),
     }
 }
@@ -115,7 +117,14 @@ impl Model {
                 }),
                 "ttl" => expiry = Some(Expiry::After(value.parse()?)),
                 "until" => expiry = Some(Expiry::At(value.parse()?)),
-                "lease" => expiry = Some(Expiry::Lease(value.parse()?)),
+                "lease" if key == value.as_bytes() => expiry = Some(Expiry::Lease(value.parse()?)),
+                "lease" => {
+                    expiry = Some(Expiry::OwnedLease { ms: value.parse()?, owner: std::str::from_utf8(key)?.parse()? })
+                }
+                "own" | "own_or_unowned" => {
+                    let expected = Expected::OwnedBy { user: value.parse()?, or_unowned: name != "own" };
+                    command.conditions.push(condition(expected));
+                }
                 "with" => expiry = Some(Expiry::With(LeaseId(value.parse()?))),
                 "release" => {
                     command.operations.push(Operation::Release { key, lease: LeaseId(value.parse()?) });
@@ -207,6 +216,7 @@ impl Model {
             }
             Reply::Aborted => writeln!(out, "aborted"),
             Reply::Moved => writeln!(out, "moved"),
+            Reply::NotOwner { key } => writeln!(out, "not the owner of {}", text(&key)),
             Reply::ClockAhead { commit } => writeln!(out, "{} is too late", stamp(commit)),
         };
         for edit in edits {
@@ -367,6 +377,11 @@ fn a_key_expires_when_the_log_has_reached_its_time_and_does_not_come_back() {
 #[test]
 fn a_lease_ends_once_it_was_not_renewed_for_its_time_and_what_it_kept_goes_with_it() {
     run("leases");
+}
+
+#[test]
+fn a_command_that_names_the_lease_of_another_user_changes_and_shows_nothing() {
+    run("lease_owners");
 }
 
 #[test]

@@ -7,7 +7,7 @@
 
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::{Decision, Edit, View, cut, operate, refusal};
+use super::decide::{Decision, Edit, View, cut, denial, operate, refusal};
 use super::session::{Admission, Outcome, Remembered};
 use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
 use crate::data_engine::Held;
@@ -92,6 +92,9 @@ fn prepare<'a, V: View>(
     }
     if view.transactions().lock_out(command) {
         return Ok(unchanged(Reply::Locked));
+    }
+    if let Some(denial) = denial(view, commit, &command.conditions)? {
+        return Ok(unchanged(denial));
     }
     let (then, otherwise) = command.either();
     let refusal = refusal(view, commit, &command.conditions)?;

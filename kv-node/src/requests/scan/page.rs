@@ -13,6 +13,7 @@ use kv_proto::keys::{self, Layout};
 use kv_proto::limits::PAGE_BYTES_MAX;
 use kv_proto::pb::v1::{KeyValue, ResponseHeader, ScanResponse};
 use kv_proto::timestamp::Timestamp;
+use kv_raft::command::Ends;
 use kv_raft::data_engine::{DataError, ReadView, ScanEntry, ScanPage, ScanSpec, Turn};
 
 use super::super::key_value;
@@ -59,6 +60,8 @@ pub struct Page {
     pub next: Option<Bytes>,
     /// When the first of the entries ceases to exist that do.
     pub expires: Option<Timestamp>,
+    /// The index of each entry that is a lease, and when it ends by the shard's session clock.
+    pub leases: Vec<(usize, u64)>,
 }
 
 impl Job {
@@ -84,16 +87,17 @@ impl Job {
         };
         let mut ranges = Ranges { job: self, range: first, moves: 0, asked: 0 };
         let page = scan(&spec, &mut |key| ranges.turn(key))?;
-        Ok(Page {
-            expires: page.entries.iter().filter_map(|entry| entry.versioned.ends.at()).min(),
-            entries: page.entries.into_iter().filter_map(|entry| self.key_value(entry)).collect(),
-            next: page.next,
-        })
-    }
-
-    fn key_value(&self, entry: ScanEntry) -> Option<KeyValue> {
-        let key = keys::decode(self.layout, &entry.key)?;
-        Some(key_value(key, entry.versioned))
+        let expires = page.entries.iter().filter_map(|entry| entry.versioned.ends.at()).min();
+        let mut entries = Vec::with_capacity(page.entries.len());
+        let mut leases = Vec::new();
+        for ScanEntry { key, versioned } in page.entries {
+            let Some(key) = keys::decode(self.layout, &key) else { continue };
+            if let Ends::Lease { until, .. } = versioned.ends {
+                leases.push((entries.len(), until));
+            }
+            entries.push(key_value(key, versioned));
+        }
+        Ok(Page { entries, next: page.next, expires, leases })
     }
 }
 
@@ -144,7 +148,7 @@ mod tests {
     use kv_proto::limits::{ANSWER_BYTES_MAX, VALUE_BYTES_MAX};
     use kv_proto::pb::v1::ScanRequest;
     use kv_proto::slot::{SLOTS, Slot};
-    use kv_raft::command::{Ends, Versioned};
+    use kv_raft::command::Versioned;
     use prost::Message as _;
 
     use super::*;

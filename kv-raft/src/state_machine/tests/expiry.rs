@@ -94,7 +94,7 @@ async fn keys_that_live_by_a_lease_are_known_after_a_restart_and_renewing_one_te
     drop(engine);
     let engine = open(dir.path());
     let leased = engine.view(SHARD).unwrap().leased().unwrap();
-    let ended = Ends::Lease(0);
+    let ended = Ends::Lease { until: 0, owner: 0 };
     assert_eq!(
         leased,
         [(b"l", after.ends), (b"x", Ends::With(lease)), (b"y", ended)]

@@ -137,7 +137,7 @@ async fn a_lease_has_as_much_left_in_the_shard_that_takes_it_over() {
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(55, 30)).await;
     let mut halves = halves(&engine, whole);
-    let lease = Operation::PutUntil { key: b"k7", value: b"owner", expiry: Expiry::Lease(5_000) };
+    let lease = Operation::PutUntil { key: b"k7", value: b"owner", expiry: Expiry::OwnedLease { ms: 5_000, owner: 7 } };
     let lease = Command { session: None, conditions: Vec::new(), operations: vec![lease] };
     // One half has lived longer than the other.
     for second in 0..60 {
@@ -147,7 +147,9 @@ async fn a_lease_has_as_much_left_in_the_shard_that_takes_it_over() {
     join(&engine, &mut halves, [32, 62], [1, 1]).await;
     let left = |shard| {
         let view = engine.view(shard).unwrap();
-        let Ends::Lease(until) = view.leased().unwrap().pop().unwrap().1 else { panic!("it is a lease") };
+        let Ends::Lease { until, owner: 7 } = view.leased().unwrap().pop().unwrap().1 else {
+            panic!("it is a lease of user 7")
+        };
         until - view.session_clock().now().0
     };
     assert_eq!(left(SHARD), 5_000);

@@ -1,0 +1,322 @@
+//! Authorizes a request by the caller's grants and, for the keys of leases, by ownership. Pure.
+//!
+//! | the caller's grants on `lease:ID` | reads | writes |
+//! |---|---|---|
+//! | none, but it may write some key of the keyspace | its own leases | its own leases, and only as leases |
+//! | a prefix that includes the key | all | its own leases, and those without an owner |
+//! | the whole keyspace | all | all |
+//!
+//! Grants are checked here, by the node that the client asked. Owners are stored with the leases, so a write carries a
+//! [`LeaseCaller`] that becomes conditions of its command, and a read leaves a [`LeaseCheck`] for its response.
+//!
+//! Invariants: the owner is checked atomically with a write; a user cannot supply its own [`LeaseCaller`].
+//!
+//! Not here: the reads that a [`LeaseCheck`] needs (serve, lease_access); locks and consumer groups (access, caller).
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX, LeaseId};
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout};
+use kv_proto::limits::LEASE_VALUE_BYTES_MAX;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::v1::expiry::When;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::write_operation::Operation as WireOperation;
+use kv_proto::pb::v1::{Expiry as WireExpiry, KeyValue, LeaseCaller, WriteOperation};
+use kv_raft::command::{Condition, Expected, Expiry, NO_OWNER, Operation};
+
+use super::scan::ranges::below;
+use super::{Changes, header_mut, is_write, kind};
+use crate::access::caller::{Reach, Standing};
+use crate::catalog::access::{Access, Principal};
+
+/// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit set.
+const OPERATOR: u64 = 1 << 62;
+
+/// Fails while the cluster's feature level has no owners of leases.
+pub type CheckLevel<'a> = &'a dyn Fn() -> Result<(), ServiceError>;
+
+/// The part of a request's authorization that needs stored leases.
+#[derive(Debug)]
+pub struct LeaseCheck {
+    /// The caller.
+    pub principal: Arc<Principal>,
+    /// The name of the request's keyspace.
+    pub keyspace: String,
+    keyspace_id: u32,
+    /// Whether the request lists all leases, locks or consumer groups, of which the caller gets those that it may read.
+    pub is_listing: bool,
+    /// The keys that the request attaches to each lease which the caller has no grant to read.
+    pub attachments: BTreeMap<LeaseId, Vec<Bytes>>,
+}
+
+impl LeaseCheck {
+    fn standing(&self) -> Standing {
+        Standing::Bound(Arc::clone(&self.principal))
+    }
+
+    /// Whether the caller may see an entry.
+    #[must_use]
+    pub fn shows(&self, entry: &KeyValue) -> bool {
+        entry.lease_owner == Some(self.principal.user.user_id)
+            || Reach::Key(&entry.key).is_granted(&self.principal.rights, Verb::Read, self.keyspace_id)
+    }
+
+    /// Refuses a read that found a lease of another user.
+    pub fn check_entries(&self, entries: &[KeyValue]) -> Result<(), ServiceError> {
+        let hidden = entries.iter().find(|entry| !self.shows(entry));
+        hidden.map_or(Ok(()), |entry| {
+            Err(not_owner(self.standing().name(), LeaseId::of_key(&entry.key).unwrap_or_default()))
+        })
+    }
+
+    /// Refuses to attach keys to a lease whose owner could then delete keys that it may not write.
+    pub fn check_attachment(&self, lease: LeaseId, owner: Option<u64>, access: &Access) -> Result<(), ServiceError> {
+        let owner = owner.unwrap_or(NO_OWNER);
+        let mut keys = self.attachments.get(&lease).into_iter().flatten();
+        let writes_keys =
+            |owner: &Arc<Principal>| keys.all(|key| owner.rights.allow_key(Verb::Write, self.keyspace_id, key));
+        if [NO_OWNER, OPERATOR, self.principal.user.user_id].contains(&owner)
+            || access.user(owner).is_some_and(writes_keys)
+        {
+            return Ok(());
+        }
+        Err(not_owner(self.standing().name(), lease))
+    }
+}
+
+/// The error for a caller that named a lease which is not its own.
+#[must_use]
+pub fn not_owner(who: String, lease: LeaseId) -> ServiceError {
+    ServiceError::PermissionDenied {
+        who,
+        what: format!("use lease {lease}, which it does not own: create a lease as this user"),
+    }
+}
+
+/// Makes the operator the owner of the leases that its request creates.
+pub fn permit_operator(request: &mut Request, check_level: CheckLevel<'_>) {
+    let has_owner = creates_lease(request) && check_level().is_ok();
+    header_mut(request).lease_caller =
+        has_owner.then(|| Box::new(LeaseCaller { user: OPERATOR, ..LeaseCaller::default() }));
+}
+
+/// Refuses a request that a user may not make. Returns what remains to be checked, if the request depends on the owner of a lease.
+pub fn permit_user(
+    request: &mut Request,
+    standing: &Standing,
+    keyspace: (u32, &str),
+    check_level: CheckLevel<'_>,
+) -> Result<Option<Box<LeaseCheck>>, ServiceError> {
+    let Standing::Bound(principal) = standing else { return Ok(None) };
+    header_mut(request).lease_caller = None;
+    let grants = Grants { standing, principal, keyspace, check_level, is_scan: matches!(request, Request::Scan(_)) };
+    let needs = RefCell::new(Needs::default());
+    kind(request).reaches(&|verb, reach| grants.permit(verb, &reach, &mut needs.borrow_mut()))?;
+    let mut needs = needs.into_inner();
+    for write in key_writes(request) {
+        grants.permit_content(&write, &mut needs)?;
+    }
+    let Needs { own, own_or_unowned, is_listing, attachments } = needs;
+    let needs_owner = !own.is_empty() || !own_or_unowned.is_empty();
+    if is_write(request) {
+        if needs_owner || (creates_lease(request) && check_level().is_ok()) {
+            header_mut(request).lease_caller = Some(Box::new(LeaseCaller {
+                user: principal.user.user_id,
+                name: standing.name(),
+                own: own.into_iter().collect(),
+                own_or_unowned: own_or_unowned.into_iter().collect(),
+            }));
+        }
+    } else if (needs_owner || is_listing) && !matches!(request, Request::TakeTurn(_)) {
+        // A reservation would delay the renewals of other users.
+        header_mut(request).reserve = 0;
+    }
+    Ok((needs_owner || is_listing || !attachments.is_empty()).then(|| {
+        let (keyspace_id, name) = keyspace;
+        Box::new(LeaseCheck {
+            principal: Arc::clone(principal),
+            keyspace: name.to_owned(),
+            keyspace_id,
+            is_listing,
+            attachments,
+        })
+    }))
+}
+
+/// What a request needs beyond its caller's grants. The sets are those of [`LeaseCaller`], the rest as in [`LeaseCheck`].
+#[derive(Default)]
+struct Needs {
+    own: BTreeSet<u64>,
+    own_or_unowned: BTreeSet<u64>,
+    is_listing: bool,
+    attachments: BTreeMap<LeaseId, Vec<Bytes>>,
+}
+
+/// A user's grants in the keyspace of one request.
+struct Grants<'a> {
+    standing: &'a Standing,
+    principal: &'a Principal,
+    keyspace: (u32, &'a str),
+    check_level: CheckLevel<'a>,
+    is_scan: bool,
+}
+
+impl Grants<'_> {
+    fn allow_key(&self, verb: Verb, key: &[u8]) -> bool {
+        self.principal.rights.allow_key(verb, self.keyspace.0, key)
+    }
+
+    fn allow_some(&self, verb: Verb) -> bool {
+        self.principal.rights.allow_some(verb, self.keyspace.0)
+    }
+
+    fn permit(&self, verb: Verb, reach: &Reach<'_>, needs: &mut Needs) -> Result<(), ServiceError> {
+        let granted = self.standing.may_touch(verb, self.keyspace, reach);
+        match reach {
+            Reach::Key(key) => match LeaseId::of_key(key) {
+                Some(lease) => self.permit_lease(verb, lease, granted, needs),
+                None => granted,
+            },
+            Reach::Range(range) if granted.is_err() && self.is_scan && self.may_list(range) => {
+                needs.is_listing = true;
+                Ok(())
+            }
+            Reach::Range(_) | Reach::Some | Reach::OfNodes => granted,
+        }
+    }
+
+    fn permit_lease(
+        &self,
+        verb: Verb,
+        lease: LeaseId,
+        granted: Result<(), ServiceError>,
+        needs: &mut Needs,
+    ) -> Result<(), ServiceError> {
+        if granted.is_ok() {
+            let writes_all = || self.principal.rights.allow_range(Verb::Write, self.keyspace.0, &KeyRange::all());
+            if verb == Verb::Write && !writes_all() && (self.check_level)().is_ok() {
+                needs.own_or_unowned.insert(lease.0);
+            }
+        } else if self.allow_some(Verb::Write) {
+            (self.check_level)()?;
+            needs.own.insert(lease.0);
+        } else {
+            return granted;
+        }
+        Ok(())
+    }
+
+    /// Whether a scan is the listing of all leases, locks or consumer groups, and the user can have some.
+    fn may_list(&self, range: &KeyRange) -> bool {
+        let lists = |prefix: &'static str| below(Bytes::from(prefix)) == (range.start().clone(), range.end().clone());
+        (lists(LEASE_PREFIX) && self.allow_some(Verb::Write))
+            || ((lists(LOCK_PREFIX) || lists(CONSUMER_PREFIX)) && self.allow_some(Verb::Read))
+    }
+
+    /// Checks what is written to a key that [`Grants::permit`] has allowed.
+    fn permit_content(&self, write: &KeyWrite<'_>, needs: &mut Needs) -> Result<(), ServiceError> {
+        if let Some(lease) = LeaseId::of_key(write.key).filter(|_| !self.allow_key(Verb::Write, write.key)) {
+            if !write.is_lease() {
+                let what = format!("write the key of lease {lease} without lease_ms");
+                return Err(ServiceError::PermissionDenied { who: self.standing.name(), what });
+            }
+            if write.value_bytes > LEASE_VALUE_BYTES_MAX {
+                let why = format!("is {} bytes; at most {LEASE_VALUE_BYTES_MAX} for a lease", write.value_bytes);
+                return Err(ServiceError::invalid("value", why));
+            }
+        }
+        if let Some(When::LeaseId(id)) = write.when
+            && !self.allow_key(Verb::Read, &LeaseId(*id).key())
+        {
+            needs.attachments.entry(LeaseId(*id)).or_default().push(write.key.clone());
+        }
+        Ok(())
+    }
+}
+
+/// A put, or a change of a key's expiry.
+struct KeyWrite<'r> {
+    key: &'r Bytes,
+    value_bytes: usize,
+    when: Option<&'r When>,
+}
+
+impl<'r> KeyWrite<'r> {
+    fn new(key: &'r Bytes, value_bytes: usize, expiry: Option<&'r WireExpiry>) -> Self {
+        Self { key, value_bytes, when: expiry.and_then(|expiry| expiry.when.as_ref()) }
+    }
+
+    fn of(operation: &'r WriteOperation) -> Option<Self> {
+        match operation.operation.as_ref()? {
+            WireOperation::Put(put) => Some(Self::new(&put.key, put.value.len(), put.expiry.as_ref())),
+            WireOperation::Expire(expire) => Some(Self::new(&expire.key, 0, expire.expiry.as_ref())),
+            WireOperation::Delete(_) => None,
+        }
+    }
+
+    fn is_lease(&self) -> bool {
+        matches!(self.when, Some(When::LeaseMs(_)))
+    }
+}
+
+fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
+    let (single, branches): (_, [&[WriteOperation]; 2]) = match request {
+        Request::Put(put) => (Some(KeyWrite::new(&put.key, put.value.len(), put.expiry.as_ref())), [&[], &[]]),
+        Request::CompareAndSet(cas) => {
+            let write = cas.condition.as_ref().zip(cas.new_value.as_ref());
+            (
+                write.map(|(condition, value)| KeyWrite::new(&condition.key, value.len(), cas.expiry.as_ref())),
+                [&[], &[]],
+            )
+        }
+        Request::BatchWrite(batch) => (None, [&batch.operations, &[]]),
+        Request::Transact(either) => (None, [&either.operations, &either.otherwise]),
+        Request::Get(_)
+        | Request::Delete(_)
+        | Request::BatchGet(_)
+        | Request::Scan(_)
+        | Request::Participate(_)
+        | Request::TakeSnapshot(_)
+        | Request::TakeTurn(_) => (None, [&[], &[]]),
+    };
+    single.into_iter().chain(branches.into_iter().flatten().filter_map(KeyWrite::of))
+}
+
+/// Whether a request writes the key of a lease with `lease_ms`.
+fn creates_lease(request: &Request) -> bool {
+    key_writes(request).any(|write| write.is_lease() && LeaseId::of_key(write.key).is_some())
+}
+
+/// Adds to a command what its [`LeaseCaller`] demands: conditions on the owners of leases, and the owner of new ones. The conditions
+/// come last, so those of the client keep their positions.
+pub(super) fn enforce<'k>(caller: &LeaseCaller, layout: Layout, encoded: &'k [Bytes], changes: &mut Changes<'k>) {
+    let lease_of = |key: &'k Bytes| Some((&key[..], LeaseId::of_key(&keys::decode(layout, key)?)?));
+    let leases: BTreeMap<&[u8], LeaseId> = encoded.iter().filter_map(lease_of).collect();
+    let lenient = caller.own_or_unowned.iter().map(|lease| (*lease, true));
+    // Of a lease in both lists, the later and stricter entry remains.
+    let mut required: BTreeMap<u64, bool> = lenient.collect();
+    required.extend(caller.own.iter().map(|lease| (*lease, false)));
+    let (conditions, operations) = changes;
+    for (&key, lease) in &leases {
+        if let Some(&or_unowned) = required.get(&lease.0) {
+            conditions.push(Condition { key, expected: Expected::OwnedBy { user: caller.user, or_unowned } });
+        }
+    }
+    for operation in operations {
+        if let Operation::PutUntil { key, expiry, .. } | Operation::Expire { key, expiry: Some(expiry) } = operation
+            && let Expiry::Lease(ms) = *expiry
+            && leases.contains_key(*key)
+        {
+            *expiry = Expiry::OwnedLease { ms, owner: caller.user };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,137 @@
+//! Authorizes a call, and serves one whose authorization depends on the owners of stored leases.
+//!
+//! Invariants: neither the entries nor the cursor of a listing name a key that the caller may not read.
+//!
+//! Not here: the rules (requests, lease_access); deleting the keys of ended leases (leases).
+
+use futures::future::try_join_all;
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::{LeaseId, NodeId};
+use kv_proto::levels::LEASE_OWNERS;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest};
+use tokio::time::Instant;
+
+use super::Server;
+use crate::access::caller::{Caller, Standing};
+use crate::audit::chain::Event;
+use crate::catalog::CatalogView;
+use crate::controller::run::now_ms;
+use crate::errors::internal;
+use crate::requests::lease_access::{LeaseCheck, permit_operator, permit_user};
+use crate::requests::scan::cursor;
+use crate::requests::scan::ranges::Bounds;
+use crate::requests::{self, local, validate};
+
+/// Leases whose owners are read concurrently for one write.
+const CONCURRENT_READS: usize = 64;
+
+/// A listing reads at least this many entries at a time, because most may belong to other users.
+const LISTING_PAGE_MIN: i32 = 2000;
+
+impl Server {
+    /// Refuses a call that its caller may not make, before the call is routed. Returns what remains to be checked.
+    pub(super) fn permit(
+        &self,
+        caller: &Caller,
+        view: &CatalogView,
+        request: &mut Request,
+    ) -> Result<(Standing, Option<Box<LeaseCheck>>), ServiceError> {
+        let check_level = || local::check_level(&self.shared, view, LEASE_OWNERS);
+        let permitted = caller.standing(view.access(), now_ms).and_then(|standing| {
+            if matches!(standing, Standing::Free) {
+                if matches!(caller, Caller::Operator) {
+                    permit_operator(request, &check_level);
+                }
+                return Ok((standing, None));
+            }
+            let space = self.shared.situation(view).space(requests::header(request))?;
+            let keyspace = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
+            let check = permit_user(request, &standing, (space.id.0, keyspace), &check_level)?;
+            Ok((standing, check))
+        });
+        if let Err(error) = &permitted {
+            self.audit_refusal(caller.name(view.access()), request, error);
+        }
+        permitted
+    }
+
+    /// Records in the audit log that a request was refused.
+    pub(super) fn audit_refusal(&self, who: String, request: &Request, error: &ServiceError) {
+        self.shared.audit.refused(Event {
+            time_ms: now_ms(),
+            who,
+            does: requests::LABELS.get(requests::position(request)).copied().unwrap_or_default().to_owned(),
+            outcome: error.to_string(),
+            ..Event::default()
+        });
+    }
+
+    /// Serves a request like [`Server::placed`], with the rest of its authorization.
+    pub(super) async fn placed_with_check(
+        &self,
+        check: &LeaseCheck,
+        request: &Request,
+        deadline: Instant,
+        tried: Vec<NodeId>,
+    ) -> Result<Response, ServiceError> {
+        if let Request::Scan(scan) = request {
+            return self.list(check, scan, deadline).await;
+        }
+        let attached: Vec<LeaseId> = check.attachments.keys().copied().collect();
+        for leases in attached.chunks(CONCURRENT_READS) {
+            let checks: Vec<_> = leases.iter().map(|lease| self.check_attachment(check, *lease, deadline)).collect();
+            try_join_all(checks).await?;
+        }
+        let response = self.placed(request, deadline, tried).await?;
+        if let Response::Get(get) = &response {
+            check.check_entries(get.entry.as_slice())?;
+        } else if let Response::BatchGet(batch) = &response {
+            check.check_entries(&batch.entries)?;
+        }
+        Ok(response)
+    }
+
+    async fn check_attachment(
+        &self,
+        check: &LeaseCheck,
+        lease: LeaseId,
+        deadline: Instant,
+    ) -> Result<(), ServiceError> {
+        let header = RequestHeader { keyspace: check.keyspace.clone(), ..RequestHeader::default() };
+        let request = Request::Get(GetRequest { header: Some(header), key: lease.key(), read: None });
+        let Response::Get(found) = self.placed(&request, deadline, Vec::new()).await? else { return Err(mismatched()) };
+        let owner = found.entry.and_then(|entry| entry.lease_owner);
+        check.check_attachment(lease, owner, self.shared.view.load().access())
+    }
+
+    /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which may be
+    /// another user's, so the caller gets one that points just behind its last entry.
+    async fn list(&self, check: &LeaseCheck, scan: &ScanRequest, deadline: Instant) -> Result<Response, ServiceError> {
+        let space = self.shared.situation(&self.shared.view.load()).space(validate::header_of(&scan.header))?;
+        let wanted = usize::try_from(scan.page_size).unwrap_or(1);
+        let mut next = ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), ..scan.clone() };
+        loop {
+            let request = Request::Scan(next.clone());
+            let Response::Scan(mut page) = self.placed(&request, deadline, Vec::new()).await? else {
+                return Err(mismatched());
+            };
+            page.entries.retain(|entry| check.shows(entry));
+            if page.cursor.is_empty() && page.entries.len() <= wanted {
+                return Ok(Response::Scan(page));
+            }
+            page.entries.truncate(wanted);
+            if let Some(last) = page.entries.last() {
+                let behind = [&space.encode(&last.key)[..], &[0]].concat();
+                page.cursor = cursor::encode(Bounds::new(space.id, space.layout, scan).fingerprint(), &behind);
+                return Ok(Response::Scan(page));
+            }
+            next.cursor = page.cursor;
+        }
+    }
+}
+
+fn mismatched() -> ServiceError {
+    internal("a read had a response of another kind", Outcome::NotApplied)
+}
