@@ -15,6 +15,7 @@ use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::output::{Format, When};
+use crate::trust::{self, SecretUse};
 use crate::values::Encoding;
 use crate::version::VERSION;
 use crate::{
@@ -63,6 +64,7 @@ impl Cli {
         })?;
         let names = |id| deepest(&matches).value_source(id) != Some(ValueSource::DefaultValue);
         let (names_keyspace, names_endpoints) = (names("keyspace"), names("endpoints"));
+        let secret_use = secret_use_by_flags(&matches);
         let mut cli = Self::from_arg_matches_mut(&mut matches)?;
         cli.global.names_keyspace = names_keyspace;
         cli.global.names_endpoints = names_endpoints;
@@ -70,7 +72,9 @@ impl Cli {
             // Who it is from now on, not before.
             let user = cli.global.user.take();
             login.name = login.name.take().or(user);
+            cli.global.logs_in = true;
         }
+        cli.global.secret_use = secret_use.unwrap_or_else(|| trust::secret_use_by_variables(&cli.global));
         Ok(cli)
     }
 
@@ -101,7 +105,7 @@ Exit codes:
   5  doctor, health or a check found problems; an import from Redis is not complete
   6  a local file or stream cannot be read or written
   130  Ctrl-C; a write under way may or may not be applied, and the message says so
-  143  the same by SIGTERM";
+  143  the same by SIGTERM (129: SIGHUP, 131: SIGQUIT)";
 
 /// Blanks around an address or a name are nobody's wish.
 #[expect(clippy::unnecessary_wraps, reason = "clap takes parsers that may refuse")]
@@ -134,9 +138,17 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "KV_TLS_CA", hide_env_values = true, value_name = "FILE|SHA256,...", value_parser = trimmed)]
     pub(crate) tls_ca: Option<String>,
 
-    /// The file with the cluster's secret: whoever has it may do everything
+    /// The file with the cluster's secret, which grants all rights. A user, token or login overrides the variable
     #[arg(long, global = true, env = "KV_CLUSTER_SECRET_FILE", hide_env_values = true, value_name = "FILE")]
     pub(crate) cluster_secret: Option<PathBuf>,
+
+    /// Whether the secret is also the identity.
+    #[arg(skip)]
+    pub(crate) secret_use: SecretUse,
+
+    /// Whether the command is `login`, which creates the context that it names.
+    #[arg(skip)]
+    pub(crate) logs_in: bool,
 
     /// Who you are, with KV_PASSWORD_FILE; or KV_TOKEN_FILE with a key or a token alone
     #[arg(long, global = true, env = "KV_USER", hide_env_values = true, value_name = "NAME", value_parser = trimmed)]
@@ -214,6 +226,7 @@ impl Global {
         if named("context") {
             self.context = given.context;
         }
+        self.secret_use = secret_use_by_flags(matches).unwrap_or(session.secret_use);
         if named("cluster_id") {
             self.cluster_id = given.cluster_id;
         }
@@ -241,6 +254,15 @@ impl Global {
             self.color = given.color;
         }
     }
+}
+
+/// None if no flag names an identity.
+fn secret_use_by_flags(matches: &clap::ArgMatches) -> Option<SecretUse> {
+    let is_flag = |id: &str| deepest(matches).value_source(id) == Some(ValueSource::CommandLine);
+    if is_flag("user") || is_flag("context") {
+        return Some(SecretUse::TrustOnly);
+    }
+    is_flag("cluster_secret").then_some(SecretUse::Identity)
 }
 
 /// Options for every command are found at the innermost one.

@@ -6,21 +6,20 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
-use std::pin::{Pin, pin};
-use std::process::Stdio;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Event, LockClaim};
+use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Delivery, Event, LockClaim};
 use kv_view::human;
 use serde_json::{Map, Value, json};
-use tokio::io::AsyncWriteExt as _;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
+use crate::job::{self, Job, Outcome};
 use crate::output::{Grid, Look, Text, Tone, facts, toned};
+use crate::stop::JobSignals;
 use crate::values::{self, Encoding};
-use crate::{child, stop, watch};
+use crate::watch;
 
 /// `consumer`.
 #[derive(Clone, Debug, Subcommand)]
@@ -126,8 +125,13 @@ impl Context {
     }
 
     async fn consume(&self, args: &ReadArgs) -> Result<Exit, Failure> {
-        let mut stopped = pin!(stop::requested(self.session));
-        let owner = args.owner.clone().unwrap_or_else(child::own_name);
+        let mut signals = JobSignals::new(self.session);
+        let done = self.consume_until_stopped(args, &mut signals).await;
+        self.finish_job(signals, done).await
+    }
+
+    async fn consume_until_stopped(&self, args: &ReadArgs, signals: &mut JobSignals) -> Result<Exit, Failure> {
+        let owner = args.owner.clone().unwrap_or_else(job::own_name);
         let mut consumer = self.here().consumer(&args.name).parts(args.parts).owner(owner).lease(args.lease);
         if let Some(prefix) = &args.prefix {
             consumer = consumer.prefix(self.key(prefix)?);
@@ -141,42 +145,43 @@ impl Context {
         }
         let consumer = tokio::select! {
             joined = consumer.into_future() => joined.map_err(|error| error.write(&format!("join consumer {}", args.name)))?,
-            signal = &mut stopped => return Ok(signal),
+            signal = signals.next() => return Ok(signal),
         };
         self.output.note("reading; Ctrl-C ends it, and whoever reads next goes on from there");
-        let done = self.take_in(args, &consumer, stopped).await;
+        let done = self.take_in(args, &consumer, signals).await;
         consumer.leave().await;
         done
     }
 
-    async fn take_in(
-        &self,
-        args: &ReadArgs,
-        consumer: &Consumer,
-        mut stopped: Pin<&mut impl Future<Output = Exit>>,
-    ) -> Result<Exit, Failure> {
+    async fn take_in(&self, args: &ReadArgs, consumer: &Consumer, signals: &mut JobSignals) -> Result<Exit, Failure> {
         let mut left = args.limit.unwrap_or(u64::MAX);
-        while left > 0 {
+        'deliveries: while left > 0 {
             let next = tokio::select! {
                 next = consumer.next() => next,
                 () = tokio::time::sleep(args.idle.unwrap_or(watch::FOREVER)) => break,
-                signal = &mut stopped => return Ok(signal),
+                signal = signals.next() => return Ok(signal),
             };
             let delivery = next.map_err(|error| {
                 let failure = error.read("read");
                 if error.is_position_collected() { failure.advise(remedy(&args.name)) } else { failure }
             })?;
             let events = delivery.events();
-            left = left.saturating_sub(u64::try_from(events.len()).unwrap_or(u64::MAX));
             if args.command.is_empty() {
                 self.show_changes((events, &[]), false, ("part", delivery.part().into()))?;
             }
             for event in events {
-                let ended = self.run_for(&args.command, event, stopped.as_mut()).await?;
-                if ended != Exit::Ok {
-                    return Ok(ended);
+                match self.run_for(args, &delivery, event, signals).await? {
+                    Outcome::Exited(Exit::Ok) => {}
+                    Outcome::Exited(exit) | Outcome::Stopped(exit) => return Ok(exit),
+                    Outcome::LockLost => {
+                        self.output.note(
+                            "the lease was not renewed in time: the command was ended, and the change comes again",
+                        );
+                        continue 'deliveries;
+                    }
                 }
             }
+            left = left.saturating_sub(u64::try_from(events.len()).unwrap_or(u64::MAX));
             match delivery.acknowledge().await {
                 Ok(()) => {}
                 // It was taken for dead, and may go on all the same.
@@ -192,11 +197,14 @@ impl Context {
     /// Runs a command, if there is one, for a change.
     async fn run_for(
         &self,
-        command: &[OsString],
+        args: &ReadArgs,
+        delivery: &Delivery,
         event: &Event,
-        stopped: Pin<&mut impl Future<Output = Exit>>,
-    ) -> Result<Exit, Failure> {
-        let Some((program, words)) = command.split_first() else { return Ok(Exit::Ok) };
+        signals: &mut JobSignals,
+    ) -> Result<Outcome, Failure> {
+        if args.command.is_empty() {
+            return Ok(Outcome::Exited(Exit::Ok));
+        }
         let key = match self.global.key_encoding {
             Encoding::Utf8 if event.key().contains(&0) => {
                 let key = self.show_key(event.key());
@@ -207,25 +215,18 @@ impl Context {
             Encoding::Hex | Encoding::Base64 => self.show_key(event.key()).into(),
         };
         let change = if event.value().is_some() { "put" } else { "delete" };
-        let mut child = child::start(program, words, |command| {
-            let version = event.version().0.to_string();
-            command.env("KV_CHANGE", change).env("KV_KEY", &key).env("KV_VERSION", version).stdin(Stdio::piped())
-        })?;
-        let (input, value) = (child.stdin.take(), event.value().cloned().unwrap_or_default());
-        let tell = async move {
-            if let Some(mut input) = input {
-                // It need not read what it is told.
-                let _ = input.write_all(&value).await;
-            }
+        let version = OsString::from(event.version().0.to_string());
+        let variables =
+            [("KV_CHANGE", OsStr::new(change)), ("KV_KEY", key.as_os_str()), ("KV_VERSION", version.as_os_str())];
+        let input = Some(event.value().cloned().unwrap_or_default());
+        let job = Job {
+            command: &args.command,
+            variables: &variables,
+            input,
+            validity: delivery.validity(),
+            lease: args.lease,
         };
-        let ended = tokio::select! {
-            (ended, ()) = async { tokio::join!(child.wait(), tell) } => ended,
-            signal = stopped => {
-                child::end(&mut child).await;
-                return Ok(signal);
-            }
-        };
-        Ok(child::exit(ended.map_err(|error| child::failure(program, &error))?))
+        job.run(signals, &self.output).await
     }
 
     fn show_prefix(&self, prefix: &[u8]) -> String {

@@ -21,9 +21,8 @@ use kv_view::shards::{Kinds, kinds};
 
 use crate::args::{Global, Promise};
 use crate::exit::{Exit, Explain as _, Failure};
-use crate::logins::Login;
 use crate::output::Output;
-use crate::stop::{self, Session};
+use crate::stop::{self, JobSignals, Session};
 use crate::trust;
 
 /// How long a snapshot of now can be read: a scan of much data takes its time.
@@ -61,7 +60,7 @@ impl Context {
     /// Fails only if an endpoint is no address.
     pub(crate) fn new(mut global: Global, session: Session) -> Result<Self, Failure> {
         let output = Output::detect(global.format(), global.color);
-        let known = Login::chosen(&global)?;
+        let known = trust::login(&global)?;
         if let Some(known) = known.as_ref().filter(|_| !global.names_endpoints) {
             global.endpoints.clone_from(&known.endpoints);
         }
@@ -76,7 +75,8 @@ impl Context {
     /// The same connections with the options of another command line.
     pub(crate) fn with(&self, global: Global) -> Result<Self, Failure> {
         let who = |global: &Global| {
-            (global.tls_ca.clone(), global.cluster_secret.clone(), global.user.clone(), global.context.clone())
+            let secret = (global.cluster_secret.clone(), global.secret_use);
+            (global.tls_ca.clone(), secret, global.user.clone(), global.context.clone())
         };
         let connects =
             |global: &Global| (global.endpoints.clone(), global.cluster_id.clone(), global.timeout, who(global));
@@ -103,6 +103,21 @@ impl Context {
             biased;
             done = work => done,
             exit = stop => Err(self.cut_short(exit)),
+        }
+    }
+
+    /// Waits until abandoned lock claims are withdrawn, or for another signal. The shell's prompt would not drive these requests.
+    ///
+    /// Returns the command's result, unless a late signal has to end the shell.
+    pub(crate) async fn finish_job(
+        &self,
+        mut signals: JobSignals,
+        done: Result<Exit, Failure>,
+    ) -> Result<Exit, Failure> {
+        tokio::select! {
+            biased;
+            signal = signals.next() => done.map(|exit| if self.session == Session::None { exit } else { signal }),
+            () = self.client.finish_releases() => done,
         }
     }
 

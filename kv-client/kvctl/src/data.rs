@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use kv_client::{Entry, TimeToLive};
 use kv_view::human;
 use serde_json::{Map, Value, json};
+use tokio::io::AsyncWriteExt as _;
 
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
@@ -46,6 +47,13 @@ pub(crate) struct DelArgs {
     /// The keys, in --key-encoding
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
+}
+
+/// Writes a file, which only its owner can read if it is new.
+async fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = tokio::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).await?;
+    file.write_all(bytes).await?;
+    file.flush().await
 }
 
 impl Context {
@@ -87,7 +95,7 @@ impl Context {
     }
 
     async fn save(&self, file: &Path, entry: &Entry, ttl: TimeToLive) -> Result<(), Failure> {
-        tokio::fs::write(file, &entry.value).await.map_err(|error| Failure::local("write", file, &error))?;
+        write_private(file, &entry.value).await.map_err(|error| Failure::local("write", file, &error))?;
         let mut json = timed_json(entry, ttl, false);
         json.insert("file".into(), file.display().to_string().into());
         json.insert("bytes".into(), entry.value.len().into());

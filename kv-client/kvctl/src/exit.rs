@@ -38,6 +38,10 @@ pub(crate) enum Exit {
     Local,
     /// Ended by Ctrl-C.
     Interrupted,
+    /// Ended by SIGHUP.
+    HungUp,
+    /// Ended by SIGQUIT.
+    Quit,
     /// Ended by SIGTERM.
     Terminated,
     /// What a command that it ran ended with.
@@ -60,7 +64,9 @@ impl Exit {
             Self::Unknown => 4,
             Self::Problems => 5,
             Self::Local => 6,
+            Self::HungUp => 129,
             Self::Interrupted => 130,
+            Self::Quit => 131,
             Self::Terminated => 143,
             Self::Of(code) => code,
         }
@@ -68,7 +74,7 @@ impl Exit {
 
     /// Whether somebody ended the command.
     pub(crate) fn is_cut_short(self) -> bool {
-        matches!(self, Self::Interrupted | Self::Terminated)
+        matches!(self, Self::Interrupted | Self::HungUp | Self::Quit | Self::Terminated)
     }
 }
 

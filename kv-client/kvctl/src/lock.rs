@@ -1,22 +1,22 @@
 //! `lock` and `elect`: run a command while a lock is held, or show who holds it.
 //!
-//! Invariants: the command is ended if the lock is lost; the lock is given back once it has ended.
+//! Invariants: the lock is released only after the whole job has ended; a waiter that is stopped withdraws its claim.
 //!
-//! Not here: whose turn it is (kv-client, lock).
+//! Not here: whose turn it is (kv-client, lock), running and ending the job (job).
 
 use std::ffi::OsString;
 use std::time::Duration;
 
-use kv_client::{LockClaim, LockMode, LockRequest};
+use kv_client::{Lock, LockClaim, LockMode, LockRequest};
 use serde_json::{Value, json};
 
-use crate::child;
 use crate::context::Context;
 use crate::data::written;
 use crate::exit::{Exit, Explain as _, Failure};
+use crate::job::{self, Job, Outcome};
 use crate::lifetime::parse_lease;
 use crate::output::Grid;
-use crate::stop;
+use crate::stop::JobSignals;
 
 /// `lock`.
 #[derive(Clone, Debug, clap::Args)]
@@ -78,49 +78,52 @@ impl Context {
     }
 
     async fn hold(&self, lock: LockRequest, args: &HeldArgs, wait: Option<Duration>) -> Result<Exit, Failure> {
-        let Some((program, words)) = args.command.split_first() else {
+        if args.command.is_empty() {
             let claims = lock.claims().await.map_err(|error| error.read("read the lock"))?;
             return self.show_claims(&claims);
+        }
+        let mut signals = JobSignals::new(self.session);
+        let done = tokio::select! {
+            biased;
+            signal = signals.next() => Ok(signal),
+            acquired = self.acquire(lock, args, wait) => match acquired {
+                Ok(lock) => self.run_holding(lock, args, &mut signals).await,
+                Err(failure) => Err(failure),
+            },
         };
+        self.finish_job(signals, done).await
+    }
+
+    async fn acquire(&self, lock: LockRequest, args: &HeldArgs, wait: Option<Duration>) -> Result<Lock, Failure> {
         if let Some(holder) = lock.claims().await.ok().and_then(|claims| claims.into_iter().find(|claim| claim.holds)) {
             self.output.note(&format!("{} holds it since {}", holder.owner, written(holder.token.0)));
         }
-        let owner = args.owner.clone().unwrap_or_else(child::own_name);
-        let mut stopped = std::pin::pin!(stop::requested(self.session));
+        let owner = args.owner.clone().unwrap_or_else(job::own_name);
         let lock = lock.owner(owner).ttl(args.lease).within(wait.unwrap_or(Duration::MAX / 4));
-        let lock = tokio::select! {
-            lock = lock => lock.map_err(|error| error.write("take the lock"))?,
-            signal = &mut stopped => return Ok(signal),
+        lock.await.map_err(|error| error.write("take the lock"))?.ok_or_else(|| {
+            Failure::no("LOCK_HELD", "others hold the lock").advise("without a command, kvctl lock shows who")
+        })
+    }
+
+    /// Runs the job and releases the lock. After a failure the lock is dropped, which releases it in the background.
+    async fn run_holding(&self, lock: Lock, args: &HeldArgs, signals: &mut JobSignals) -> Result<Exit, Failure> {
+        let token = OsString::from(lock.token().0.to_string());
+        let variables = [("KV_LOCK_TOKEN", token.as_os_str())];
+        let job = Job {
+            command: &args.command,
+            variables: &variables,
+            input: None,
+            validity: lock.validity(),
+            lease: args.lease,
         };
-        let Some(lock) = lock else {
-            return Err(
-                Failure::no("LOCK_HELD", "others hold the lock").advise("without a command, kvctl lock shows who")
-            );
-        };
-        let token = lock.token().0.to_string();
-        let mut child = match child::start(program, words, |command| command.env("KV_LOCK_TOKEN", &token)) {
-            Ok(child) => child,
-            Err(failure) => {
-                // If this fails too, the lease ends it.
-                let _ = lock.release().await;
-                return Err(failure);
-            }
-        };
-        let ended = tokio::select! {
-            ended = child.wait() => ended,
-            () = lock.lost() => {
-                child::end(&mut child).await;
-                return Err(Failure::no("LOCK_LOST", "the lock was lost, and the command was ended")
-                    .advise("the cluster heard nothing of this process for a --lease"));
-            }
-            signal = &mut stopped => {
-                child::end(&mut child).await;
+        match job.run(signals, &self.output).await? {
+            Outcome::Exited(exit) | Outcome::Stopped(exit) => {
                 lock.release().await.map_err(|error| error.write("give the lock back"))?;
-                return Ok(signal);
+                Ok(exit)
             }
-        };
-        lock.release().await.map_err(|error| error.write("give the lock back"))?;
-        Ok(child::exit(ended.map_err(|error| child::failure(program, &error))?))
+            Outcome::LockLost => Err(Failure::no("LOCK_LOST", "the lock was lost, and the command was ended")
+                .advise("the cluster heard nothing of this process for a --lease")),
+        }
     }
 
     fn show_claims(&self, claims: &[LockClaim]) -> Result<Exit, Failure> {

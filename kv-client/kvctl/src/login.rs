@@ -41,10 +41,7 @@ impl Context {
         let given = client.admin().latest().login(request).await.map_err(|error| error.read("log in"))?;
         let login = Login {
             endpoints: self.global.endpoints.clone(),
-            trusts: match trust::kept(&self.global)? {
-                Some(trusted) => Some(trusted),
-                None => Login::chosen(&self.global)?.and_then(|login| login.trusts),
-            },
+            trusts: trust::kept(&self.global)?,
             user: user.clone(),
             token: given.token,
             expires_ms: given.expires_ms,
@@ -57,6 +54,10 @@ impl Context {
         let until = left(given.expires_ms);
         let told = json!({ "user": user, "context": name, "expires_ms": given.expires_ms });
         self.output.show(told, |_| format!("logged in as {user}, for {until}"))?;
+        if self.global.cluster_secret.is_some() && self.global.context.is_none() {
+            self.output
+                .note(&format!("commands that name endpoints use the cluster secret unless you add --context {name}"));
+        }
         Ok(Exit::Ok)
     }
 

@@ -63,7 +63,7 @@ impl Logins {
 /// Replaces a file that only the user can read.
 fn write(path: &Path, text: &[u8]) -> std::io::Result<()> {
     if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+        local::create_private_directory(folder)?;
     }
     let new = path.with_extension(format!("new{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
@@ -75,15 +75,14 @@ fn write(path: &Path, text: &[u8]) -> std::io::Result<()> {
 impl Login {
     /// The one that a command uses: the one that is named, or the last one if no other cluster is.
     pub(crate) fn chosen(global: &Global) -> Result<Option<Self>, Failure> {
-        let is_plain = global.context.is_none() && global.names_endpoints;
-        if is_plain || global.cluster_secret.is_some() {
+        if global.context.is_none() && global.names_endpoints {
             return Ok(None);
         }
         let mut kept = Logins::load()?;
         let Some(name) = global.context.clone().or(kept.current) else { return Ok(None) };
         let login = kept.logins.remove(&name);
         match (login, &global.context) {
-            (None, Some(name)) => Err(Failure::usage(format!("there is no login {name:?}"))
+            (None, Some(name)) if !global.logs_in => Err(Failure::usage(format!("there is no login {name:?}"))
                 .advise(format!("kvctl --context {name} --endpoints ... login makes one"))),
             (login, _) => Ok(login),
         }

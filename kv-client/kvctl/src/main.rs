@@ -78,7 +78,7 @@ mod logins;
 mod secrecy;
 
 mod elsewhere;
-mod child;
+mod job;
 mod stop;
 mod exit;
 mod lines;

@@ -14,7 +14,7 @@ use rustyline::{CompletionType, Config, Editor, Helper, Highlighter, Hinter, Val
 
 use crate::completion::complete;
 use crate::exit::{Exit, Failure};
-use crate::local::history_file;
+use crate::local::{create_private_directory, history_file};
 use crate::run::report;
 use crate::shell::Shell;
 use crate::values;
@@ -66,7 +66,7 @@ pub(crate) fn converse(shell: &mut Shell<'_>) -> Exit {
     let history = history_file();
     if let Some(file) = &history {
         // A first session has neither.
-        drop(file.parent().map(std::fs::create_dir_all));
+        drop(file.parent().map(create_private_directory));
         drop(editor.load_history(file));
     }
     output.note(WELCOME);
@@ -89,8 +89,8 @@ pub(crate) fn converse(shell: &mut Shell<'_>) -> Exit {
         if let Some(file) = &history {
             drop(editor.append_history(file));
         }
-        if done == ControlFlow::Break(Exit::Ok) {
-            return Exit::Ok;
+        if let ControlFlow::Break(exit) = done {
+            return exit;
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::consumer::ConsumerCommand;
 use crate::context::Context;
 use crate::elsewhere::translated;
 use crate::exit::{Exit, Failure};
+use crate::job::supervisor;
 use crate::output::{Format, Output, When};
 use crate::replicate::ReplicateCommand;
 use crate::shell;
@@ -24,6 +25,11 @@ use crate::stop::Session;
 /// Runs the process's command line.
 pub(crate) fn main() -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
+    if let [_, first, arguments @ ..] = words.as_slice()
+        && first == supervisor::ARGUMENT
+    {
+        return supervisor::main(arguments);
+    }
     let cli = match Cli::read(&words) {
         Ok(cli) => cli,
         Err(error) => return refuse(&translated(error), wants_json(&words)),

@@ -104,6 +104,8 @@ impl Shell<'_> {
                 Err(failure) => Continue(tell(failure, &output)),
             },
             Ok(Line::Run(cli)) => match self.run_command(*cli) {
+                // Ctrl-C ends a list of commands, but not an interactive session; other signals end both.
+                Ok(exit) if exit.is_cut_short() && (place.is_some() || exit != Exit::Interrupted) => Break(exit),
                 Ok(exit) => Continue(exit),
                 Err((failure, output)) => {
                     let is_over = failure.exit.is_cut_short() || failure.is_closed_pipe();

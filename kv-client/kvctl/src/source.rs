@@ -10,8 +10,7 @@ use kv_proto::address;
 use crate::args::Global;
 use crate::context::{Context, client};
 use crate::exit::Failure;
-use crate::logins::Login;
-use crate::trust;
+use crate::trust::{self, SecretUse};
 
 /// The cluster that is followed.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,11 +41,12 @@ impl Context {
             cluster_id: None,
             tls_ca: args.from_tls_ca.clone(),
             cluster_secret: args.from_cluster_secret.clone(),
+            secret_use: SecretUse::Identity,
             user: None,
             context: args.from_context.clone(),
             ..self.global.clone()
         };
-        let known = Login::chosen(&global)?;
+        let known = trust::login(&global)?;
         if let Some(known) = known.as_ref().filter(|_| args.from.is_empty()) {
             global.endpoints.clone_from(&known.endpoints);
         }

@@ -1,6 +1,8 @@
 //! Whom this tool trusts, and how it says who it is: from options, variables and kept logins.
 //!
-//! Invariants: what was kept for one cluster is shown to no other.
+//! Invariants:
+//! - what was kept for one cluster is shown to no other;
+//! - flags override variables, and among either a user, token or login overrides the cluster secret.
 //!
 //! Not here: keeping logins (login).
 
@@ -25,13 +27,63 @@ const OPERATOR: Duration = Duration::from_secs(24 * 3600);
 const PASSWORD_FILE: &str = "KV_PASSWORD_FILE";
 const TOKEN_FILE: &str = "KV_TOKEN_FILE";
 
+/// What a command uses the cluster secret for, if it has one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SecretUse {
+    /// A flag names it, so the command acts as an operator.
+    #[default]
+    Identity,
+    /// A variable names it, so the command acts as an operator unless the last login is for the same cluster.
+    Fallback,
+    /// Another identity is named, so the secret only supplies the CA.
+    TrustOnly,
+}
+
+/// The use of the secret when no flag names an identity.
+pub(crate) fn secret_use_by_variables(global: &Global) -> SecretUse {
+    let has_token = std::env::var_os(TOKEN_FILE).is_some_and(|path| !path.is_empty());
+    if has_token || global.user.is_some() || global.context.is_some() {
+        SecretUse::TrustOnly
+    } else {
+        SecretUse::Fallback
+    }
+}
+
+/// The saved login that a command uses.
+pub(crate) fn login(global: &Global) -> Result<Option<Login>, Failure> {
+    let Some(secret) = &global.cluster_secret else { return Login::chosen(global) };
+    if global.secret_use == SecretUse::Identity {
+        return Ok(None);
+    }
+    if global.context.is_some() {
+        return Login::chosen(global);
+    }
+    // The last login also supplies the endpoints, so one for another cluster would redirect the command.
+    let Some(last) = Login::chosen(global)? else { return Ok(None) };
+    let trusted = last.trusts.as_deref().unwrap_or_default();
+    let is_trusted = |authority: &Authority| {
+        trusted.contains(&authority.fingerprint().to_string()) || trusted.contains(authority.pem().trim())
+    };
+    let is_same_cluster = authorities(secret)?.iter().any(is_trusted);
+    Ok(is_same_cluster.then_some(last))
+}
+
+/// The file with the cluster secret, if the command acts as an operator.
+fn operator_secret<'a>(global: &'a Global, login: Option<&Login>) -> Option<&'a Path> {
+    global.cluster_secret.as_deref().filter(|_| global.secret_use != SecretUse::TrustOnly && login.is_none())
+}
+
 /// What secures the connections.
 pub(crate) fn connector(global: &Global, login: Option<&Login>) -> Result<Connector, Failure> {
-    if let Some(path) = &global.cluster_secret {
+    if let Some(path) = operator_secret(global, login) {
         return operator(path);
     }
     let trusted = global.tls_ca.clone().or_else(|| login.and_then(|login| login.trusts.clone()));
-    let Some(trusted) = trusted.filter(|text| !text.is_empty()) else { return Ok(Connector::default()) };
+    let trusted = match (trusted.filter(|text| !text.is_empty()), &global.cluster_secret) {
+        (Some(trusted), _) => trusted,
+        (None, Some(path)) => fingerprints(path)?,
+        (None, None) => return Ok(Connector::default()),
+    };
     let is_text = trusted.starts_with("sha256:") || trusted.starts_with("-----");
     let is_bare = trusted.len() == 64 && trusted.bytes().all(|digit| digit.is_ascii_hexdigit());
     let text = match (is_text, is_bare) {
@@ -45,7 +97,7 @@ pub(crate) fn connector(global: &Global, login: Option<&Login>) -> Result<Connec
 
 /// A password is sent to nobody if others could read it on the way.
 pub(crate) fn check_secured(global: &Global) -> Result<(), Failure> {
-    let is_secured = connector(global, Login::chosen(global)?.as_ref())?.is_set();
+    let is_secured = connector(global, login(global)?.as_ref())?.is_set();
     if is_secured || global.endpoints.iter().all(|address| is_here(address)) {
         return Ok(());
     }
@@ -55,7 +107,12 @@ pub(crate) fn check_secured(global: &Global) -> Result<(), Failure> {
 
 /// What is trusted, as a login keeps it: files may move.
 pub(crate) fn kept(global: &Global) -> Result<Option<String>, Failure> {
-    let Some(trusted) = &global.tls_ca else { return Ok(None) };
+    let Some(trusted) = &global.tls_ca else {
+        return match login(global)?.and_then(|login| login.trusts) {
+            Some(saved) => Ok(Some(saved)),
+            None => global.cluster_secret.as_deref().map(fingerprints).transpose(),
+        };
+    };
     if trusted.starts_with("sha256:") {
         return Ok(Some(trusted.clone()));
     }
@@ -63,13 +120,23 @@ pub(crate) fn kept(global: &Global) -> Result<Option<String>, Failure> {
 }
 
 fn operator(path: &Path) -> Result<Connector, Failure> {
-    let secrets = secrets(path)?;
     let broken = |error: &dyn ToString| Failure::usage(error.to_string());
-    let authorities =
-        secrets.iter().map(Authority::of).collect::<Result<Vec<_>, _>>().map_err(|error| broken(&error))?;
+    let authorities = authorities(path)?;
     let trust = Trust::Cluster(authorities.iter().map(Authority::fingerprint).collect());
     let own = authorities.first().map(|authority| authority.issue(Holder::Operator, &[], OPERATOR)).transpose();
     Connector::new(trust, own.map_err(|error| broken(&error))?).map_err(|error| broken(&error))
+}
+
+/// The CAs of the secrets in a file.
+fn authorities(path: &Path) -> Result<Vec<Authority>, Failure> {
+    let authorities: Result<Vec<_>, _> = secrets(path)?.iter().map(Authority::of).collect();
+    authorities.map_err(|error| Failure::usage(error.to_string()))
+}
+
+/// The same CAs, as a value of `--tls-ca`.
+fn fingerprints(path: &Path) -> Result<String, Failure> {
+    let each: Vec<String> = authorities(path)?.iter().map(|authority| authority.fingerprint().to_string()).collect();
+    Ok(each.join(","))
 }
 
 /// The secrets in a file.
@@ -80,7 +147,7 @@ pub(crate) fn secrets(path: &Path) -> Result<Vec<ClusterSecret>, Failure> {
 
 /// How it says who it is.
 pub(crate) fn credentials(global: &Global, login: Option<&Login>) -> Result<Credentials, Failure> {
-    if global.cluster_secret.is_some() {
+    if operator_secret(global, login).is_some() {
         return Ok(Credentials::default());
     }
     if let Some(user) = &global.user {
