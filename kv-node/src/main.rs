@@ -15,6 +15,8 @@ use kv_node::run::full_disk;
 use kv_node::run::{Ended, RunError};
 use kv_node::telemetry;
 use kv_proto::ids::{NodeId, ShardId};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 /// Also RocksDB's: the feature replaces malloc itself.
 #[global_allocator]
@@ -47,6 +49,7 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::from(EXIT_CONFIG);
     }
     open_files::raise_limit();
+    keep_new_files_private();
     if let Some((config::RECOVER, arguments)) = config::subcommand_of(&matches) {
         let shard = arguments.get_one::<u64>("shard").copied().unwrap_or(0);
         let kept = arguments.get_many::<u64>("keep-nodes").unwrap_or_default().copied().map(NodeId);
@@ -65,6 +68,12 @@ pub(crate) fn main() -> ExitCode {
             if cause.is_some_and(RunError::is_of_config) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
         }
     }
+}
+
+/// Only the node's user can read what the node creates. The umask also covers RocksDB's files; existing files keep their mode.
+fn keep_new_files_private() {
+    let others = Mode::RWXG | Mode::RWXO;
+    umask(umask(others) | others);
 }
 
 /// Tests have nodes that know a feature level which no build knows yet.
