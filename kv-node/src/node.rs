@@ -15,6 +15,7 @@ pub mod loads;
 pub mod spans;
 pub mod start;
 mod enter;
+mod reclaim;
 mod settings;
 pub mod status;
 pub mod tenants;

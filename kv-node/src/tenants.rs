@@ -4,5 +4,6 @@
 
 pub mod exported;
 pub mod quotas;
+pub mod reclaim;
 pub mod ring;
 pub mod sealer;

@@ -32,7 +32,7 @@ use super::follow::{follow_catalog, follow_leaders};
 use super::loads::follow_loads;
 use super::shared::{DISK_READS_MAX, NodeShared};
 use super::{Node, Owned};
-use super::{settings, tenants};
+use super::{reclaim, settings, tenants};
 use crate::access::strangers::Strangers;
 use crate::activity::Activity;
 use crate::admission::Admission;
@@ -278,6 +278,7 @@ impl Node {
         let (host, current) = (Arc::clone(&shared.host), Arc::clone(&shared.current));
         self.background.spawn(|cancel| async move { host.follow_births(&current, &cancel).await });
         self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
+        self.background.supervise("space reclamation", Arc::clone(shared), reclaim::run);
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
         self.background.supervise("announcement", Arc::clone(shared), announce);

@@ -86,7 +86,7 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
 }
 
 /// What the shards led here hold, by tenant.
-async fn measure(shared: &Arc<NodeShared>) {
+pub(super) async fn measure(shared: &Arc<NodeShared>) {
     let (node, view) = (Arc::clone(shared), shared.view.load_full());
     let sizes = move || {
         let mut bytes = BTreeMap::new();

@@ -147,6 +147,8 @@ pub(crate) struct Holding {
     pub(crate) locks: Arc<Locks>,
     /// Applied, and not in RocksDB.
     pub(crate) unwritten: Unwritten,
+    /// Deletions of keys that were written to RocksDB since the replica was opened.
+    pub(super) deletions: AtomicU64,
     /// What was changed lately, while somebody follows.
     pub(crate) tail: Arc<Tail>,
     writer: Mutex<Writer>,
@@ -176,6 +178,7 @@ impl Holding {
             leased: Arc::default(),
             locks: Arc::default(),
             unwritten: Unwritten::default(),
+            deletions: AtomicU64::new(0),
             tail: Arc::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }

@@ -32,6 +32,7 @@ mod parts;
 mod past;
 mod piece;
 mod read;
+mod reclaim;
 mod row_cache;
 pub(crate) mod rows;
 mod scan;
@@ -77,6 +78,7 @@ pub(crate) use self::options::{Table, snapshot_file};
 pub(crate) use self::parts::Part;
 pub(crate) use self::past::Past;
 pub use self::read::ReadView;
+pub use self::reclaim::Churn;
 pub use self::scan::{ScanEntry, ScanPage, ScanSpec, Turn};
 pub(crate) use self::store::{Pinned, Store};
 pub(crate) use self::tail::Noted;
@@ -118,6 +120,8 @@ struct Inner {
     roster: Mutex<()>,
     /// One flush at a time; those that wait find their work done.
     flushing: Mutex<()>,
+    /// Held during a compaction on demand, which closing the engine waits for.
+    compacting: Mutex<()>,
     /// Writes out what all replicas gathered.
     background: background::Thread,
     /// Held while that is asked of it or goes on; closed with the engine.
@@ -159,6 +163,7 @@ impl Checked {
             lease_ends: LeaseEnds::default(),
             roster: Mutex::new(()),
             flushing: Mutex::new(()),
+            compacting: Mutex::new(()),
             background,
             writing_out: Arc::new(tokio::sync::Semaphore::new(1)),
         }));
@@ -437,9 +442,11 @@ impl DataEngine {
         drop(self.0.writing_out.acquire().await);
         self.0.writing_out.close();
         let engine = self.clone();
-        let stopped =
-            crate::blocking::spawn_blocking(move || engine.0.store.db().cancel_all_background_work(true)).await;
-        if let Err(error) = stopped {
+        let stopped = crate::blocking::spawn_blocking(move || {
+            engine.0.store.db().cancel_all_background_work(true);
+            drop(engine.0.compacting.lock());
+        });
+        if let Err(error) = stopped.await {
             tracing::warn!(%error, "background work did not stop");
         }
     }

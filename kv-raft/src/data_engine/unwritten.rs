@@ -208,9 +208,12 @@ impl Gathered {
         // A little more than it takes: growing would copy all of it.
         let mut batch = WriteBatch::with_capacity_bytes(self.bytes);
         let latest = store.table(Table::Latest);
+        let mut deletions = 0;
         for row in in_key_order(&self.latest) {
+            deletions += u64::from(row.kind == Kind::Deleted);
             put_or_delete(&mut batch, latest, row.key(), row.row());
         }
+        holding.deletions.fetch_add(deletions, Ordering::Relaxed);
         for (table, key, row) in &self.once {
             put_or_delete(&mut batch, store.table(*table), key, row.as_deref());
         }

@@ -42,7 +42,7 @@ impl Replica {
         let Some((retention_ms, epoch)) = *self.retention.retention.lock() else { return };
         let Ok(holding) = self.context.data.holding(self.shard) else { return };
         let before_ms = millis(holding.retention());
-        if !self.is_leader() || before_ms == 0 && retention_ms == 0 {
+        if !self.is_leader() {
             return;
         }
         let is_newer = epoch > holding.retention_epoch() && self.context.data.level() >= LEASES;
@@ -50,7 +50,9 @@ impl Replica {
         let progress = holding.progress();
         let idle_ms = now.millis().saturating_sub(progress.session_clock.last_stamp());
         let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
-        let is_idle = idle_ms > before_ms.max(IDLE_MS) && progress.safepoint < progress.last_commit && !is_done;
+        // A snapshot keeps old versions even without retention, until the first commit after its end.
+        let has_old_versions = progress.safepoint < progress.last_commit && progress.cuts.first(now).is_none();
+        let is_idle = idle_ms > before_ms.max(IDLE_MS) && has_old_versions && !is_done;
         if order.is_none() && !is_idle || self.retention.is_changing.swap(true, Ordering::AcqRel) {
             return;
         }

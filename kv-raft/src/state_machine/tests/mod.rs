@@ -10,6 +10,7 @@ mod expiry;
 mod fire;
 mod levels;
 mod reads;
+mod reclaim;
 mod snapshots;
 mod merge;
 mod split;

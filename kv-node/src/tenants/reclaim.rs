@@ -1,0 +1,145 @@
+//! Which replicas to compact, and when, so that tenants get the space of deleted keys back. Pure.
+//!
+//! A tenant's usage is the size of its rows on disk, which falls only when RocksDB compacts them. A replica of a tenant with a
+//! space quota is due once keys were deleted from it. While the tenant is at its quota, any commit makes the replica due,
+//! because overwrites and the end of a retention period leave garbage too.
+//!
+//! Invariants: an unchanged replica is not compacted twice; the pause after a pass grows with the duration of the pass, so
+//! these compactions take a bounded share of one thread.
+//!
+//! Not here: running the compactions (node, reclaim).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kv_proto::ids::ShardId;
+use kv_raft::data_engine::Churn;
+use tokio::time::Instant;
+
+/// For tenants at their quota: a fifth of the time at most.
+const URGENT: Pace = Pace { pause_factor: 4, pause_min: Duration::from_secs(3) };
+
+/// For tenants that can still write: a hundredth of the time at most.
+const ROUTINE: Pace = Pace { pause_factor: 99, pause_min: Duration::from_secs(30) };
+
+/// How long to pause after a pass.
+struct Pace {
+    /// A multiple of the duration of the pass.
+    pause_factor: u32,
+    pause_min: Duration,
+}
+
+/// A replica on this node whose tenant has a space quota.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    /// Its shard.
+    pub shard: ShardId,
+    /// Its current counters.
+    pub churn: Churn,
+    /// Whether its tenant has used up the quota.
+    pub is_tenant_full: bool,
+}
+
+/// The compactions that this node has run since it started.
+#[derive(Debug, Default)]
+pub struct Schedule {
+    compacted: BTreeMap<ShardId, (Churn, Instant)>,
+    /// The start and the end of the last pass.
+    last_pass: Option<(Instant, Instant)>,
+}
+
+impl Schedule {
+    /// The shards to compact now, in order: those of full tenants first, then those with deletions, then by longest wait.
+    pub fn due(&mut self, candidates: &[Candidate], now: Instant) -> Vec<ShardId> {
+        let present: BTreeSet<ShardId> = candidates.iter().map(|candidate| candidate.shard).collect();
+        self.compacted.retain(|shard, _| present.contains(shard));
+        let mut due = Vec::new();
+        for &Candidate { shard, churn, is_tenant_full } in candidates {
+            let last = self.compacted.get(&shard);
+            let before = last.map(|(before, _)| *before).unwrap_or_default();
+            let has_deletions = churn.deletions != before.deletions;
+            let (has_changed, pace) = if is_tenant_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
+            if has_changed && self.has_paused(&pace, now) {
+                due.push((!is_tenant_full, !has_deletions, last.map(|(_, at)| *at), shard));
+            }
+        }
+        due.sort_unstable();
+        due.into_iter().map(|(.., shard)| shard).collect()
+    }
+
+    /// Records that a replica was compacted up to these counters.
+    pub fn note_compacted(&mut self, shard: ShardId, churn: Churn, now: Instant) {
+        self.compacted.insert(shard, (churn, now));
+    }
+
+    /// Records a pass over one or more replicas.
+    pub fn note_pass(&mut self, start: Instant, end: Instant) {
+        self.last_pass = Some((start, end));
+    }
+
+    fn has_paused(&self, pace: &Pace, now: Instant) -> bool {
+        self.last_pass.is_none_or(|(start, end)| {
+            let pause = end.duration_since(start).saturating_mul(pace.pause_factor).max(pace.pause_min);
+            now.duration_since(end) >= pause
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn candidate(shard: u64, last_commit: u64, deletions: u64, is_tenant_full: bool) -> Candidate {
+        let churn = Churn { last_commit: Timestamp(last_commit), deletions };
+        Candidate { shard: ShardId(shard), churn, is_tenant_full }
+    }
+
+    #[test]
+    fn full_tenants_and_deletions_go_first_and_writes_below_the_quota_cause_no_compaction() {
+        let candidates = [
+            candidate(1, 5, 0, false),
+            candidate(2, 5, 1, false),
+            candidate(3, 5, 0, true),
+            candidate(4, 5, 1, true),
+            candidate(5, 0, 0, true),
+        ];
+        assert_eq!(Schedule::default().due(&candidates, Instant::now()), [4, 3, 2].map(ShardId));
+    }
+
+    #[test]
+    fn a_full_tenant_whose_data_is_live_is_compacted_once() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        let full = candidate(1, 5, 2, true);
+        schedule.note_compacted(full.shard, full.churn, now);
+        assert!(schedule.due(&[full], now + HOUR).is_empty());
+        assert_eq!(schedule.due(&[candidate(1, 6, 2, true)], now + HOUR), [full.shard]);
+    }
+
+    #[test]
+    fn constant_deletions_take_a_bounded_share_of_the_time_and_starve_no_shard() {
+        for (is_tenant_full, passes_expected) in [(true, 72), (false, 4)] {
+            let (mut schedule, start) = (Schedule::default(), Instant::now());
+            let (mut now, mut passes) = (start, [0, 0]);
+            for round in 1.. {
+                if now >= start + HOUR {
+                    break;
+                }
+                let candidates = [0, 1].map(|shard| candidate(shard, round, round, is_tenant_full));
+                let Some(shard) = schedule.due(&candidates, now).first().copied() else {
+                    now += Duration::from_secs(1);
+                    continue;
+                };
+                let end = now + Duration::from_secs(10);
+                schedule.note_compacted(shard, candidates[0].churn, end);
+                schedule.note_pass(now, end);
+                passes[usize::try_from(shard.0).unwrap()] += 1;
+                now = end;
+            }
+            assert_eq!(passes, [passes_expected / 2; 2]);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Compaction of one replica's rows on demand, so that deleted and overwritten rows no longer count as its size.
+//!
+//! RocksDB compacts by its own rules, under which a few large deleted values can stay on disk indefinitely.
+//!
+//! Not here: which replicas are compacted, and when (kv-node, tenants); which old versions a compaction drops (collect).
+
+use std::sync::atomic::Ordering;
+
+use kv_proto::ids::ShardId;
+use kv_proto::timestamp::Timestamp;
+
+use super::parts::Part;
+use super::{DataEngine, DataError};
+
+/// Counters that show whether a replica may have gained garbage between two readings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Churn {
+    /// The commit timestamp of the last applied command.
+    pub last_commit: Timestamp,
+    /// Deletions of keys that were written to RocksDB since the replica was opened.
+    pub deletions: u64,
+}
+
+impl DataEngine {
+    /// The current counters of a replica; `None` if it is not held here.
+    #[must_use]
+    pub fn churn(&self, shard: ShardId) -> Option<Churn> {
+        let holding = self.holding(shard).ok()?;
+        Some(Churn { last_commit: holding.last_commit(), deletions: holding.deletions.load(Ordering::Relaxed) })
+    }
+
+    /// Flushes a replica and compacts its keys, old versions and changes. Returns the counters up to which its garbage is gone.
+    /// Blocking, for a time proportional to the replica's size.
+    pub fn compact(&self, shard: ShardId) -> Result<Churn, DataError> {
+        let _turn = self.0.compacting.lock();
+        if self.0.writing_out.is_closed() {
+            return Err(DataError::NotHeld(shard));
+        }
+        let holding = self.holding(shard)?;
+        let progress = holding.progress();
+        // Old versions are dropped only up to a durable safepoint.
+        self.flush_through(&holding, progress.applied)?;
+        let deletions = holding.deletions.load(Ordering::Relaxed);
+        let store = self.store();
+        for part in [Part::Latest, Part::History, Part::Changes] {
+            for (start, end) in part.bounds(&progress) {
+                store.is_whole()?;
+                store.db().compact_range_cf(store.table(part.table()), Some(start), Some(end));
+            }
+        }
+        Ok(Churn { last_commit: progress.last_commit, deletions })
+    }
+}
