@@ -16,6 +16,7 @@ pub mod spans;
 pub mod start;
 mod enter;
 mod reclaim;
+mod redundancy;
 mod settings;
 pub mod status;
 pub mod tenants;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, ShardListing};
+use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeState, ReplicaRole, ShardListing};
 use kv_view::doctor::NO_ANSWER_IN_TIME;
 use kv_view::human;
 use serde_json::{Value, json};
@@ -22,6 +22,9 @@ use crate::output::{Grid, Look, Text, Tone, toned};
 
 /// An endpoint that takes longer counts as silent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The voters that the catalog gets once as many nodes are active.
+const CATALOG_VOTERS: usize = 3;
 
 /// What one endpoint said.
 #[derive(Clone, Debug)]
@@ -48,11 +51,13 @@ struct Unserved {
     leaderless: Vec<u64>,
     /// No majority answers their leader.
     no_quorum: Vec<u64>,
+    /// The catalog of a new cluster still lacks voters, so it would stop serving with one node.
+    catalog_lacks_voters: bool,
 }
 
 impl Unserved {
     fn of(shards: &[ShardListing]) -> Self {
-        Self { leaderless: leaderless(shards), no_quorum: without_quorum(shards) }
+        Self { leaderless: leaderless(shards), no_quorum: without_quorum(shards), catalog_lacks_voters: false }
     }
 
     fn why(&self) -> Vec<String> {
@@ -62,7 +67,8 @@ impl Unserved {
             several => Some(format!("shards {} have {what}", human::list(several))),
         };
         let quorum = of(&self.no_quorum, "no quorum");
-        of(&self.leaderless, "no leader").into_iter().chain(quorum).collect()
+        let catalog = self.catalog_lacks_voters.then(|| "the catalog does not have its three voters yet".to_owned());
+        of(&self.leaderless, "no leader").into_iter().chain(quorum).chain(catalog).collect()
     }
 }
 
@@ -96,6 +102,20 @@ impl Context {
         Ok((response.cluster_id, response.status.unwrap_or_default().node_id))
     }
 
+    /// Whether the catalog has fewer than three voters although enough nodes answer and no operator forced that.
+    async fn catalog_lacks_voters(&self, shards: &[ShardListing]) -> bool {
+        let mut descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
+        let Some(catalog) = descriptors.find(|shard| shard.shard_id == SYSTEM_SHARD.0) else { return false };
+        let voters = catalog.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
+        if voters >= CATALOG_VOTERS || catalog.fewer_voters {
+            return false;
+        }
+        let nodes = self.nodes().await.unwrap_or_default();
+        let answering =
+            nodes.iter().filter(|listing| listing.status.is_some()).filter_map(|listing| listing.node.as_ref());
+        answering.filter(|node| node.state() == NodeState::Active).count() >= CATALOG_VOTERS
+    }
+
     /// `health`.
     pub(crate) async fn health(&self) -> Result<Exit, Failure> {
         let (probes, shards) = tokio::join!(self.probes(), self.shards("", 0));
@@ -106,7 +126,10 @@ impl Context {
             return Err(failure.clone());
         }
         let (count, unserved, unknown) = match &shards {
-            Ok(shards) => (shards.len(), Unserved::of(shards), None),
+            Ok(shards) => {
+                let catalog_lacks_voters = self.catalog_lacks_voters(shards).await;
+                (shards.len(), Unserved { catalog_lacks_voters, ..Unserved::of(shards) }, None)
+            }
             Err(failure) => (0, Unserved::default(), Some(failure.to_string())),
         };
         let serves_data = shards
@@ -121,6 +144,7 @@ impl Context {
             "shards": count,
             "leaderless_shards": unserved.leaderless,
             "no_quorum_shards": unserved.no_quorum,
+            "catalog_lacks_voters": unserved.catalog_lacks_voters,
             "error": unknown,
         });
         self.output.show(json, |look| {
@@ -173,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_verdict_names_the_shards_without_a_leader_and_those_without_a_quorum() {
-        let mut unserved = Unserved { leaderless: vec![4, 6], no_quorum: Vec::new() };
+        let mut unserved = Unserved { leaderless: vec![4, 6], ..Unserved::default() };
         let text = verdict(false, 7, &unserved, None, Look::default());
         assert_eq!(text, "not healthy: shards 4 and 6 have no leader\nkvctl doctor says what to do");
         unserved.no_quorum = vec![5];

@@ -1,7 +1,7 @@
 //! Keeps a node that has just started from being ready until its voters hold what was committed while it was away. Whoever restarts one node
 //! after the other goes by that: with the next one stopped, writes would wait for this one.
 //!
-//! Invariants: once passed, the check never fails again; only a leader that answers is waited for, so that nodes that start together, or
+//! Invariants: once caught up, the node waits only for a new cluster to form (redundancy); only a leader that answers is waited for, so that nodes that start together, or
 //! without a majority, do not wait for each other; no shard is woken.
 //!
 //! Not here: catching up itself (kv-raft).
@@ -16,6 +16,7 @@ use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus};
 use kv_raft::types::Role;
 use tokio_util::sync::CancellationToken;
 
+use super::redundancy;
 use super::shared::NodeShared;
 use crate::readiness::Check;
 
@@ -32,7 +33,11 @@ const SILENT_ROUNDS_MAX: u64 = 10;
 pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<Output = ()> {
     shared.readiness.set(CHECK, Check::Failed("it asks the leaders what it has missed".to_owned()));
     async move {
-        if cancel.run_until_cancelled(caught_up(&shared)).await.is_some() {
+        let waits = async {
+            caught_up(&shared).await;
+            redundancy::formed(&shared, CHECK).await;
+        };
+        if cancel.run_until_cancelled(waits).await.is_some() {
             shared.readiness.set(CHECK, Check::Passed);
         }
     }
