@@ -1,0 +1,122 @@
+//! The coordinator of multi-shard requests hides merges and splits from clients, and completes snapshots beside writers.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{BatchWriteRequest, PutOperation, RequestHeader, Session, TakeSnapshotRequest, WriteOperation};
+use kv_tests::bad_disk::{BadDisk, Fault, Rule};
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::{gate, raw, wait};
+use kv_tier::{HANG_TIMEOUT, choose};
+use tonic::Code;
+
+const KEYSPACE: &str = "ordered";
+
+/// What a plain gRPC client sends.
+#[derive(Clone, Copy, Debug)]
+enum Sends {
+    Batches,
+    BatchesWithSession,
+    Snapshots,
+}
+
+fn put(key: String) -> WriteOperation {
+    WriteOperation { operation: Some(Operation::Put(PutOperation { key: key.into(), ..Default::default() })) }
+}
+
+/// Sends requests that name no shard until `done`. Only errors that gRPC clients retry are allowed.
+async fn send(address: &str, id: u8, sends: Sends, done: &Cell<bool>) -> Result<()> {
+    let mut kv = raw::kv(address).await?;
+    let (mut sequence, mut served) = (0, 0);
+    while !done.get() || served == 0 {
+        sequence += 1;
+        let session = Session { client_id: vec![id; 16].into(), sequence, lowest_unfinished: sequence };
+        let session = matches!(sends, Sends::BatchesWithSession).then_some(session);
+        let header = raw::header().map(|header| RequestHeader { keyspace: KEYSPACE.into(), session, ..header });
+        let answer = match sends {
+            Sends::Snapshots => kv.take_snapshot(TakeSnapshotRequest { header, keep_ms: 1, since: 0 }).await.map(drop),
+            Sends::Batches | Sends::BatchesWithSession => {
+                let operations = vec![put(format!("a{id}")), put(format!("z{id}"))];
+                kv.batch_write(BatchWriteRequest { header, conditions: Vec::new(), operations }).await.map(drop)
+            }
+        };
+        match answer {
+            Ok(()) => served += 1,
+            Err(status) => {
+                let error = ServiceError::from_status(&status);
+                let yielded = matches!((sends, &error), (Sends::BatchesWithSession, ServiceError::Yielded { .. }));
+                ensure!(yielded || status.code() == Code::Unavailable, "{sends:?} to {address}: {error:?}");
+            }
+        }
+        gate::throttle().await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_name_no_shard_get_no_final_error_during_merges_and_splits() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let mut admin = cluster.admin().await?;
+    let kind = KeyspaceKind::Range.into();
+    admin.create_keyspace(CreateKeyspaceRequest { name: KEYSPACE.into(), kind, ..Default::default() }).await?;
+    let first = admin.shard_ids(KEYSPACE).await?[0];
+    let (endpoints, done) = (cluster.endpoints(), Cell::new(false));
+    let kinds = endpoints.iter().flat_map(|address| [(address, Sends::Batches), (address, Sends::BatchesWithSession)]);
+    let kinds = kinds.chain([(&endpoints[2], Sends::Snapshots)]);
+    let clients = try_join_all(kinds.zip(1..).map(|((address, sends), id)| send(address, id, sends, &done)));
+    let reshape = async {
+        for _ in 0..choose(4, 30) {
+            admin.cut(first, "m").await?;
+            admin.join(first).await?;
+        }
+        done.set(true);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(clients, reshape)?;
+    cluster.finish().await
+}
+
+/// Every sync takes 100 ms, so a transaction holds its locks for several times as long.
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_complete_beside_multi_shard_writers_on_a_slow_disk() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(4)).await?;
+    let directory = tempfile::tempdir()?;
+    let disk = BadDisk::new(directory.path())?;
+    cluster.node_mut(1).stop().await?;
+    cluster.node_mut(1).preload(Some(disk.library()));
+    cluster.restart(1).await?;
+    let client = cluster.client().await?;
+    disk.arm(Rule { fault: Fault::Slow, part: "/log/", suffix: "", skip: 0, times: u32::MAX })?;
+    let (done, commits) = (Cell::new(false), Cell::new(0));
+    let write = async |writer: u32| {
+        while !done.get() {
+            let keys = (0..1 + writer % 4).map(|key| format!("{writer}/{key}"));
+            keys.fold(client.batch(), |batch, key| batch.put(key, "x")).await?;
+            commits.set(commits.get() + 1);
+        }
+        anyhow::Ok(())
+    };
+    let snapshots = async {
+        for _ in 0..choose(3, 10) {
+            let before = commits.get();
+            wait::until("the writers to commit", HANG_TIMEOUT, || async {
+                ensure!(commits.get() >= before + 32);
+                Ok(())
+            })
+            .await?;
+            client.snapshot().keep(Duration::from_secs(1)).timeout(HANG_TIMEOUT).await?;
+        }
+        done.set(true);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(try_join_all((0..16).map(write)), snapshots)?;
+    ensure!(disk.hits()? > 0, "no sync was slow");
+    disk.disarm()?;
+    cluster.finish_storm().await
+}
