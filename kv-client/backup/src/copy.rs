@@ -14,7 +14,7 @@ use crate::cipher::DataKey;
 use crate::error::{BackupError, Result};
 use crate::listing::file;
 use crate::manifest::PartListing;
-use crate::part::{End, Entry, PartWriter};
+use crate::part::{End, Entry, IS_LEASE, PartWriter};
 use crate::plan::{Plan, Planned, now_ms};
 use crate::progress::Progress;
 use crate::target::Target;
@@ -144,7 +144,7 @@ pub(crate) fn kept(entry: &KeyValue, now_ms: u64) -> Entry {
         value: entry.value.clone(),
         version: entry.commit_timestamp,
         expires_ms: entry.ttl_ms.map_or(0, |ttl| now_ms.saturating_add(ttl)),
-        lease_id: entry.lease_id,
+        lease_id: if entry.lease_owner.is_some() { IS_LEASE } else { entry.lease_id },
         deleted: false,
     }
 }

@@ -55,13 +55,16 @@ pub struct Entry {
     /// When it ceases to exist, in milliseconds since 1970; 0: it does not by itself.
     #[prost(uint64, tag = "4")]
     pub expires_ms: u64,
-    /// The lease that it lives as long as; 0 if there is none.
+    /// The lease that it lives as long as; 0 if there is none, and all ones if it is itself a lease or the claim of a lock.
     #[prost(uint64, tag = "5")]
     pub lease_id: u64,
     /// Since the backup before, the key was deleted.
     #[prost(bool, tag = "6")]
     pub deleted: bool,
 }
+
+/// The [`Entry::lease_id`] of a key that its client renews. A restore leaves it out, because no client would renew the copy.
+pub(crate) const IS_LEASE: u64 = u64::MAX;
 
 impl Entry {
     /// Of its key and value.

@@ -18,7 +18,7 @@ use kv_proto::keys::{self, Layout};
 use tokio::time::Instant;
 
 use crate::error::{Doing as _, Result};
-use crate::pieces::{Put, Write};
+use crate::pieces::{Put, Write, is_leased};
 use crate::state;
 
 /// As many as fit into a batch, most of the time.
@@ -159,7 +159,7 @@ fn difference(layout: Layout, wanted: Page<'_>, there: Page<'_>, now: Instant) -
     let mut writes = Vec::new();
     for (key, entry) in wanted {
         let before = there.remove(&key);
-        if entry.lease_id > 0 {
+        if is_leased(&entry) {
             // What lives as long as a lease does not come along, and takes the place of what was there.
             writes.extend(before.map(|_| Write { key, put: None }));
         } else if !before.is_some_and(|before| is_same(&before, &entry)) {

@@ -42,11 +42,16 @@ impl Put {
     }
 }
 
+/// Whether a key is a lease, the claim of a lock, or attached to a lease. Such keys are not replicated, because renewals are not.
+pub(crate) fn is_leased(entry: &KeyValue) -> bool {
+    entry.lease_id != 0 || entry.lease_owner.is_some()
+}
+
 impl Write {
     /// None for the state, which is not the source's to change. What lives as long as a lease does not come along: nobody renews it here.
     pub(crate) fn of(change: KeyChange, now: Instant) -> Option<(Timestamp, Self)> {
         let entry = change.entry.filter(|entry| entry.key != state::KEY)?;
-        let is_there = !change.deleted && entry.lease_id == 0;
+        let is_there = !change.deleted && !is_leased(&entry);
         let (at, key) = (Timestamp(entry.commit_timestamp), entry.key.clone());
         Some((at, Self { key, put: is_there.then(|| Put::of(entry, now)) }))
     }
@@ -193,6 +198,11 @@ mod tests {
         );
         assert_eq!(put(entry(b"a")).unwrap().ends, None);
         assert_eq!(put(KeyValue { lease_id: 7, ..entry(b"a") }), None, "it takes the place of what was there");
+        assert_eq!(
+            put(KeyValue { lease_owner: Some(0), ..entry(b"lock:{a}:7") }),
+            None,
+            "it would hold the lock for ever"
+        );
         assert_eq!(of(entry(b"a"), true).unwrap(), (Timestamp(3), Write { key: "a".into(), put: None }));
         assert_eq!(of(entry(state::KEY), false), None);
     }
