@@ -32,6 +32,8 @@ mod identity;
 mod idle;
 mod jobs;
 mod languages;
+mod lease_ends;
+mod lease_owners;
 mod leases;
 mod local_cluster;
 mod locks;

@@ -1,0 +1,234 @@
+//! A lease belongs to its user, and a role on a prefix has leases, locks and consumers without further grants.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
+use kv_client::connection::Credentials;
+use kv_client::latest::ServiceError;
+use kv_client::latest::access::{
+    CreateKeyRequest, DeleteUserRequest, NamedGrant, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, Verb,
+};
+use kv_client::{Client, Keyspace};
+use kv_proto::ids::LeaseId;
+use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
+use kv_tests::cluster::Cluster;
+use kv_tests::settings::Settings;
+use kv_tests::{kvctl, wait};
+use kv_tier::{HANG_TIMEOUT, limit};
+
+/// No lease ends by itself during a test.
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// An encrypted keyspace of several shards.
+const KEYSPACE: &str = "apps";
+
+/// Creates a role that reads and writes these prefixes, and a user of the same name.
+async fn application(cluster: &Cluster, name: &str, prefixes: &[&'static str]) -> Result<Keyspace> {
+    let verbs = vec![i32::from(Verb::Read), i32::from(Verb::Write)];
+    let grant = |prefix: &&'static str| NamedGrant {
+        verbs: verbs.clone(),
+        keyspace: KEYSPACE.into(),
+        prefix: (*prefix).into(),
+    };
+    let role =
+        SaveRoleRequest { name: name.into(), create: true, add: prefixes.iter().map(grant).collect(), remove: vec![] };
+    cluster.client().await?.admin().latest().save_role(role).await?;
+    user(cluster, name).await
+}
+
+/// Creates a user with the role of its name, and connects with an API key.
+async fn user(cluster: &Cluster, name: &str) -> Result<Keyspace> {
+    let admin = cluster.client().await?.admin().latest();
+    let user = SaveUserRequest { name: name.into(), create: true, add_roles: vec![name.into()], ..Default::default() };
+    admin.save_user(user).await?;
+    let key = admin.create_key(CreateKeyRequest { user: name.into(), ..Default::default() }).await?.key;
+    let tls = cluster.secured().context("a secure cluster")?.stranger()?;
+    let connect = |endpoints: Vec<String>| {
+        let client = Client::builder().endpoints(endpoints).timeout(limit(Duration::from_secs(5)));
+        anyhow::Ok(client.tls(tls.clone()).credentials(Credentials::bearer(&key)).build_lazy()?.keyspace(KEYSPACE))
+    };
+    for endpoint in cluster.endpoints() {
+        let keyspace = connect(vec![endpoint])?;
+        wait::until("a node to know the user", HANG_TIMEOUT, || async { Ok(keyspace.routes().await?) }).await?;
+    }
+    connect(cluster.endpoints())
+}
+
+fn is_denied<T>(result: Result<T, kv_client::Error>) -> bool {
+    let error = result.err().and_then(|error| Some(error.service()?.latest().error));
+    matches!(error, Some(ServiceError::PermissionDenied { .. }))
+}
+
+async fn listed(keyspace: &Keyspace) -> Result<Vec<LeaseId>> {
+    let mut leases: Vec<LeaseId> = keyspace.leases().await?.iter().map(|lease| lease.id).collect();
+    leases.sort();
+    Ok(leases)
+}
+
+/// Tries every kind of write on a lease that is not the caller's. `prefix` is one that the caller may write.
+async fn cannot_change(caller: &Keyspace, prefix: &str, lease: LeaseId) -> Result<()> {
+    let key = lease.key();
+    ensure!(is_denied(caller.revoke_lease(lease).await));
+    ensure!(is_denied(caller.renew_lease(lease).await));
+    ensure!(is_denied(caller.expire(&key, Duration::from_millis(1)).await));
+    ensure!(is_denied(caller.put(&key, "mine").await));
+    ensure!(is_denied(caller.compare_and_set(&key).expect_absent().set("mine").await));
+    let own_keys = || (0..16).map(|number| format!("{prefix}across/{number}"));
+    let across_shards = || own_keys().fold(caller.batch(), |batch, key| batch.put(key, "x"));
+    ensure!(is_denied(across_shards().delete(&key).await));
+    ensure!(is_denied(
+        across_shards().require_exists(format!("{prefix}none")).otherwise(caller.batch().delete(&key)).await
+    ));
+    ensure!(caller.batch_get(own_keys()).await?.iter().all(Option::is_none), "a denied transaction was applied");
+    Ok(())
+}
+
+async fn leases_are_private(web: &Keyspace, billing: &Keyspace, operator: &Keyspace) -> Result<LeaseId> {
+    let lease = billing.lease(HOUR).await?;
+    let foreign = lease.id();
+    billing.put("billing/leader", "me").lease(foreign).await?;
+    ensure!(lease.guard(billing.batch()).put("billing/guarded", "x").await?.applied());
+    ensure!(billing.renew_lease(foreign).await? == Some(HOUR));
+    // An administrator's renewal does not take the lease from its owner.
+    ensure!(operator.renew_lease(foreign).await? == Some(HOUR));
+
+    cannot_change(web, "web/", foreign).await?;
+    ensure!(is_denied(web.get(foreign.key()).await));
+    ensure!(is_denied(web.batch_get([foreign.key()]).await));
+    ensure!(is_denied(web.batch().require_absent(foreign.key()).put("web/probe", "x").await));
+    ensure!(is_denied(web.watch().prefix("lease:").await));
+    ensure!(is_denied(web.put("web/attached", "x").lease(foreign).await));
+    ensure!(is_denied(web.put(LeaseId(7).key(), "data outside of the prefix").await));
+
+    let mut own = Vec::new();
+    for _ in 0..6 {
+        own.push(web.lease(HOUR).grant().await?);
+    }
+    own.sort();
+    ensure!(listed(web).await? == own && listed(billing).await? == [foreign] && listed(operator).await?.len() == 7);
+    let paged: Vec<_> = web.scan().prefix("lease:").page_size(1).stream().try_collect().await?;
+    ensure!(paged.len() == own.len(), "{paged:?}");
+
+    ensure!(billing.get("billing/leader").await?.is_some());
+    lease.revoke().await?;
+    wait::until("the key of a revoked lease to be deleted", HANG_TIMEOUT, || async {
+        ensure!(billing.get("billing/leader").await?.is_none());
+        Ok(())
+    })
+    .await?;
+    own.pop().context("a lease")
+}
+
+async fn locks_and_consumers_are_named_under_the_prefix(web: &Keyspace, billing: &Keyspace) -> Result<()> {
+    let lock = web.lock("web/report").ttl(HOUR).await?;
+    ensure!(lock.guard(web.batch()).put("web/report", "x").await?.applied());
+    let waiter = web.lock("web/report").ttl(HOUR);
+    let release = async {
+        wait::until("a second claim", HANG_TIMEOUT, || async {
+            ensure!(web.lock("web/report").claims().await?.len() == 2);
+            Ok(())
+        })
+        .await?;
+        anyhow::Ok(lock.release().await?)
+    };
+    let (next, released) = tokio::join!(waiter.into_future(), release);
+    released?;
+    next?.release().await?;
+    ensure!(is_denied(billing.lock("web/report").await) && is_denied(billing.lock("web/report").claims().await));
+    ensure!(is_denied(web.lock("report").await));
+
+    let mails = web.consumer("web/mails").prefix("web/order/").parts(2).lease(HOUR).await?;
+    web.put("web/order/1", "x").await?;
+    let delivery = tokio::time::timeout(HANG_TIMEOUT, mails.next()).await??;
+    ensure!(delivery.events().len() == 1);
+    delivery.acknowledge().await?;
+    ensure!(web.consumers().await?.len() == 1 && billing.consumers().await?.is_empty());
+    ensure!(is_denied(billing.consumer("web/mails").reset().await));
+    ensure!(is_denied(billing.consumer("billing/spy").prefix("web/").await));
+    mails.leave().await;
+    ensure!(web.consumer("web/mails").delete().await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_on_a_prefix_has_leases_locks_and_consumers_that_no_other_role_can_touch() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().closed()).await?;
+    let client = cluster.client().await?;
+    let admin = client.admin().latest();
+    admin
+        .save_tenant(SaveTenantRequest { name: "acme".into(), create: true, sealed: true, ..Default::default() })
+        .await?;
+    let request =
+        CreateKeyspaceRequest { name: KEYSPACE.into(), tenant: "acme".into(), shards: 3, ..Default::default() };
+    cluster.admin().await?.create_keyspace(request).await?;
+    let operator = client.keyspace(KEYSPACE);
+    let web = application(&cluster, "web", &["web/"]).await?;
+    let billing = application(&cluster, "billing", &["billing/"]).await?;
+
+    let of_web = leases_are_private(&web, &billing, &operator).await?;
+    locks_and_consumers_are_named_under_the_prefix(&web, &billing).await?;
+
+    // A user that is created again under the same name is another user.
+    admin.delete_user(DeleteUserRequest { name: "web".into() }).await?;
+    let web = user(&cluster, "web").await?;
+    ensure!(is_denied(web.revoke_lease(of_web).await) && listed(&web).await?.is_empty());
+    ensure!(operator.revoke_lease(of_web).await?);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_on_all_lease_keys_reaches_own_and_unowned_leases_only() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let request = CreateKeyspaceRequest { name: KEYSPACE.into(), shards: 2, replicas: 1, ..Default::default() };
+    cluster.admin().await?.create_keyspace(request).await?;
+    let web = application(&cluster, "web", &["web/", "lease:"]).await?;
+    let billing = application(&cluster, "billing", &["billing/", "lease:"]).await?;
+    let everything = application(&cluster, "everything", &[""]).await?;
+    let of_billing = billing.lease(HOUR).grant().await?;
+    let of_operator = cluster.client().await?.keyspace(KEYSPACE).lease(HOUR).grant().await?;
+
+    // An anonymous client's lease has no owner, like one from before the upgrade.
+    let endpoints = cluster.endpoints();
+    kvctl::expect(&endpoints, &["security", "open"], 0).await?;
+    let tls = cluster.secured().context("a secure cluster")?.stranger()?;
+    let anonymous = Client::builder().endpoints(cluster.endpoints()).timeout(HANG_TIMEOUT).tls(tls).build_lazy()?;
+    let unowned = anonymous.keyspace(KEYSPACE).lease(HOUR).grant().await?;
+    ensure!(anonymous.keyspace(KEYSPACE).renew_lease(of_billing).await?.is_some());
+    cluster.node_mut(1).kill().await?;
+    cluster.restart(1).await?;
+    cluster.ready().await?;
+
+    cannot_change(&web, "web/", of_billing).await?;
+    ensure!(is_denied(web.revoke_lease(of_operator).await));
+    ensure!(listed(&web).await?.len() == 3, "the grant to read all leases is gone");
+    ensure!(web.renew_lease(unowned).await?.is_some() && billing.revoke_lease(unowned).await?);
+    web.put("lease:notes", "an ordinary key").await?;
+    ensure!(billing.renew_lease(of_billing).await?.is_some() && everything.revoke_lease(of_billing).await?);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_keyspace_has_no_leases_and_its_locks_are_free() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().join("backups").display().to_string();
+    let cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    let client = cluster.client().await?;
+    let lease = client.lease(HOUR).grant().await?;
+    let lock = client.lock("report").ttl(HOUR).await?;
+    client.put("lasting", "x").await?;
+
+    kvctl::expect(&cluster.endpoints(), &["backup", "create", &target], 0).await?;
+    kvctl::expect(
+        &cluster.endpoints(),
+        &["backup", "restore", &target, "--only", "default", "--rename", "default=copy"],
+        0,
+    )
+    .await?;
+    let copy = client.keyspace("copy");
+    ensure!(copy.get("lasting").await?.is_some());
+    ensure!(copy.get(lease.key()).await?.is_none(), "a lease was restored");
+    ensure!(copy.lock("report").claims().await?.is_empty(), "a lock was restored as held");
+    lock.release().await?;
+    cluster.finish().await
+}
