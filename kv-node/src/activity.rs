@@ -218,10 +218,10 @@ impl Activity {
         found
     }
 
-    /// Closes a step of the series at each tick of the wall clock, as all other nodes do, until cancelled.
+    /// Closes a step of the series at each tick of the node's time, as all other nodes do, until cancelled.
     pub async fn tick(&self, cancel: CancellationToken) {
         loop {
-            let now_ms = now_us() / 1000;
+            let now_ms = crate::time::now_ms();
             let pause = tokio::time::sleep(Duration::from_millis(TICK_MS - now_ms % TICK_MS));
             let Some(()) = cancel.run_until_cancelled(pause).await else { return };
             let tally = std::mem::take(&mut self.recent.lock().tally);

@@ -211,7 +211,7 @@ async fn a_single_node_follows_its_stepped_clock_and_doctors_remedy_repairs_shar
     .await?;
     pipeline_keeps_its_ttls(&redis, "on shards that are ahead").await?;
     let mut admin = cluster.admin().await?;
-    let first = admin.shard_ids("default").await?[0];
+    let first = admin.shard_ids("default").await?.first().copied().context("no shard")?;
     let refusal = admin.join(first).await.err().context("shards that are ahead were merged")?;
     ensure!(refusal.to_string().contains("ahead of the clocks"), "{refusal}");
 

@@ -6,7 +6,7 @@
 //! Not here: what the roles in a token allow (catalog, access).
 
 use std::collections::HashMap;
-use std::time::UNIX_EPOCH;
+use std::time::Duration;
 
 use jsonwebtoken::jwk::JwkSet;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
@@ -72,7 +72,7 @@ impl Provider {
             Some(Value::Array(roles)) => roles.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
             Some(_) | None => Vec::new(),
         };
-        let now_seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+        let now_seconds = Duration::from_millis(crate::time::now_ms()).as_secs_f64();
         Ok(Shown::Named { name, roles, expires_ms: valid_until_ms(&claims, now_seconds)? })
     }
 }

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::BackupSchedule;
+use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
 /// After a failure it is tried again so much later, or when the next one is due.
 const AGAIN_MS: u64 = 60_000;
+
+/// A backup that is dated further in the future than this was made under a wrong clock.
+const FUTURE_MAX_MS: u64 = 60_000;
 
 /// What a schedule wants now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +25,13 @@ pub enum Due {
 fn last(first_ms: u64, every_seconds: u64, now_ms: u64) -> Option<u64> {
     let every_ms = every_seconds.saturating_mul(1000).max(1);
     now_ms.checked_sub(first_ms).map(|passed| now_ms - passed % every_ms)
+}
+
+/// The most recent of a schedule's states. A state from the future is ignored, because it would suspend backups until then.
+#[must_use]
+pub fn latest_state<'s>(states: impl IntoIterator<Item = &'s BackupState>, now_ms: u64) -> Option<BackupState> {
+    let is_past = |state: &&BackupState| state.tried_ms.max(state.done_ms).saturating_sub(now_ms) <= FUTURE_MAX_MS;
+    states.into_iter().filter(is_past).max_by_key(|state| state.tried_ms).cloned()
 }
 
 /// See the module. One that was begun before `gap_ms` is not enough, whenever the next is due.
@@ -48,8 +58,6 @@ pub fn due(schedule: &BackupSchedule, gap_ms: u64, now_ms: u64) -> Due {
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::admin::v1::BackupState;
-
     use super::*;
 
     /// Every hundred seconds from the thousandth on, all of it every three hundred.
@@ -81,6 +89,15 @@ mod tests {
         assert_eq!(at(1290, [1001, 1001, 0]), Due::Incremental, "several were missed: one is made");
         assert_eq!(at(1300, [1201, 1001, 0]), Due::Full);
         assert_eq!(at(1400, [1301, 1001, 0]), Due::Full, "as long as there was none");
+    }
+
+    #[test]
+    fn a_backup_that_was_made_under_a_clock_that_was_ahead_does_not_suspend_the_schedule() {
+        let state = |tried_ms, done_ms| BackupState { tried_ms, done_ms, ..BackupState::default() };
+        let states = [state(1000, 1000), state(2000, 1000), state(3000, 900_000), state(900_000, 0)];
+        assert_eq!(latest_state(&states, 5000), Some(state(2000, 1000)));
+        assert_eq!(latest_state(&states[2..], 5000), None);
+        assert_eq!(latest_state(&states, 899_000), Some(state(900_000, 0)));
     }
 
     #[test]

@@ -31,7 +31,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::due::{Due, due};
+use super::due::{Due, due, latest_state};
 use super::place;
 use crate::catalog::Records;
 use crate::catalog::edits::backups::note;
@@ -153,10 +153,13 @@ impl Worker {
         // The catalog may show it late.
         let mut own = BackupState::default();
         while let Some(mut schedule) = self.now(schedule.schedule_id) {
-            if schedule.state.as_ref().is_none_or(|state| state.tried_ms < own.tried_ms) {
-                schedule.state = Some(own.clone());
-            }
-            match due(&schedule, archived.gap_ms.get(), now_ms()) {
+            let Some(now_ms) = self.shared.clock.millis() else {
+                sleep(LOOK).await;
+                continue;
+            };
+            // If both were tried at the same time, the later one in this order counts.
+            schedule.state = latest_state(std::iter::once(&own).chain(&schedule.state), now_ms);
+            match due(&schedule, archived.gap_ms.get(), now_ms) {
                 Due::Later(wait) => sleep(wait.min(LOOK)).await,
                 Due::Full => own = self.back_up(schedule, false).await,
                 Due::Incremental => own = self.back_up(schedule, true).await,
@@ -197,7 +200,8 @@ impl Worker {
 
     async fn make(&self, schedule: &BackupSchedule, is_incremental: bool) -> Result<Manifest> {
         let target = self.open(schedule).await?;
-        if schedule.keep_seconds > 0 {
+        // A clock that is ahead would delete backups that are still wanted.
+        if schedule.keep_seconds > 0 && self.shared.clock.sample().confirmed.is_some() {
             let from = now_ms().saturating_sub(schedule.keep_seconds.saturating_mul(1000));
             // Before the next one needs the room.
             if let Err(error) = prune(&target, Timestamp::from_millis(from), Some(self.shared.cluster_id())).await {
