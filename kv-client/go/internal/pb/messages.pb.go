@@ -1306,6 +1306,7 @@ type RequestHeader struct {
 	SeenTimestamp uint64                 `protobuf:"varint,11,opt,name=seen_timestamp,json=seenTimestamp,proto3" json:"seen_timestamp,omitempty"`
 	Link          uint64                 `protobuf:"varint,12,opt,name=link,proto3" json:"link,omitempty"`
 	Trace         *TraceContext          `protobuf:"bytes,13,opt,name=trace,proto3" json:"trace,omitempty"`
+	LeaseCaller   *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1427,6 +1428,13 @@ func (x *RequestHeader) GetLink() uint64 {
 func (x *RequestHeader) GetTrace() *TraceContext {
 	if x != nil {
 		return x.Trace
+	}
+	return nil
+}
+
+func (x *RequestHeader) GetLeaseCaller() *LeaseCaller {
+	if x != nil {
+		return x.LeaseCaller
 	}
 	return nil
 }
@@ -3509,6 +3517,74 @@ func (x *TraceContext) GetSampled() bool {
 	return false
 }
 
+type LeaseCaller struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	User          uint64                 `protobuf:"varint,1,opt,name=user,proto3" json:"user,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Own           []uint64               `protobuf:"fixed64,3,rep,packed,name=own,proto3" json:"own,omitempty"`
+	OwnOrUnowned  []uint64               `protobuf:"fixed64,4,rep,packed,name=own_or_unowned,json=ownOrUnowned,proto3" json:"own_or_unowned,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseCaller) Reset() {
+	*x = LeaseCaller{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseCaller) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseCaller) ProtoMessage() {}
+
+func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseCaller.ProtoReflect.Descriptor instead.
+func (*LeaseCaller) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *LeaseCaller) GetUser() uint64 {
+	if x != nil {
+		return x.User
+	}
+	return 0
+}
+
+func (x *LeaseCaller) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *LeaseCaller) GetOwn() []uint64 {
+	if x != nil {
+		return x.Own
+	}
+	return nil
+}
+
+func (x *LeaseCaller) GetOwnOrUnowned() []uint64 {
+	if x != nil {
+		return x.OwnOrUnowned
+	}
+	return nil
+}
+
 type RouteReplica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -3520,7 +3596,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3532,7 +3608,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3545,7 +3621,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -3579,7 +3655,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3591,7 +3667,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3604,7 +3680,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -3632,7 +3708,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3644,7 +3720,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3657,7 +3733,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -3691,7 +3767,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3703,7 +3779,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3716,7 +3792,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -3745,7 +3821,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3757,7 +3833,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3770,7 +3846,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -3812,7 +3888,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3824,7 +3900,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3837,7 +3913,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -3876,7 +3952,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3888,7 +3964,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3901,7 +3977,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -3992,7 +4068,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4004,7 +4080,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4017,7 +4093,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -4127,7 +4203,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4139,7 +4215,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4152,7 +4228,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -4221,7 +4297,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4233,7 +4309,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4246,7 +4322,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -4275,7 +4351,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4287,7 +4363,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4300,7 +4376,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -4339,13 +4415,14 @@ type KeyValue struct {
 	TtlMs           *uint64                `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
 	LeaseId         uint64                 `protobuf:"varint,5,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
 	ExpiresMs       uint64                 `protobuf:"varint,6,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
+	LeaseOwner      *uint64                `protobuf:"varint,7,opt,name=lease_owner,json=leaseOwner,proto3,oneof" json:"lease_owner,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4357,7 +4434,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4370,7 +4447,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -4415,6 +4492,13 @@ func (x *KeyValue) GetExpiresMs() uint64 {
 	return 0
 }
 
+func (x *KeyValue) GetLeaseOwner() uint64 {
+	if x != nil && x.LeaseOwner != nil {
+		return *x.LeaseOwner
+	}
+	return 0
+}
+
 type PutOperation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -4426,7 +4510,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4438,7 +4522,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4451,7 +4535,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -4484,7 +4568,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4496,7 +4580,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4509,7 +4593,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -4529,7 +4613,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4541,7 +4625,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4554,7 +4638,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -4646,7 +4730,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\ttake_turn\x18\f \x01(\v2%.example.kv.internal.TakeTurnResponseH\x00R\btakeTurn\x12C\n" +
 	"\btransact\x18\r \x01(\v2%.example.kv.internal.TransactResponseH\x00R\btransactB\n" +
 	"\n" +
-	"\bresponse\"\xc9\x03\n" +
+	"\bresponse\"\x8e\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1a\n" +
@@ -4664,7 +4748,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	" \x01(\x04R\areserve\x12%\n" +
 	"\x0eseen_timestamp\x18\v \x01(\x04R\rseenTimestamp\x12\x12\n" +
 	"\x04link\x18\f \x01(\x04R\x04link\x127\n" +
-	"\x05trace\x18\r \x01(\v2!.example.kv.internal.TraceContextR\x05trace\"\xeb\x01\n" +
+	"\x05trace\x18\r \x01(\v2!.example.kv.internal.TraceContextR\x05trace\x12C\n" +
+	"\flease_caller\x18\x0e \x01(\v2 .example.kv.internal.LeaseCallerR\vleaseCaller\"\xeb\x01\n" +
 	"\n" +
 	"ShardRoute\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
@@ -4837,7 +4922,12 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"trace_high\x18\x01 \x01(\x06R\ttraceHigh\x12\x1b\n" +
 	"\ttrace_low\x18\x02 \x01(\x06R\btraceLow\x12\x17\n" +
 	"\aspan_id\x18\x03 \x01(\x06R\x06spanId\x12\x18\n" +
-	"\asampled\x18\x04 \x01(\bR\asampled\"W\n" +
+	"\asampled\x18\x04 \x01(\bR\asampled\"m\n" +
+	"\vLeaseCaller\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\x04R\x04user\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
+	"\x03own\x18\x03 \x03(\x06R\x03own\x12$\n" +
+	"\x0eown_or_unowned\x18\x04 \x03(\x06R\fownOrUnowned\"W\n" +
 	"\fRouteReplica\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x14\n" +
@@ -4888,7 +4978,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x1c\n" +
-	"\ttimestamp\x18\x04 \x01(\x04R\ttimestamp\"\xbe\x01\n" +
+	"\ttimestamp\x18\x04 \x01(\x04R\ttimestamp\"\xf4\x01\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12)\n" +
@@ -4896,8 +4986,11 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x04 \x01(\x04H\x00R\x05ttlMs\x88\x01\x01\x12\x19\n" +
 	"\blease_id\x18\x05 \x01(\x04R\aleaseId\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x06 \x01(\x04R\texpiresMsB\t\n" +
-	"\a_ttl_ms\"k\n" +
+	"expires_ms\x18\x06 \x01(\x04R\texpiresMs\x12$\n" +
+	"\vlease_owner\x18\a \x01(\x04H\x01R\n" +
+	"leaseOwner\x88\x01\x01B\t\n" +
+	"\a_ttl_msB\x0e\n" +
+	"\f_lease_owner\"k\n" +
 	"\fPutOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x123\n" +
@@ -4944,7 +5037,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(WrongNode)(0),                // 0: example.kv.internal.WrongNode
 	(TransactionStep)(0),          // 1: example.kv.internal.TransactionStep
@@ -4992,128 +5085,130 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*TransactResponse)(nil),      // 43: example.kv.internal.TransactResponse
 	(*Session)(nil),               // 44: example.kv.internal.Session
 	(*TraceContext)(nil),          // 45: example.kv.internal.TraceContext
-	(*RouteReplica)(nil),          // 46: example.kv.internal.RouteReplica
-	(*UserRange)(nil),             // 47: example.kv.internal.UserRange
-	(*WatchPosition)(nil),         // 48: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),             // 49: example.kv.internal.SlotRange
-	(*KeyChange)(nil),             // 50: example.kv.internal.KeyChange
-	(*ReadOptions)(nil),           // 51: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                // 52: example.kv.internal.Expiry
-	(*Condition)(nil),             // 53: example.kv.internal.Condition
-	(*WriteOperation)(nil),        // 54: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),             // 55: example.kv.internal.KeptRange
-	(*ResponseHeader)(nil),        // 56: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),              // 57: example.kv.internal.KeyValue
-	(*PutOperation)(nil),          // 58: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),       // 59: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),       // 60: example.kv.internal.ExpireOperation
-	(*anypb.Any)(nil),             // 61: google.protobuf.Any
+	(*LeaseCaller)(nil),           // 46: example.kv.internal.LeaseCaller
+	(*RouteReplica)(nil),          // 47: example.kv.internal.RouteReplica
+	(*UserRange)(nil),             // 48: example.kv.internal.UserRange
+	(*WatchPosition)(nil),         // 49: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),             // 50: example.kv.internal.SlotRange
+	(*KeyChange)(nil),             // 51: example.kv.internal.KeyChange
+	(*ReadOptions)(nil),           // 52: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                // 53: example.kv.internal.Expiry
+	(*Condition)(nil),             // 54: example.kv.internal.Condition
+	(*WriteOperation)(nil),        // 55: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),             // 56: example.kv.internal.KeptRange
+	(*ResponseHeader)(nil),        // 57: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),              // 58: example.kv.internal.KeyValue
+	(*PutOperation)(nil),          // 59: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),       // 60: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),       // 61: example.kv.internal.ExpireOperation
+	(*anypb.Any)(nil),             // 62: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
-	13, // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
-	14, // 1: example.kv.internal.PipelineResponse.replies:type_name -> example.kv.internal.PipelineReply
-	15, // 2: example.kv.internal.ListRoutesRequest.header:type_name -> example.kv.internal.RequestHeader
-	16, // 3: example.kv.internal.ListRoutesResponse.shards:type_name -> example.kv.internal.ShardRoute
-	17, // 4: example.kv.internal.WatchRequest.start:type_name -> example.kv.internal.StartWatch
-	18, // 5: example.kv.internal.WatchRequest.stop:type_name -> example.kv.internal.StopWatch
-	19, // 6: example.kv.internal.WatchResponse.started:type_name -> example.kv.internal.WatchStarted
-	20, // 7: example.kv.internal.WatchResponse.changes:type_name -> example.kv.internal.WatchChanges
-	21, // 8: example.kv.internal.WatchResponse.ended:type_name -> example.kv.internal.Failure
-	16, // 9: example.kv.internal.RouteHint.shard:type_name -> example.kv.internal.ShardRoute
-	16, // 10: example.kv.internal.RouteHint.current:type_name -> example.kv.internal.ShardRoute
-	22, // 11: example.kv.internal.PipelineCall.get:type_name -> example.kv.internal.GetRequest
-	23, // 12: example.kv.internal.PipelineCall.put:type_name -> example.kv.internal.PutRequest
-	24, // 13: example.kv.internal.PipelineCall.delete:type_name -> example.kv.internal.DeleteRequest
-	25, // 14: example.kv.internal.PipelineCall.compare_and_set:type_name -> example.kv.internal.CompareAndSetRequest
-	26, // 15: example.kv.internal.PipelineCall.batch_get:type_name -> example.kv.internal.BatchGetRequest
-	27, // 16: example.kv.internal.PipelineCall.batch_write:type_name -> example.kv.internal.BatchWriteRequest
-	28, // 17: example.kv.internal.PipelineCall.scan:type_name -> example.kv.internal.ScanRequest
-	29, // 18: example.kv.internal.PipelineCall.participate:type_name -> example.kv.internal.ParticipateRequest
-	30, // 19: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
-	31, // 20: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
-	32, // 21: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
-	33, // 22: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
-	34, // 23: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
-	35, // 24: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
-	36, // 25: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
-	37, // 26: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
-	38, // 27: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
-	39, // 28: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
-	21, // 29: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
-	40, // 30: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
-	41, // 31: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
-	42, // 32: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
-	43, // 33: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
-	0,  // 34: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
-	44, // 35: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
-	45, // 36: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
-	46, // 37: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	15, // 38: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	47, // 39: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	48, // 40: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	49, // 41: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	48, // 42: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	50, // 43: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	48, // 44: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	61, // 45: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	15, // 46: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	51, // 47: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	15, // 48: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	52, // 49: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	15, // 50: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	15, // 51: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	53, // 52: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	52, // 53: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	15, // 54: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	51, // 55: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	15, // 56: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	53, // 57: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	54, // 58: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	15, // 59: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	51, // 60: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	15, // 61: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	1,  // 62: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	53, // 63: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	54, // 64: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	54, // 65: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	55, // 66: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	15, // 67: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	15, // 68: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	15, // 69: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	53, // 70: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	54, // 71: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	54, // 72: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	56, // 73: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57, // 74: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	56, // 75: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	56, // 76: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	56, // 77: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57, // 78: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	56, // 79: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57, // 80: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	56, // 81: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57, // 82: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	56, // 83: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57, // 84: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	56, // 85: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	2,  // 86: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	57, // 87: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	56, // 88: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	56, // 89: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	56, // 90: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	57, // 91: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	57, // 92: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	3,  // 93: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	58, // 94: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	59, // 95: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	60, // 96: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	52, // 97: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	52, // 98: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	99, // [99:99] is the sub-list for method output_type
-	99, // [99:99] is the sub-list for method input_type
-	99, // [99:99] is the sub-list for extension type_name
-	99, // [99:99] is the sub-list for extension extendee
-	0,  // [0:99] is the sub-list for field type_name
+	13,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
+	14,  // 1: example.kv.internal.PipelineResponse.replies:type_name -> example.kv.internal.PipelineReply
+	15,  // 2: example.kv.internal.ListRoutesRequest.header:type_name -> example.kv.internal.RequestHeader
+	16,  // 3: example.kv.internal.ListRoutesResponse.shards:type_name -> example.kv.internal.ShardRoute
+	17,  // 4: example.kv.internal.WatchRequest.start:type_name -> example.kv.internal.StartWatch
+	18,  // 5: example.kv.internal.WatchRequest.stop:type_name -> example.kv.internal.StopWatch
+	19,  // 6: example.kv.internal.WatchResponse.started:type_name -> example.kv.internal.WatchStarted
+	20,  // 7: example.kv.internal.WatchResponse.changes:type_name -> example.kv.internal.WatchChanges
+	21,  // 8: example.kv.internal.WatchResponse.ended:type_name -> example.kv.internal.Failure
+	16,  // 9: example.kv.internal.RouteHint.shard:type_name -> example.kv.internal.ShardRoute
+	16,  // 10: example.kv.internal.RouteHint.current:type_name -> example.kv.internal.ShardRoute
+	22,  // 11: example.kv.internal.PipelineCall.get:type_name -> example.kv.internal.GetRequest
+	23,  // 12: example.kv.internal.PipelineCall.put:type_name -> example.kv.internal.PutRequest
+	24,  // 13: example.kv.internal.PipelineCall.delete:type_name -> example.kv.internal.DeleteRequest
+	25,  // 14: example.kv.internal.PipelineCall.compare_and_set:type_name -> example.kv.internal.CompareAndSetRequest
+	26,  // 15: example.kv.internal.PipelineCall.batch_get:type_name -> example.kv.internal.BatchGetRequest
+	27,  // 16: example.kv.internal.PipelineCall.batch_write:type_name -> example.kv.internal.BatchWriteRequest
+	28,  // 17: example.kv.internal.PipelineCall.scan:type_name -> example.kv.internal.ScanRequest
+	29,  // 18: example.kv.internal.PipelineCall.participate:type_name -> example.kv.internal.ParticipateRequest
+	30,  // 19: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
+	31,  // 20: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
+	32,  // 21: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
+	33,  // 22: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
+	34,  // 23: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
+	35,  // 24: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
+	36,  // 25: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
+	37,  // 26: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
+	38,  // 27: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
+	39,  // 28: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
+	21,  // 29: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
+	40,  // 30: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
+	41,  // 31: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
+	42,  // 32: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
+	43,  // 33: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
+	0,   // 34: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
+	44,  // 35: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
+	45,  // 36: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
+	46,  // 37: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
+	47,  // 38: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	15,  // 39: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	48,  // 40: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	49,  // 41: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	50,  // 42: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	49,  // 43: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	51,  // 44: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	49,  // 45: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	62,  // 46: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	15,  // 47: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	52,  // 48: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	15,  // 49: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	53,  // 50: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	15,  // 51: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 52: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	54,  // 53: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	53,  // 54: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	15,  // 55: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	52,  // 56: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	15,  // 57: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	54,  // 58: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	55,  // 59: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	15,  // 60: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	52,  // 61: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	15,  // 62: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	1,   // 63: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	54,  // 64: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	55,  // 65: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	55,  // 66: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	56,  // 67: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	15,  // 68: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 69: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	15,  // 70: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	54,  // 71: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	55,  // 72: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	55,  // 73: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	57,  // 74: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	58,  // 75: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	57,  // 76: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	57,  // 77: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	57,  // 78: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	58,  // 79: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	57,  // 80: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	58,  // 81: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	57,  // 82: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	58,  // 83: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	57,  // 84: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	58,  // 85: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	57,  // 86: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	2,   // 87: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	58,  // 88: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	57,  // 89: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	57,  // 90: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	57,  // 91: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	58,  // 92: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	58,  // 93: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	3,   // 94: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	59,  // 95: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	60,  // 96: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	61,  // 97: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	53,  // 98: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	53,  // 99: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	100, // [100:100] is the sub-list for method output_type
+	100, // [100:100] is the sub-list for method input_type
+	100, // [100:100] is the sub-list for extension type_name
+	100, // [100:100] is the sub-list for extension extendee
+	0,   // [0:100] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -5163,32 +5258,32 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*StartWatch_Range)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[21].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[48].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[49].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[49].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[50].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[50].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[51].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[53].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[54].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   57,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -69,7 +69,7 @@ class Session(_message.Message):
     def __init__(self, client_id: _Optional[bytes] = ..., sequence: _Optional[int] = ..., lowest_unfinished: _Optional[int] = ...) -> None: ...
 
 class RequestHeader(_message.Message):
-    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace")
+    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -83,6 +83,7 @@ class RequestHeader(_message.Message):
     SEEN_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     LINK_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_CALLER_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     keyspace: str
     shard_id: int
@@ -96,7 +97,20 @@ class RequestHeader(_message.Message):
     seen_timestamp: int
     link: int
     trace: TraceContext
-    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ...) -> None: ...
+    lease_caller: LeaseCaller
+    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ...) -> None: ...
+
+class LeaseCaller(_message.Message):
+    __slots__ = ("user", "name", "own", "own_or_unowned")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OWN_FIELD_NUMBER: _ClassVar[int]
+    OWN_OR_UNOWNED_FIELD_NUMBER: _ClassVar[int]
+    user: int
+    name: str
+    own: _containers.RepeatedScalarFieldContainer[int]
+    own_or_unowned: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, user: _Optional[int] = ..., name: _Optional[str] = ..., own: _Optional[_Iterable[int]] = ..., own_or_unowned: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TraceContext(_message.Message):
     __slots__ = ("trace_high", "trace_low", "span_id", "sampled")
@@ -133,20 +147,22 @@ class ReadOptions(_message.Message):
     def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ..., max_staleness_ms: _Optional[int] = ..., snapshot_timestamp: _Optional[int] = ...) -> None: ...
 
 class KeyValue(_message.Message):
-    __slots__ = ("key", "value", "commit_timestamp", "ttl_ms", "lease_id", "expires_ms")
+    __slots__ = ("key", "value", "commit_timestamp", "ttl_ms", "lease_id", "expires_ms", "lease_owner")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_OWNER_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     commit_timestamp: int
     ttl_ms: int
     lease_id: int
     expires_ms: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., commit_timestamp: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., lease_id: _Optional[int] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+    lease_owner: int
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., commit_timestamp: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., lease_id: _Optional[int] = ..., expires_ms: _Optional[int] = ..., lease_owner: _Optional[int] = ...) -> None: ...
 
 class Expiry(_message.Message):
     __slots__ = ("after_ms", "at_ms", "lease_ms", "lease_id")

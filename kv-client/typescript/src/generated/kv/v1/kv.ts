@@ -74,6 +74,7 @@ export interface KeyValue {
   ttlMs?: bigint | undefined;
   leaseId: bigint;
   expiresMs: bigint;
+  leaseOwner?: bigint | undefined;
 }
 
 export interface Expiry {
@@ -817,6 +818,7 @@ function createBaseKeyValue(): KeyValue {
     ttlMs: undefined,
     leaseId: 0n,
     expiresMs: 0n,
+    leaseOwner: undefined,
   };
 }
 
@@ -851,6 +853,12 @@ export const KeyValue: MessageFns<KeyValue> = {
         throw new globalThis.Error("value provided for field message.expiresMs of type uint64 too large");
       }
       writer.uint32(48).uint64(message.expiresMs);
+    }
+    if (message.leaseOwner !== undefined) {
+      if (BigInt.asUintN(64, message.leaseOwner) !== message.leaseOwner) {
+        throw new globalThis.Error("value provided for field message.leaseOwner of type uint64 too large");
+      }
+      writer.uint32(56).uint64(message.leaseOwner);
     }
     return writer;
   },
@@ -914,6 +922,14 @@ export const KeyValue: MessageFns<KeyValue> = {
             }
 
             message.expiresMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.leaseOwner = reader.uint64() as bigint;
             continue;
           }
         }
