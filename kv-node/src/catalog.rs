@@ -19,6 +19,7 @@ pub mod newborn;
 pub mod access;
 pub mod policies;
 pub mod links;
+pub mod lineage;
 pub mod rights;
 pub mod leaders;
 pub mod records;

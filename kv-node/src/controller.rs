@@ -16,6 +16,7 @@ pub mod outlook;
 mod balance;
 mod repair;
 mod grown;
+mod recovered;
 pub mod actions;
 mod burden;
 pub mod merge;

@@ -15,6 +15,7 @@ mod watching;
 mod part;
 mod feed;
 mod index;
+mod marker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

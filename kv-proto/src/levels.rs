@@ -49,6 +49,9 @@ pub const REDIS: u32 = 10;
 /// A lease records the user that owns it, and commands may require that owner.
 pub const LEASE_OWNERS: u32 = 11;
 
+/// The catalog holds the lineage of keyspaces, and watch positions name it.
+pub const LINEAGE: u32 = 11;
+
 /// The level in force, and the one on its way that nodes note before it is, which is the same if there is none; from what a catalog says.
 #[must_use]
 pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
@@ -61,3 +64,4 @@ const _: () = assert!(LEASE_OWNERS <= NEWEST);
 const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTIONS <= NEWEST && ACCESS <= NEWEST);
 const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST && SETTINGS <= NEWEST);
 const _: () = assert!(REDIS <= NEWEST);
+const _: () = assert!(LINEAGE <= NEWEST);

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest};
+use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_client::{Client, Keyspace, Timestamp};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use tokio::time::{Instant, sleep};
@@ -177,12 +177,26 @@ async fn write(client: &Client, source: &Source<'_>, kept: Kept, progress: &Prog
     if kept == Kept::Nothing {
         check_clock(&keyspace, source.at).await?;
     }
+    note_origin(client, source).await;
     let written = copy(source, &Writer::new(&keyspace, progress)).await?;
     if kept != Kept::Settings {
         let settled = client.admin().latest().update_keyspace(source.last.settings.complete(source.to)).await;
         settled.doing(|| format!("set up keyspace {} as it was", source.to))?;
     }
     Ok(written)
+}
+
+/// Records which cluster the keyspace replaces, so that nodes end the watches of that cluster's clients.
+async fn note_origin(client: &Client, source: &Source<'_>) {
+    let origin = source.levels.last().map(|(manifest, _)| manifest.cluster_id.as_str());
+    let Some(origin) = origin.filter(|origin| client.cluster_id() != Some(*origin)) else { return };
+    let request = UpdateKeyspaceRequest {
+        name: source.to.to_owned(),
+        restored_from_cluster_id: origin.to_owned(),
+        ..UpdateKeyspaceRequest::default()
+    };
+    // A restore into an existing keyspace needs no right to manage it, and positions that name their cluster are refused in any case.
+    let _ = client.admin().latest().update_keyspace(request).await;
 }
 
 async fn copy(source: &Source<'_>, writer: &Writer<'_>) -> Result<Written> {

@@ -45,6 +45,9 @@ pub fn plan(records: &Records, observed: &Observed) -> Vec<Step> {
 impl Picture<'_> {
     /// What is to do in any case, balance left out.
     pub(super) fn needed(&self) -> Vec<Step> {
+        if let Some(step) = self.note_recoveries() {
+            return vec![step];
+        }
         let mut steps: Vec<Step> = Vec::new();
         steps.extend(self.settle_creation());
         steps.extend(self.raise_level());
@@ -90,7 +93,7 @@ impl Picture<'_> {
             return None;
         }
         let usable = |node: u64| self.observed.alive.contains(&node);
-        match keyspaces::create_default(self.records, usable) {
+        match keyspaces::create_default(self.records, usable, self.observed.now_ms) {
             Ok(change) => catalog(change, "creates the default keyspace"),
             Err(ServiceError::AlreadyExists { .. }) => {
                 let mut change = Change::default();

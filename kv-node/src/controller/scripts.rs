@@ -114,7 +114,7 @@ impl goldenscript::Runner for World {
                 let request = CreateKeyspaceRequest { name, kind, replicas, shards, ..Default::default() };
                 let records = self.records.clone();
                 let dead = self.dead.clone();
-                self.edit(keyspaces::create(&records, &request, |node| !dead.contains(&node)))?;
+                self.edit(keyspaces::create(&records, &request, |node| !dead.contains(&node), 5))?;
                 Ok(String::new())
             }
             "erase" => {
@@ -180,7 +180,7 @@ impl goldenscript::Runner for World {
                 let zones = arguments.take_key("zones").unwrap_or_default().split(',').map(str::to_owned).collect();
                 let leader_zones = Some(LeaderZones { zones });
                 let request = UpdateKeyspaceRequest { name, leader_zones, ..Default::default() };
-                let edited = keyspaces::update(&self.records, &request);
+                let edited = keyspaces::update(&self.records, &request, 5);
                 self.edit(edited)?;
                 Ok(String::new())
             }

@@ -106,7 +106,7 @@ impl AdminApi {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &CreateKeyspaceRequest| {
-            let (change, keyspace) = keyspaces::create(records, message, |node| self.is_alive(node))?;
+            let (change, keyspace) = keyspaces::create(records, message, |node| self.is_alive(node), now_ms())?;
             Ok((change, CreateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         self.at_leader(request, decide, |mut leader, request| {
@@ -298,7 +298,7 @@ impl AdminService for AdminApi {
         request: Request<UpdateKeyspaceRequest>,
     ) -> Result<Response<UpdateKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {
-            let (change, keyspace) = keyspaces::update(records, message)?;
+            let (change, keyspace) = keyspaces::update(records, message, now_ms())?;
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         self.at_leader(request, decide, |mut leader, request| {

@@ -4,10 +4,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::levels::LEASES;
@@ -25,9 +26,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
-use super::Feeds;
 use super::index::Which;
+use super::part::Left;
 use super::watching::{self, Wants, Watching, span};
+use super::{Feeds, marker};
 use crate::access::caller::Caller;
 use crate::errors::overloaded;
 use crate::panics;
@@ -108,7 +110,7 @@ pub async fn run(
                 running.lock().remove(&watch_id);
                 Ok(())
             }
-            None => Err(ServiceError::invalid("request", "is needed")),
+            None => Err(ServiceError::invalid("request", "is needed").into()),
         };
         if let Err(error) = begun {
             feeds.stop.run_until_cancelled(out.send(ended(watch_id, &error))).await;
@@ -118,7 +120,7 @@ pub async fn run(
     running.lock().clear();
 }
 
-fn ended(watch_id: u64, error: &ServiceError) -> WatchResponse {
+fn ended(watch_id: u64, error: &Explained) -> WatchResponse {
     WatchResponse { watch_id, response: Some(Response::Ended(error.to_failure())) }
 }
 
@@ -128,7 +130,7 @@ fn begin(
     (id, start): (u64, StartWatch),
     out: &mpsc::Sender<WatchResponse>,
     running: &Running,
-) -> Result<(), ServiceError> {
+) -> Result<(), Explained> {
     let shared = &feeds.shared;
     let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes } = start;
     let wants = Wants { keys_only, previous, puts: !without_puts, deletes: !without_deletes };
@@ -146,34 +148,64 @@ fn begin(
     if without_puts && without_deletes {
         faults.add("start.without_deletes", "leaves nothing together with without_puts");
     }
-    faults.finish_without_deadline(&header, shared.cluster_id())?;
     let view = shared.view.load_full();
-    let space = shared.situation(&view).space(&header)?;
+    let found = shared.situation(&view).space(&header).and_then(|space| {
+        let missing = || ServiceError::KeyspaceNotFound { name: header.keyspace.clone() };
+        Ok((space, view.keyspace_by_id(space.id).ok_or_else(missing)?))
+    });
+    if let Ok((_, keyspace)) = &found
+        && !after.is_empty()
+    {
+        marker::check_predecessor(&header.cluster_id, keyspace)?;
+    }
+    faults.finish_without_deadline(&header, shared.cluster_id())?;
+    let (space, keyspace) = found?;
     let level = shared.host.context().level();
     if level < LEASES && (previous || without_puts || without_deletes || slots.is_some()) {
         // Another node that is asked would not heed it.
         let why = format!(
             "such a watch needs feature level {LEASES}, and the cluster is at {level}: `kvctl upgrade finish` raises it"
         );
-        return Err(ServiceError::Refused { why, force: String::new() });
+        return Err(ServiceError::Refused { why, force: String::new() }.into());
     }
     if previous && !space.keeps_history {
         let why = "needs a keyspace that keeps old versions: `kvctl keyspace update NAME --retention 1h`";
-        return Err(ServiceError::invalid("start.previous", why));
+        return Err(ServiceError::invalid("start.previous", why).into());
     }
+    // A node that forwards a watch has checked the position itself.
+    let after = if header.hops == 0 { marker::accept(after, shared.cluster_id(), keyspace)? } else { after };
     let after =
         Positions::from_pb(&after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
     let whole = if header.hops == 0 { span(&space, &which) } else { keys::keyspace_range(space.id) };
     let from = watching::begin(&space, &which, known, &after);
     let is_lost = from.is_empty() && !watching::begin(&space, &which, known, &Positions::default()).is_empty();
     if is_lost || after.iter().any(|(range, _): (&KeyRange, _)| !whole.covers(range)) {
-        return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys"));
+        return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys").into());
     }
     // The ranges of a hash keyspace are those of slots.
     let slots = known.filter(|_| space.layout == Layout::Range);
-    let (feeds, caller, out) = (Arc::clone(feeds), caller.clone(), out.clone());
-    let watching = Watching { id, feeds, caller, header, space, which, slots, wants, telling: Default::default(), out };
+    let watching = Watching {
+        id,
+        feeds: Arc::clone(feeds),
+        caller: caller.clone(),
+        // A watch without keys has an empty position.
+        needs_marker: AtomicBool::new(header.hops == 0 && !from.is_empty()),
+        header,
+        space,
+        generation: marker::generation(keyspace),
+        which,
+        slots,
+        wants,
+        telling: Default::default(),
+        out: out.clone(),
+    };
     watching.check()?;
+    Ok(spawn(watching, from, running)?)
+}
+
+/// Registers a watch on its stream and runs it.
+fn spawn(watching: Watching, from: Left, running: &Running) -> Result<(), ServiceError> {
+    let id = watching.id;
     let stop = CancellationToken::new();
     {
         let mut running = running.lock();

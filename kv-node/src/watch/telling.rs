@@ -61,6 +61,7 @@ impl Watching {
         let (mut message, mut bytes, mut last) = (WatchChanges::default(), 0, None);
         // Other parts of the watch wait meanwhile: a client puts together what follows each other.
         let _alone = self.telling.lock().await;
+        self.send_late_marker().await;
         while !left.is_empty() {
             let before = match &past {
                 Some(past) => replaced(past, &left).await?,
@@ -96,10 +97,18 @@ impl Watching {
             }
         }
         let _alone = self.telling.lock().await;
+        self.send_late_marker().await;
         for message in messages {
             self.send(Response::Changes(message)).await;
         }
         Ok(())
+    }
+
+    /// Marks the position of a watch that began before the upgrade was finished. The caller holds `telling`.
+    async fn send_late_marker(&self) {
+        if let Some(marker) = self.take_marker() {
+            self.send(Response::Changes(WatchChanges { position: Some(marker), ..WatchChanges::default() })).await;
+        }
     }
 
     /// What opens values now, if they are sealed and wanted. Another node gets them as they are.

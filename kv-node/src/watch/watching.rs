@@ -1,26 +1,28 @@
 //! One watch, from its begin to its end.
 //!
 //! Invariants: it has begun once each part of its keys has a place that comes after all that was acknowledged before; it ends when
-//! its caller may not read the keys any more.
+//! its caller may not read the keys any more, or when the keyspace starts a new generation.
 //!
 //! Not here: its parts (part); the stream it is told on (stream).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
+use kv_proto::levels::LINEAGE;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, WatchResponse, WatchStarted};
+use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse, WatchStarted};
 use kv_proto::positions::{Positions, position};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
@@ -32,6 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Feeds;
 use super::index::Which;
+use super::marker::{self, FIRST_PLACE};
 use super::part::{Far, Left, Part, Source};
 use crate::access::caller::{Caller, Reach};
 use crate::catalog::ShardInfo;
@@ -79,6 +82,10 @@ pub(super) struct Watching {
     pub(super) caller: Caller,
     pub(super) header: RequestHeader,
     pub(super) space: Space,
+    /// The keyspace's generation when the watch began.
+    pub(super) generation: u64,
+    /// Whether the client has yet to receive the marker of its position.
+    pub(super) needs_marker: AtomicBool,
     pub(super) which: Which,
     /// Only keys of these, where the ranges that are watched do not say so already.
     pub(super) slots: Option<Slots>,
@@ -119,13 +126,14 @@ pub(super) fn begin(space: &Space, which: &Which, slots: Option<Slots>, after: &
 
 impl Watching {
     /// Whether the caller may read the keys, which are there.
-    pub(super) fn check(&self) -> Result<(), ServiceError> {
+    pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
         let standing = self.caller.standing(view.access(), now_ms)?;
         let space = self.feeds.shared.situation(&view).space(&self.header)?;
-        let name = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
+        let keyspace = view.keyspace_by_id(space.id);
+        let name = keyspace.map_or("", |keyspace| keyspace.name.as_str());
         if space.id != self.space.id {
-            return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() });
+            return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() }.into());
         }
         let range = |(start, end): (Bytes, Bytes)| KeyRange::new(start, end).map_or(Reach::Some, Reach::Range);
         let reach = match &self.which {
@@ -133,16 +141,30 @@ impl Watching {
             Which::Prefix(prefix) => range(below(prefix.clone())),
             Which::Range(start, end) => range((start.clone(), end.clone())),
         };
-        standing.may_touch(Verb::Read, (space.id.0, name), &reach)
+        standing.may_touch(Verb::Read, (space.id.0, name), &reach)?;
+        // A node that forwards a watch ends it by its own catalog.
+        let keyspace = keyspace.filter(|_| self.header.hops == 0);
+        keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.generation, keyspace))
+    }
+
+    /// Returns the marker once, as soon as all nodes accept markers.
+    pub(super) fn take_marker(&self) -> Option<WatchPosition> {
+        let shared = &self.feeds.shared;
+        if !self.needs_marker.load(Ordering::Relaxed) || shared.host.context().level() < LINEAGE {
+            return None;
+        }
+        self.needs_marker.store(false, Ordering::Relaxed);
+        Some(marker::encode(shared.cluster_id(), self.generation))
     }
 
     /// Until it ends by itself, and why.
-    pub(super) async fn run(&self, from: Left) -> Result<(), ServiceError> {
+    pub(super) async fn run(&self, from: Left) -> Result<(), Explained> {
         let (mut version, mut checks) = (self.feeds.shared.current.watch(), interval(CHECK));
         let opened = self.open(from).await?;
         let mut positions = Positions::default();
         opened.iter().for_each(|part| positions.reach(&part.range, part.place));
-        self.send(Response::Started(WatchStarted { positions: positions.to_pb() })).await;
+        let positions = positions.to_pb().into_iter().chain(self.take_marker()).collect();
+        self.send(Response::Started(WatchStarted { positions })).await;
         let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.go_on(part)).collect();
         loop {
             tokio::select! {
@@ -246,7 +268,7 @@ impl Watching {
                 return Err(not_ready("its shards are changing"));
             }
             // 0 means from now on, also for whoever goes on later.
-            read.last_commit().max(Timestamp(1))
+            read.last_commit().max(FIRST_PLACE)
         } else {
             let known = feed.knows(place, &range);
             known.map_err(|since| ServiceError::PositionCollected { since: since.0 })?;

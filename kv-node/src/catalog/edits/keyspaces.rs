@@ -16,10 +16,9 @@ use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
 use super::{REPLICAS_MAX, cluster, needs, refused, tenants};
 use crate::catalog::change::Change;
-use crate::catalog::links;
 use crate::catalog::placement::{Loads, Spread};
 use crate::catalog::records::{Record, RecordKey, Records};
-use crate::catalog::zones;
+use crate::catalog::{lineage, links, zones};
 
 /// Longest retention: ten years of history are a backup, not a setting.
 const RETENTION_SECONDS_MAX: u64 = 10 * 366 * 24 * 3600;
@@ -45,6 +44,7 @@ pub fn create(
     records: &Records,
     request: &CreateKeyspaceRequest,
     usable: impl Fn(u64) -> bool,
+    now_ms: u64,
 ) -> Result<(Change, Keyspace), ServiceError> {
     let mut cluster = cluster(records)?;
     let loads = Loads::of(records).enough_for(request.replicas as usize, usable);
@@ -76,13 +76,20 @@ pub fn create(
             change.watch(RecordKey::Tenant(tenant.tenant_id));
         }
         (keyspace.audit, keyspace.max_age_seconds) = (request.audit, request.max_age_seconds);
-        change.put(Record::Keyspace(keyspace.clone()));
     }
+    if lineage::is_enabled(records) {
+        lineage::start_generation(&mut keyspace, now_ms);
+    }
+    change.put(Record::Keyspace(keyspace.clone()));
     Ok((change, keyspace))
 }
 
 /// Changes what can be changed while a keyspace is used.
-pub fn update(records: &Records, request: &UpdateKeyspaceRequest) -> Result<(Change, Keyspace), ServiceError> {
+pub fn update(
+    records: &Records,
+    request: &UpdateKeyspaceRequest,
+    now_ms: u64,
+) -> Result<(Change, Keyspace), ServiceError> {
     ready(records)?;
     let found =
         records.keyspaces.values().find(|keyspace| keyspace.name == request.name && keyspace.name != SYSTEM_NAME);
@@ -104,6 +111,17 @@ pub fn update(records: &Records, request: &UpdateKeyspaceRequest) -> Result<(Cha
     if let Some(link) = &request.link {
         needs(records, SCHEDULES, "keyspaces that follow those of other clusters")?;
         keyspace.link = links::tie(&keyspace, link)?;
+    }
+    let restored_from = request.restored_from_cluster_id.as_str();
+    if restored_from.len() > NAME_BYTES_MAX {
+        let why = format!("must be at most {NAME_BYTES_MAX} bytes");
+        return Err(ServiceError::invalid("restored_from_cluster_id", why));
+    }
+    if lineage::is_enabled(records) {
+        lineage::follow_link(&mut keyspace, known.link.as_ref(), now_ms);
+        if !restored_from.is_empty() && restored_from != cluster(records)?.cluster_id {
+            lineage::succeed(&mut keyspace, restored_from, now_ms);
+        }
     }
     let mut change = Change::default();
     if keyspace != *known {
@@ -203,7 +221,7 @@ impl Plan<'_> {
             epoch: 1,
             ..Keyspace::default()
         };
-        change.put(Record::Keyspace(keyspace.clone())).put(Record::Cluster(cluster));
+        change.put(Record::Cluster(cluster));
         Ok((change, keyspace))
     }
 
@@ -329,9 +347,9 @@ pub fn erase(records: &Records, keyspace_id: u32) -> Change {
 }
 
 /// The `default` keyspace of a cluster that is complete.
-pub fn create_default(records: &Records, usable: impl Fn(u64) -> bool) -> Result<Change, ServiceError> {
+pub fn create_default(records: &Records, usable: impl Fn(u64) -> bool, now_ms: u64) -> Result<Change, ServiceError> {
     let request = CreateKeyspaceRequest { name: DEFAULT_NAME.to_owned(), ..Default::default() };
-    let (mut change, _) = create(records, &request, usable)?;
+    let (mut change, _) = create(records, &request, usable, now_ms)?;
     let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
     change.put(Record::Cluster(Cluster { bootstrap_nodes: 0, ..cluster(&after)? }));
     Ok(change)

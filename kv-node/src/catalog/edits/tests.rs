@@ -92,7 +92,7 @@ fn every_fault_of_a_new_keyspace_is_named() {
         (CreateKeyspaceRequest { name: "a".into(), kind: 77, ..Default::default() }, "kind"),
     ];
     for (request, field) in cases {
-        match keyspaces::create(&one_node(), &request, |_| true) {
+        match keyspaces::create(&one_node(), &request, |_| true, 7) {
             Err(ServiceError::Invalid { violations }) => assert_eq!(violations[0].field, field, "{request:?}"),
             other => unreachable!("{request:?}: {other:?}"),
         }
@@ -114,10 +114,10 @@ fn range(split_keys: &[&'static str], shards: u32) -> CreateKeyspaceRequest {
 fn a_name_is_taken_once_and_default_keeps_its_id() {
     let records = one_node();
     let other = CreateKeyspaceRequest { name: "other".into(), ..Default::default() };
-    let (change, other) = keyspaces::create(&records, &other, |_| true).unwrap();
+    let (change, other) = keyspaces::create(&records, &other, |_| true, 7).unwrap();
     assert_eq!(other.keyspace_id, 3);
     let records = change.applied_to(&records, Timestamp(2));
-    let records = keyspaces::create_default(&records, |_| true).unwrap().applied_to(&records, Timestamp(3));
+    let records = keyspaces::create_default(&records, |_| true, 7).unwrap().applied_to(&records, Timestamp(3));
     assert_eq!(records.keyspaces[&2].name, "default");
     for keyspace in [2, 3] {
         let shards = records.shards.values().filter(|shard| shard.keyspace_id == keyspace).count();
@@ -125,7 +125,7 @@ fn a_name_is_taken_once_and_default_keeps_its_id() {
     }
     assert_eq!(records.cluster.as_ref().unwrap().bootstrap_nodes, 0, "it is created once");
     let again = CreateKeyspaceRequest { name: "default".into(), ..Default::default() };
-    assert!(matches!(keyspaces::create(&records, &again, |_| true), Err(ServiceError::AlreadyExists { .. })));
+    assert!(matches!(keyspaces::create(&records, &again, |_| true, 7), Err(ServiceError::AlreadyExists { .. })));
     assert!(matches!(keyspaces::delete(&records, "system"), Err(ServiceError::Refused { .. })));
     assert!(matches!(keyspaces::delete(&records, "none"), Err(ServiceError::KeyspaceNotFound { .. })));
 }
@@ -133,9 +133,9 @@ fn a_name_is_taken_once_and_default_keeps_its_id() {
 #[test]
 fn a_keyspace_that_exists_is_told_apart_by_whether_it_is_what_was_asked_for() {
     let asked = range(&["g", "p"], 3);
-    let (change, _) = keyspaces::create(&one_node(), &asked, |_| true).unwrap();
+    let (change, _) = keyspaces::create(&one_node(), &asked, |_| true, 7).unwrap();
     let records = change.applied_to(&one_node(), Timestamp(2));
-    let what = |request: &CreateKeyspaceRequest| match keyspaces::create(&records, request, |_| true) {
+    let what = |request: &CreateKeyspaceRequest| match keyspaces::create(&records, request, |_| true, 7) {
         Err(ServiceError::AlreadyExists { what, .. }) => what,
         other => unreachable!("{other:?}"),
     };
@@ -161,7 +161,7 @@ fn a_check_that_does_not_exist_is_answered_with_those_that_do() {
 fn a_move_does_not_begin_once_its_target_drains() {
     let (records, _) = join(&one_node(), 2, "a:2");
     let asked = CreateKeyspaceRequest { name: "a".into(), replicas: 1, shards: 1, ..Default::default() };
-    let (change, _) = keyspaces::create(&records, &asked, |node| node == 1).unwrap();
+    let (change, _) = keyspaces::create(&records, &asked, |node| node == 1, 7).unwrap();
     let mut records = change.applied_to(&records, Timestamp(3));
     records.shards.values_mut().for_each(|shard| shard.creating = false);
     let shard_id = *records.shards.keys().next_back().unwrap();
@@ -186,7 +186,7 @@ fn a_build_that_does_not_know_the_feature_level_is_not_let_in_and_told_so() {
 
 fn with_keyspace(level: u32) -> Records {
     let request = CreateKeyspaceRequest { name: "a".into(), ..Default::default() };
-    let (change, _) = keyspaces::create(&one_node(), &request, |_| true).unwrap();
+    let (change, _) = keyspaces::create(&one_node(), &request, |_| true, 7).unwrap();
     let mut records = change.applied_to(&one_node(), Timestamp(2));
     records.cluster.as_mut().unwrap().feature_level = level;
     records
@@ -207,12 +207,12 @@ fn a_keyspace_says_how_its_shards_are_cut_and_where_they_are_led() {
         ..Default::default()
     };
     let (change, set) =
-        keyspaces::update(&records, &request(SplitMode::Off, Some(1 << 20), zones(&["b", "c"]))).unwrap();
+        keyspaces::update(&records, &request(SplitMode::Off, Some(1 << 20), zones(&["b", "c"])), 7).unwrap();
     assert_eq!((set.split(), set.split_bytes, set.leader_zones.len()), (SplitMode::Off, 1 << 20, 2));
     let records = change.applied_to(&records, Timestamp(3));
-    let (change, kept) = keyspaces::update(&records, &request(SplitMode::Unspecified, None, None)).unwrap();
+    let (change, kept) = keyspaces::update(&records, &request(SplitMode::Unspecified, None, None), 7).unwrap();
     assert_eq!((kept, change.is_empty()), (set, true), "what is not named stays");
-    let (_, cleared) = keyspaces::update(&records, &request(SplitMode::Auto, Some(0), zones(&[]))).unwrap();
+    let (_, cleared) = keyspaces::update(&records, &request(SplitMode::Auto, Some(0), zones(&[])), 7).unwrap();
     assert_eq!((cleared.split(), cleared.split_bytes, cleared.leader_zones.len()), (SplitMode::Auto, 0, 0));
     for (request, field) in [
         (request(SplitMode::Unspecified, Some((1 << 20) - 1), None), "split_bytes"),
@@ -220,7 +220,7 @@ fn a_keyspace_says_how_its_shards_are_cut_and_where_they_are_led() {
         (request(SplitMode::Unspecified, None, zones(&["b c"])), "leader_zones"),
         (UpdateKeyspaceRequest { split: 9, ..request(SplitMode::Auto, None, None) }, "split"),
     ] {
-        match keyspaces::update(&records, &request) {
+        match keyspaces::update(&records, &request, 7) {
             Err(ServiceError::Invalid { violations }) => assert_eq!(violations[0].field, field, "{request:?}"),
             other => unreachable!("{request:?}: {other:?}"),
         }
@@ -233,7 +233,7 @@ fn what_earlier_builds_would_forget_waits_for_its_feature_level() {
     let placed = UpdateKeyspaceRequest { name: "a".into(), leader_zones: zones(&["b"]), ..Default::default() };
     let node = UpdateNodeRequest { node_id: 1, zone: Some("b".into()), weight: None };
     for refused in [
-        keyspaces::update(&records, &placed).unwrap_err(),
+        keyspaces::update(&records, &placed, 7).unwrap_err(),
         nodes::update(&records, &node).unwrap_err(),
         balance::pause(&records, true).unwrap_err(),
     ] {
@@ -245,8 +245,8 @@ fn what_earlier_builds_would_forget_waits_for_its_feature_level() {
 fn a_keyspace_gets_the_replicas_that_it_names_while_a_minority_of_their_nodes_is_away() {
     let (records, _) = join(&join(&one_node(), 2, "a:2").0, 3, "a:3");
     let request = CreateKeyspaceRequest { name: "a".into(), replicas: 3, shards: 4, ..Default::default() };
-    assert!(keyspaces::create(&records, &request, |node| node == 1).is_err());
-    let (change, _) = keyspaces::create(&records, &request, |node| node != 2).unwrap();
+    assert!(keyspaces::create(&records, &request, |node| node == 1, 7).is_err());
+    let (change, _) = keyspaces::create(&records, &request, |node| node != 2, 7).unwrap();
     let made = change.applied_to(&records, Timestamp(4));
     let begins =
         |shard: &kv_proto::pb::admin::v1::Shard| (shard.replicas.len(), shard.preferred_leader_replica_id != 2);
@@ -257,7 +257,7 @@ fn a_keyspace_gets_the_replicas_that_it_names_while_a_minority_of_their_nodes_is
 fn fewer_voters_are_wanted_as_long_as_a_person_does_not_say_otherwise() {
     let (records, _) = join(&join(&one_node(), 2, "a:2").0, 3, "a:3");
     let request = CreateKeyspaceRequest { name: "a".into(), replicas: 3, shards: 1, ..Default::default() };
-    let (change, _) = keyspaces::create(&records, &request, |_| true).unwrap();
+    let (change, _) = keyspaces::create(&records, &request, |_| true, 7).unwrap();
     let mut records = change.applied_to(&records, Timestamp(4));
     records.shards.values_mut().for_each(|shard| shard.creating = false);
     let shard_id = *records.shards.keys().next_back().unwrap();

@@ -142,6 +142,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> Answered<OneKeyspace
         split_bytes,
         leader_zones,
         link: None,
+        restored_from_cluster_id: String::new(),
     };
     one(&call, call.change(request).await?.keyspace).await
 }

@@ -1,0 +1,101 @@
+//! The lineage of a keyspace: which events make earlier watch positions invalid. Pure.
+//!
+//! | event | generation | positions that name no generation | predecessor |
+//! |---|---|---|---|
+//! | creation | set | refused if older | |
+//! | forced recovery of a shard | raised | refused if older | |
+//! | restore or takeover from another cluster | kept | refused if older, unless the keyspace may have issued them | set |
+//!
+//! Invariant: no lineage is written below feature level [`LINEAGE`], because earlier builds would drop it.
+//!
+//! Not here: checking a position against the lineage (`watch/marker`).
+
+use kv_proto::levels::{LINEAGE, of_catalog};
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceLineage, KeyspaceLink, LinkRole};
+
+use super::records::Records;
+
+/// Whether the cluster's feature level permits lineages.
+#[must_use]
+pub fn is_enabled(records: &Records) -> bool {
+    records.cluster.as_ref().is_some_and(|cluster| of_catalog(cluster.feature_level, 0).0 >= LINEAGE)
+}
+
+/// Invalidates all positions of the keyspace.
+///
+/// The generation is a time rather than a count, because a recovered catalog may assign a keyspace ID for a second time.
+pub fn start_generation(keyspace: &mut Keyspace, now_ms: u64) {
+    let lineage = keyspace.lineage.get_or_insert_default();
+    lineage.generation = now_ms.max(lineage.generation.saturating_add(1));
+    lineage.unmarked_since_ms = now_ms;
+}
+
+/// Records that the keyspace replaces the one of another cluster. Its own positions stay valid.
+pub fn succeed(keyspace: &mut Keyspace, predecessor_cluster_id: &str, now_ms: u64) {
+    let lineage = keyspace.lineage.get_or_insert_default();
+    predecessor_cluster_id.clone_into(&mut lineage.predecessor_cluster_id);
+    // A keyspace of generation 0 is older than markers, so unmarked positions may be its own.
+    if lineage.generation != 0 {
+        lineage.unmarked_since_ms = now_ms;
+    }
+}
+
+/// Updates the lineage after the keyspace's link, which was `before`, may have changed.
+pub fn follow_link(keyspace: &mut Keyspace, before: Option<&KeyspaceLink>, now_ms: u64) {
+    let Some(link) = keyspace.link.clone().filter(|link| before.map(KeyspaceLink::role) != Some(link.role())) else {
+        return;
+    };
+    match link.role() {
+        LinkRole::TookOver => succeed(keyspace, &link.cluster_id, now_ms),
+        // The other cluster serves its clients again.
+        LinkRole::Follows | LinkRole::Merges | LinkRole::HandedOver => {
+            if let Some(KeyspaceLineage { predecessor_cluster_id, .. }) = &mut keyspace.lineage {
+                predecessor_cluster_id.clear();
+            }
+        }
+        LinkRole::Unspecified => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lineage(keyspace: &Keyspace) -> (u64, u64, &str) {
+        let lineage = keyspace.lineage.as_ref().unwrap();
+        (lineage.generation, lineage.unmarked_since_ms, &lineage.predecessor_cluster_id)
+    }
+
+    fn relink(keyspace: &mut Keyspace, role: LinkRole, now_ms: u64) {
+        let link = KeyspaceLink { role: role.into(), cluster_id: "other".into(), ..KeyspaceLink::default() };
+        let before = keyspace.link.replace(link);
+        follow_link(keyspace, before.as_ref(), now_ms);
+    }
+
+    #[test]
+    fn a_generation_rises_even_if_the_clock_went_back() {
+        let mut keyspace = Keyspace::default();
+        start_generation(&mut keyspace, 500);
+        start_generation(&mut keyspace, 100);
+        assert_eq!(lineage(&keyspace), (501, 100, ""));
+    }
+
+    #[test]
+    fn a_takeover_keeps_the_generation_and_a_switch_back_clears_the_predecessor() {
+        let mut keyspace = Keyspace::default();
+        start_generation(&mut keyspace, 100);
+        relink(&mut keyspace, LinkRole::Follows, 200);
+        relink(&mut keyspace, LinkRole::TookOver, 300);
+        relink(&mut keyspace, LinkRole::TookOver, 400);
+        assert_eq!(lineage(&keyspace), (100, 300, "other"));
+        relink(&mut keyspace, LinkRole::HandedOver, 500);
+        assert_eq!(lineage(&keyspace), (100, 300, ""));
+    }
+
+    #[test]
+    fn an_upgraded_keyspace_keeps_its_unmarked_positions_after_a_takeover() {
+        let mut keyspace = Keyspace::default();
+        relink(&mut keyspace, LinkRole::TookOver, 300);
+        assert_eq!(lineage(&keyspace), (0, 0, "other"));
+    }
+}

@@ -1,0 +1,171 @@
+//! Ties a watch position to the cluster and keyspace generation that issued it. Pure.
+//!
+//! A place is only a timestamp, so another cluster would accept it and omit the differences between the two. Each position therefore has a
+//! **marker**: an extra part whose range lies behind all keyspaces, and whose start is
+//!
+//! ```text
+//! ff ff ff ff | generation (8 bytes, big endian) | cluster ID
+//! ```
+//!
+//! Clients of every release store and return all parts of a position, so they carry the marker without knowing of it. Its place is the
+//! highest timestamp, so that it never holds back a client that waits for all parts to reach a time.
+//!
+//! Invariant: an unmarked position is accepted in the keyspace that issued it, unless a shard was recovered by force since.
+//!
+//! Not here: when a generation changes (`catalog/lineage`).
+
+use bytes::Bytes;
+use kv_proto::errors::{Explained, ServiceError};
+use kv_proto::ids::KeyspaceId;
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::keyspace_range;
+use kv_proto::pb::admin::v1::Keyspace;
+use kv_proto::pb::v1::WatchPosition;
+use kv_proto::timestamp::Timestamp;
+
+const PREFIX: [u8; 4] = u32::MAX.to_be_bytes();
+
+/// The place of a shard without commits. A watcher at this place holds no state that could be wrong.
+pub(super) const FIRST_PLACE: Timestamp = Timestamp(1);
+
+const OTHER_CLUSTER: &str = "the position is from another cluster";
+const OTHER_KEYSPACE: &str = "the position is from another keyspace, or from a deleted keyspace of this name";
+const OTHER_GENERATION: &str = "a shard was recovered by force, and may have lost changes that the watch reported";
+const TOO_OLD: &str = "the position is older than this keyspace's creation, restore, promotion or recovery";
+
+/// The generation of a keyspace; 0 if it has no lineage.
+pub(super) fn generation(keyspace: &Keyspace) -> u64 {
+    keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation)
+}
+
+/// The marker of positions that this cluster issues in this generation.
+pub(super) fn encode(cluster_id: &str, generation: u64) -> WatchPosition {
+    let start = [&PREFIX[..], &generation.to_be_bytes(), cluster_id.as_bytes()].concat();
+    WatchPosition { start: start.into(), end: Bytes::new(), place: Timestamp::MAX.0 }
+}
+
+/// The cluster ID and generation, if the part is a marker.
+fn decode(part: &WatchPosition) -> Option<(&[u8], u64)> {
+    let (generation, cluster_id) = part.start.strip_prefix(&PREFIX)?.split_first_chunk()?;
+    Some((cluster_id, u64::from_be_bytes(*generation)))
+}
+
+/// Checks that a watch of this keyspace can resume after a position, and returns the position without its marker.
+pub(super) fn accept(
+    position: Vec<WatchPosition>,
+    cluster_id: &str,
+    keyspace: &Keyspace,
+) -> Result<Vec<WatchPosition>, Explained> {
+    let (markers, parts): (Vec<_>, Vec<_>) = position.into_iter().partition(|part| decode(part).is_some());
+    if markers.iter().filter_map(decode).any(|(issuer, _)| issuer != cluster_id.as_bytes()) {
+        return Err(refusal(OTHER_CLUSTER, keyspace));
+    }
+    if parts.iter().filter_map(keyspace_of).any(|id| id.0 != keyspace.keyspace_id) {
+        return Err(refusal(OTHER_KEYSPACE, keyspace));
+    }
+    markers.iter().filter_map(decode).try_for_each(|(_, issued)| check_generation(issued, keyspace))?;
+    let oldest = unmarked_since(keyspace);
+    if markers.is_empty() && parts.iter().any(|part| FIRST_PLACE.0 < part.place && part.place < oldest.0) {
+        return Err(refusal(TOO_OLD, keyspace));
+    }
+    if parts.is_empty() && !markers.is_empty() {
+        return Err(ServiceError::invalid("start.after", "names no keys: send all parts of the position").into());
+    }
+    Ok(parts)
+}
+
+/// Fails if the keyspace is no longer in the generation that a watch or position has.
+pub(super) fn check_generation(issued: u64, keyspace: &Keyspace) -> Result<(), Explained> {
+    if issued == generation(keyspace) { Ok(()) } else { Err(refusal(OTHER_GENERATION, keyspace)) }
+}
+
+/// Fails for a client of the cluster that this keyspace has replaced.
+///
+/// Earlier clients retry `CLUSTER_MISMATCH` without end, since their own cluster may still be at another address. They treat this error as final.
+pub(super) fn check_predecessor(client_cluster_id: &str, keyspace: &Keyspace) -> Result<(), Explained> {
+    let predecessor = keyspace.lineage.as_ref().map_or("", |lineage| &lineage.predecessor_cluster_id);
+    if predecessor.is_empty() || predecessor != client_cluster_id {
+        return Ok(());
+    }
+    Err(refusal("this cluster has replaced the client's cluster, so connect a new client first", keyspace))
+}
+
+/// None if the part does not lie within one keyspace.
+fn keyspace_of(part: &WatchPosition) -> Option<KeyspaceId> {
+    let id = KeyspaceId(u32::from_be_bytes(*part.start.first_chunk()?));
+    keyspace_range(id).covers(&KeyRange::new(part.start.clone(), part.end.clone())?).then_some(id)
+}
+
+fn unmarked_since(keyspace: &Keyspace) -> Timestamp {
+    Timestamp::from_millis(keyspace.lineage.as_ref().map_or(0, |lineage| lineage.unmarked_since_ms))
+}
+
+fn refusal(cause: &str, keyspace: &Keyspace) -> Explained {
+    ServiceError::PositionCollected { since: unmarked_since(keyspace).0 }.because(cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::KeyspaceLineage;
+    use kv_proto::positions::{Positions, position};
+
+    use super::*;
+
+    fn keyspace() -> Keyspace {
+        let lineage = KeyspaceLineage { generation: 7, unmarked_since_ms: 100, predecessor_cluster_id: "old".into() };
+        Keyspace { keyspace_id: 2, lineage: Some(lineage), ..Keyspace::default() }
+    }
+
+    fn part(keyspace_id: u32, place: Timestamp) -> WatchPosition {
+        position(&keyspace_range(KeyspaceId(keyspace_id)), place)
+    }
+
+    fn cause(position: Vec<WatchPosition>) -> String {
+        let refused = accept(position, "here", &keyspace()).unwrap_err();
+        assert_eq!(refused.error.reason(), "POSITION_COLLECTED");
+        refused.cause
+    }
+
+    #[test]
+    fn a_marked_position_is_valid_only_in_its_cluster_keyspace_and_generation() {
+        let old = part(2, Timestamp::from_millis(50));
+        assert_eq!(accept(vec![old.clone(), encode("here", 7)], "here", &keyspace()), Ok(vec![old]));
+        let recent = |keyspace_id| part(keyspace_id, Timestamp::from_millis(500));
+        assert_eq!(cause(vec![recent(2), encode("there", 7)]), OTHER_CLUSTER);
+        assert_eq!(cause(vec![recent(3), encode("here", 6)]), OTHER_KEYSPACE);
+        assert_eq!(cause(vec![recent(2), encode("here", 6)]), OTHER_GENERATION);
+        assert_eq!(cause(vec![recent(2), encode("here", 8)]), OTHER_GENERATION);
+    }
+
+    #[test]
+    fn an_unmarked_position_is_refused_only_if_it_predates_the_keyspace() {
+        assert_eq!(cause(vec![part(2, Timestamp::from_millis(99))]), TOO_OLD);
+        assert_eq!(cause(vec![part(3, Timestamp::from_millis(500))]), OTHER_KEYSPACE);
+        for place in [Timestamp(0), FIRST_PLACE, Timestamp::from_millis(100)] {
+            assert_eq!(accept(vec![part(2, place)], "here", &keyspace()), Ok(vec![part(2, place)]));
+        }
+        let upgraded = Keyspace { lineage: None, ..keyspace() };
+        assert!(accept(vec![part(2, Timestamp::from_millis(1))], "here", &upgraded).is_ok());
+        assert_eq!(accept(Vec::new(), "here", &keyspace()), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_marker_alone_does_not_start_a_watch_at_the_present() {
+        let refused = accept(vec![encode("here", 7)], "here", &keyspace()).unwrap_err();
+        assert_eq!(refused.error.reason(), "INVALID_REQUEST");
+    }
+
+    #[test]
+    fn a_client_that_knows_no_markers_keeps_one() {
+        let mut positions = Positions::from_pb(&[part(2, Timestamp(5)), encode("here", 7)]).unwrap();
+        positions.reach(&keyspace_range(KeyspaceId(2)), Timestamp(9));
+        assert_eq!(positions.to_pb(), [part(2, Timestamp(9)), encode("here", 7)]);
+    }
+
+    #[test]
+    fn only_clients_of_the_predecessor_get_a_final_error() {
+        assert!(check_predecessor("old", &keyspace()).is_err());
+        assert!(check_predecessor("unrelated", &keyspace()).is_ok());
+        assert!(check_predecessor("", &Keyspace::default()).is_ok());
+    }
+}
