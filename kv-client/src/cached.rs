@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::data::{Data, Entry};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::requests::{Broken, Commit, Event, TakeSnapshot, Watch, WatchStream};
 use crate::scope::Scope;
 
@@ -79,7 +79,8 @@ impl CacheRequest {
                 next = changes.try_next() => meanwhile.extend(next?),
             }
         };
-        let mut kept = Kept { entries, read_at: snapshot.timestamp(), broken: changes.broken(), lost: None };
+        let mut kept =
+            Kept { entries, read_at: snapshot.timestamp(), broken: changes.broken(), lost: None, error: None };
         meanwhile.into_iter().for_each(|commit| kept.take_in(commit));
         Ok((changes, kept))
     }
@@ -94,10 +95,18 @@ impl CacheRequest {
             kept.write().lost.get_or_insert_with(Instant::now);
             changes = loop {
                 sleep(PAUSE).await;
-                if let Ok((changes, read)) = self.read().await {
-                    *kept.write() = read;
-                    news.send_modify(|news| *news += 1);
-                    break changes;
+                match self.read().await {
+                    Ok((changes, read)) => {
+                        *kept.write() = read;
+                        news.send_modify(|news| *news += 1);
+                        break changes;
+                    }
+                    Err(error) if error.passes() => {}
+                    Err(error) => {
+                        if kept.write().error.replace(error).is_none() {
+                            news.send_modify(|news| *news += 1);
+                        }
+                    }
                 }
             };
         }
@@ -123,6 +132,8 @@ struct Kept {
     broken: Broken,
     /// Since when it is not known what changes.
     lost: Option<Instant>,
+    /// Why the keys cannot be read again, if the reason is not temporary.
+    error: Option<Error>,
 }
 
 impl Kept {
@@ -189,7 +200,14 @@ impl Cached {
         kept.lost.map(|since| since.elapsed()).or_else(|| kept.broken.elapsed())
     }
 
-    /// Waits until something has changed since the last time.
+    /// Why the cache cannot follow its keys, if an outage is not the reason: its keyspace or its permission is gone, or another cluster has
+    /// replaced the client's (`CLUSTER_MISMATCH`), which takes a new client. The cache keeps its old entries and continues to retry.
+    #[must_use]
+    pub fn error(&self) -> Option<Error> {
+        self.kept.read().error.clone()
+    }
+
+    /// Waits until something has changed since the last time, or an [error](Self::error) has appeared.
     pub async fn changed(&mut self) {
         // It is told of changes for as long as it lives.
         let _ = self.changed.changed().await;

@@ -114,9 +114,23 @@ async fn keep(scope: &Arc<Scope>, key: &Bytes, ttl: Duration, lasts: &watch::Sen
                 lasts.send_replace(None);
                 return;
             }
-            Err(_) => {}
+            Err(_) => {
+                let has_lapsed = lasts.borrow().is_some_and(|until| until <= Instant::now());
+                if has_lapsed && is_orphaned(scope, Instant::now() + ttl / RENEWALS).await {
+                    lasts.send_replace(None);
+                    return;
+                }
+            }
         }
     }
+}
+
+/// Whether no node will ever report the lease's end, because its keyspace or its cluster is gone.
+async fn is_orphaned(scope: &Scope, deadline: Instant) -> bool {
+    // A renewal names its shard, so it only times out. A request for routes reports the cause.
+    let Err(error) = scope.routes.refresh(deadline).await else { return false };
+    matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. }))
+        || scope.core.is_replaced(&scope.routes.addresses())
 }
 
 /// Begins a lease: awaited it is kept until it is revoked or dropped.
@@ -211,7 +225,7 @@ impl Lease {
         self.kept.lasts()
     }
 
-    /// Waits until it is over. While the cluster cannot be reached nobody knows: see [`Lease::is_alive`].
+    /// Waits until it is over, or its keyspace or cluster is gone. While the cluster cannot be reached nobody knows: see [`Lease::is_alive`].
     pub async fn lost(&self) {
         self.kept.gone().await;
     }

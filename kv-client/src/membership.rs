@@ -41,6 +41,12 @@ impl Core {
         Ok(link.channel())
     }
 
+    /// Whether another cluster answers at one of these addresses, and no node of this cluster is reachable at the others.
+    pub(crate) fn is_replaced(&self, addresses: &[Arc<str>]) -> bool {
+        let nodes = || addresses.iter().map(|address| self.pool.get(address));
+        nodes().any(|node| node.mismatch().is_some()) && !nodes().any(|node| node.is_available())
+    }
+
     /// Learns the cluster from the endpoints, before anything else is asked of them. Those of two clusters are refused:
     /// the first answer would decide where writes go.
     pub(crate) async fn meet(&self, deadline: Instant) -> Result<(), CallFailure> {
@@ -88,9 +94,9 @@ impl Core {
 
 /// A node of another cluster at a known address is as good as none there.
 pub(crate) fn without_strangers(error: CallFailure, node: &NodeConnection) -> CallFailure {
-    let Some(ServiceError::ClusterMismatch { ours: other, .. }) = error.service() else { return error };
+    let Some(mismatch @ ServiceError::ClusterMismatch { ours: other, .. }) = error.service() else { return error };
     let why = format!("a node of another cluster, {other}, answers there");
-    node.reject(why.clone());
+    node.reject(why.clone(), mismatch.clone());
     ConnectionError::Unreachable { address: node.address().clone(), why }.into()
 }
 

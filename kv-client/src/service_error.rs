@@ -259,6 +259,9 @@ impl From<ServiceError> for Status {
 impl From<Explained> for ServiceError {
     fn from(told: Explained) -> Self {
         use wire::ServiceError as Told;
+        if matches!(told.error, Told::PositionCollected { .. }) {
+            return Self::Foreign { code: told.error.code(), message: told.to_string() };
+        }
         // Its outcome is that of what was told, whichever variant carries it.
         let (Told::NoLeader { .. } | Told::NotLeader { .. } | Told::OutcomeUnknown { .. }) = &told.error else {
             return told.error.into();
@@ -362,7 +365,11 @@ impl From<ServiceError> for Explained {
                 None => Told::Foreign { code: Code::PermissionDenied, message },
             },
             // Since when changes are known is lost on the way.
-            ServiceError::Foreign { code: Code::OutOfRange, .. } => Told::PositionCollected { since: 0 },
+            ServiceError::Foreign { code: Code::OutOfRange, message } => {
+                let error = Told::PositionCollected { since: 0 };
+                let cause = message.strip_prefix(&format!("{error}; ")).unwrap_or_default();
+                return error.because(cause);
+            }
             ServiceError::Foreign { code, message } => Told::Foreign { code, message },
         };
         told.into()

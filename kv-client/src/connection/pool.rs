@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use kv_net::dial::{Pings, Settings, dial};
 use kv_net::tls::connector::Connector;
+use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as wire;
 use kv_proto::words;
 use parking_lot::Mutex;
@@ -175,6 +176,8 @@ struct NodeState {
     trouble: Option<String>,
     /// Whether the last attempt to connect was turned down, rather than running out of time or succeeding.
     refuses: bool,
+    /// The answer of another cluster's node, while that answer is the reason why the circuit is open.
+    mismatch: Option<ServiceError>,
 }
 
 /// How a node can be asked from here.
@@ -206,8 +209,14 @@ struct Connecting {
 
 impl NodeConnection {
     fn new(address: Arc<str>, options: Arc<ConnectionOptions>, owner: Owner) -> Self {
-        let state =
-            NodeState { circuit: Circuit::new(), link: LinkState::Down, reached: None, trouble: None, refuses: false };
+        let state = NodeState {
+            circuit: Circuit::new(),
+            link: LinkState::Down,
+            reached: None,
+            trouble: None,
+            refuses: false,
+            mismatch: None,
+        };
         let state = Mutex::new(state);
         Self(Arc::new(Node { address, options, owner, state }))
     }
@@ -302,10 +311,16 @@ impl NodeConnection {
     }
 
     /// Treats the node as one that cannot be reached, since what answers at its address is not it.
-    pub(crate) fn reject(&self, why: String) {
+    pub(crate) fn reject(&self, why: String, mismatch: ServiceError) {
         let mut state = self.0.state.lock();
         state.fail(Instant::now(), why);
         state.refuses = true;
+        state.mismatch = Some(mismatch);
+    }
+
+    /// The `CLUSTER_MISMATCH` error, if the node is unavailable because it belongs to another cluster.
+    pub(crate) fn mismatch(&self) -> Option<ServiceError> {
+        self.0.state.lock().mismatch.clone()
     }
 
     /// Calls that wait for their reply now.
@@ -351,6 +366,7 @@ impl NodeState {
         self.circuit.failed(at, rand::random());
         self.link = LinkState::Down;
         self.trouble = Some(why);
+        self.mismatch = None;
     }
 }
 
@@ -435,6 +451,7 @@ fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>, took: Duration)
             state.circuit.succeeded();
             state.link = LinkState::Up(link.clone());
             (state.reached, state.trouble) = (Some(Instant::now()), None);
+            state.mismatch = None;
         }
         Err(why) => {
             tracing::debug!(address = %node.address, why, "node is not reachable");

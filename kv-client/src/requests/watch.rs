@@ -5,6 +5,8 @@
 //!
 //! Not here: who tells (kv-node, watch).
 
+mod search;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
@@ -33,10 +35,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
+use self::search::{Search, is_behind};
 use crate::connection::{CallFailure, ConnectionError};
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
+use crate::membership::without_strangers;
 use crate::scope::Scope;
 
 /// Between two tries to find a node that goes on, up to the longer.
@@ -222,7 +226,7 @@ impl Watch {
         self
     }
 
-    /// Goes on where an earlier watch of the same keys had come to.
+    /// Resumes after the position of an earlier watch of the same keys, in the same keyspace of the same cluster.
     pub fn after(mut self, position: WatchPosition) -> Self {
         self.after = position.0;
         self
@@ -340,35 +344,36 @@ impl Watching {
         self.ready.push_back((Commit::default(), position));
     }
 
-    /// Finds a node that goes on where the caller is; without a deadline for as long as it takes.
+    /// Finds a node that resumes at the caller's position. Without a deadline it searches until the [`Search`] is hopeless.
     async fn open(&mut self, deadline: Option<Deadline>) -> Result<()> {
         let core = Arc::clone(&self.watch.scope.core);
         let (mut pause, mut attempts) = (PAUSE_MIN, 0);
+        let mut search = Search::default();
+        let refused = |told, attempts| Error::from_call(CallFailure::Service(told), Outcome::NotApplied, attempts);
         loop {
-            let (mut older, mut is_any_newer) = (None, false);
+            let mut answers = Vec::new();
             for address in self.watch.scope.routes.addresses() {
                 attempts += 1;
                 let until = Instant::now() + core.timeouts.attempt;
                 let until = deadline.map_or(until, |deadline| deadline.at.min(until));
-                match self.ask(&address, until).await {
-                    Ok(()) => return Ok(()),
-                    Err(CallFailure::Service(told)) if is_behind(&told.error) => older = Some(told),
-                    Err(CallFailure::Service(told)) => {
-                        fail(told)?;
-                        is_any_newer = true;
-                    }
-                    Err(closed @ CallFailure::Connection(ConnectionError::Closed)) => {
+                let Err(failure) = self.ask(&address, until).await else { return Ok(()) };
+                let node = core.pool.get(&address);
+                answers.push(match without_strangers(failure, &node) {
+                    CallFailure::Service(told) if is_behind(&told.error) || told.error.retry().helps() => Some(told),
+                    CallFailure::Service(told) => return Err(refused(told, attempts)),
+                    closed @ CallFailure::Connection(ConnectionError::Closed) => {
                         return Err(Error::from_call(closed, Outcome::NotApplied, attempts));
                     }
-                    Err(CallFailure::Connection(_)) => is_any_newer = true,
-                }
+                    CallFailure::Connection(_) => node.mismatch().map(Explained::from),
+                });
                 if let Some(deadline) = deadline.filter(|deadline| deadline.remaining().is_zero()) {
                     let (timeout, outcome) = (deadline.timeout, Outcome::NotApplied);
-                    return Err(Error::DeadlineExceeded { timeout, attempts, outcome, last: None });
+                    let late = Error::DeadlineExceeded { timeout, attempts, outcome, last: None };
+                    return Err(search.into_evidence().map_or(late, |told| refused(told, attempts)));
                 }
             }
-            if let Some(told) = older.filter(|_| !is_any_newer) {
-                return Err(Error::from_call(CallFailure::Service(told), Outcome::NotApplied, attempts));
+            if let Some(told) = search.after_round(&answers, Instant::now()) {
+                return Err(refused(told, attempts));
             }
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
@@ -430,12 +435,6 @@ impl Watching {
     }
 }
 
-/// Whether other nodes may know better: while nodes are upgraded some know no watches yet, and one that has just started may not know
-/// the keyspace.
-fn is_behind(error: &ServiceError) -> bool {
-    error.code() == Code::Unimplemented || matches!(error, ServiceError::KeyspaceNotFound { .. })
-}
-
 /// Fails if no node would go on.
 fn fail(told: Explained) -> Result<()> {
     if told.error.retry().helps() {
@@ -450,7 +449,8 @@ fn event(change: pb::KeyChange) -> Option<Event> {
 }
 
 /// The changes of the keys that are watched, commit after commit. It goes on by itself at another node when one is lost, for as long as it
-/// takes. It fails if the changes that came meanwhile are not known any more: see [`Error::is_position_collected`].
+/// takes. It fails if the changes that came meanwhile are not known any more: see [`Error::is_position_collected`]. It fails with
+/// `CLUSTER_MISMATCH` if another cluster has replaced the client's: connect a new client, start a new watch, then read the keys.
 pub struct WatchStream {
     commits: BoxStream<'static, Result<Commit>>,
     positions: Arc<Mutex<Positions>>,

@@ -148,10 +148,15 @@ export class Queue {
 
     /** The claim keeps its place while the cluster cannot be asked. */
     async #awaitTurn(token: bigint, wait: Deadline): Promise<boolean> {
-        const { core } = this.#scope;
+        const { core, routes } = this.#scope;
         const { signal } = this.#call;
+        const isForeign = (address: string): boolean => core.pool.get(address).mismatch() !== undefined;
         for (;;) {
             try {
+                // If another cluster has replaced this one, reads only time out, whereas a watch reports it.
+                if (wait.remainingMs > 0 && core.addresses(routes.known).some(isForeign)) {
+                    return await this.#watchUntil(token, wait);
+                }
                 // A lock that is free needs no watch, and is had however short the wait is.
                 return (await this.#holds(token, this.#call)) || (await this.#watchUntil(token, wait));
             } catch (error) {

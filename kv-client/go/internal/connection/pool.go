@@ -137,6 +137,9 @@ type Node struct {
 	reached time.Time
 	trouble string
 	refuses bool
+	// rejected is the last answer of another cluster's node, and rejection the trouble that it caused.
+	rejected  *fault.Fault
+	rejection string
 }
 
 type connecting struct {
@@ -202,10 +205,22 @@ func (n *Node) WithoutStrangers(f *fault.Fault) *fault.Fault {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.refuses = true
+	n.rejected, n.rejection = f, why
 	if n.link != nil {
 		n.link.end(true, why)
 	}
 	return fault.NotReached(n.Address, why)
+}
+
+// Mismatch returns the CLUSTER_MISMATCH fault if the node is unavailable because it belongs to another cluster, or nil.
+func (n *Node) Mismatch() *fault.Fault {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.noteFailure()
+	if n.trouble != n.rejection {
+		return nil
+	}
+	return n.rejected
 }
 
 // Link gives the open connection, and waits for one until the deadline if the circuit allows.

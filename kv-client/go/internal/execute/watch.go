@@ -59,7 +59,7 @@ func (s *Scope) StartWatch(ctx context.Context, start *pb.StartWatch) (*Stream, 
 	return s.findWatch(ctx, start, c)
 }
 
-// ResumeWatch tries for as long as the context lasts.
+// ResumeWatch tries for as long as the context lasts, unless the cluster or the keyspace is gone.
 func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch) (*Stream, *Failure) {
 	// A node that ends each watch as soon as it has started must not keep the client spinning.
 	s.Pool.Sleep(ctx, watchPauseMin)
@@ -69,10 +69,14 @@ func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch) (*Stream,
 
 func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (*Stream, *Failure) {
 	start.Header = &pb.RequestHeader{ClusterId: s.Cluster(), Keyspace: s.wireName()}
+	var search watchSearch
 	for pause := watchPauseMin; ; pause = min(2*pause, watchPauseMax) {
-		nodes, behind := s.nodes(), 0
-		for _, node := range nodes {
+		var answers []*fault.Fault
+		for _, node := range s.nodes() {
 			if failure := c.over(ctx, s.Core); failure != nil {
+				if failure.Reason == fault.DeadlineExceeded && search.evidence != nil {
+					return nil, c.failed(search.evidence)
+				}
 				return nil, failure
 			}
 			c.attempts++
@@ -86,13 +90,17 @@ func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (
 				return stream, nil
 			}
 			f = node.WithoutStrangers(f)
-			if isBehind(f) {
-				behind++
-			}
-			if isFinal(f) || behind == len(nodes) {
+			if isFinal(f) {
 				return nil, c.failed(f)
 			}
 			c.troubles.note(node.Address, f)
+			if f.Silence != fault.Answered {
+				f = node.Mismatch()
+			}
+			answers = append(answers, f)
+		}
+		if end := search.afterRound(answers, time.Now()); end != nil {
+			return nil, c.failed(end)
 		}
 		if !c.deadline.IsZero() {
 			pause = min(pause, time.Until(c.deadline))

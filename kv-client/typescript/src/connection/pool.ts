@@ -5,7 +5,7 @@
 // Not here: the stream itself (pipeline), which node is asked (choice).
 
 import { isLoopback } from "../address.js";
-import { CLOSED, type Failure, isTold, Silence, Told, timedOut, unreachable } from "../failure.js";
+import { CLOSED, type Failure, Silence, Told, timedOut, unreachable } from "../failure.js";
 import { race } from "../waiting.js";
 import { Channel, type ChannelSettings } from "./channel.js";
 import { Circuit } from "./circuit.js";
@@ -79,6 +79,8 @@ export class Node {
     #reachedAt = Number.NEGATIVE_INFINITY;
     /** Why it was not reached last. */
     #trouble: string | undefined;
+    /** The last answer of another cluster's node, with the trouble that it caused. */
+    #rejection: { readonly why: string; readonly told: Told } | undefined;
 
     constructor(address: string, options: ConnectionOptions, closed: AbortSignal) {
         this.address = address;
@@ -141,14 +143,20 @@ export class Node {
 
     /** A node of another cluster at this address is as good as none there. */
     withoutStrangers(failure: Failure): Failure {
-        if (!isTold(failure, "CLUSTER_MISMATCH")) {
+        if (!(failure instanceof Told && failure.reason === "CLUSTER_MISMATCH")) {
             return failure;
         }
         const why = `a node of another cluster answers there (${failure.message})`;
         this.refuses = true;
+        this.#rejection = { why, told: failure };
         this.#link?.pipeline.end(true, why);
         this.current();
         return unreachable(this.address, why);
+    }
+
+    /** The `CLUSTER_MISMATCH` error, if the node is unavailable because it belongs to another cluster. */
+    mismatch(): Told | undefined {
+        return this.#rejection?.why === this.#trouble ? this.#rejection?.told : undefined;
     }
 
     close(): void {

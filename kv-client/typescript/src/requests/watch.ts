@@ -4,7 +4,6 @@
 // ends with an error; what one request changed in a shard comes together; the position is that of what the caller took.
 
 import { isUint8Array } from "node:util/types";
-import { status } from "@grpc/grpc-js";
 import { toBounds, toEntry, toKey } from "../arguments.js";
 import { type Stream, WATCH } from "../connection/channel.js";
 import type { Link } from "../connection/link.js";
@@ -17,6 +16,7 @@ import { Positions } from "../positions.js";
 import type { Scope } from "../scope.js";
 import { Troubles } from "../trouble.js";
 import { Deadline, ignore, onAbort, race, sleepUntil } from "../waiting.js";
+import { isBehind, Search } from "./watch-search.js";
 
 /** Between two tries to find a node that goes on, up to the longer. */
 const PAUSE_MIN_MS = 20;
@@ -63,8 +63,8 @@ interface Feed {
 
 /**
  * The changes of some keys, commit after commit. It goes on by itself at another node when one is lost, for as long as it
- * takes, and fails with the reason `POSITION_COLLECTED` if what came meanwhile is not known any more. Leaving a loop over
- * it closes it.
+ * takes, and fails with the reason `POSITION_COLLECTED` if what came meanwhile is not known any more, or with
+ * `CLUSTER_MISMATCH` if another cluster has replaced the client's. Leaving a loop over it closes it.
  */
 export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     readonly #scope: Scope;
@@ -206,15 +206,18 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     async #open(deadline: Deadline): Promise<void> {
         const { core, routes } = this.#scope;
         const troubles = new Troubles();
+        const search = new Search();
         let attempts = 0;
         for (let pauseMs = PAUSE_MIN_MS; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MAX_MS)) {
-            const failures: Failure[] = [];
+            const answers: (Told | undefined)[] = [];
             for (const address of core.addresses(routes.known)) {
                 if (!this.#goesOn()) {
                     return;
                 }
                 if (deadline.remainingMs === 0) {
-                    throw new DeadlineError(deadline.timeoutMs, troubles.describe(), { ...UNSENT, attempts });
+                    const course = { ...UNSENT, attempts };
+                    const late = new DeadlineError(deadline.timeoutMs, troubles.describe(), course);
+                    throw search.evidence?.toError(course) ?? late;
                 }
                 attempts++;
                 const failure = await this.#ask(address, deadline.within(core.settings.attemptTimeoutMs));
@@ -222,14 +225,14 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
                     return;
                 }
                 troubles.note(address, failure);
-                failures.push(failure);
+                answers.push(failure instanceof Told ? failure : core.pool.get(address).mismatch());
                 if (failure instanceof Told && isFinal(failure)) {
                     throw failure.toError({ ...UNSENT, attempts });
                 }
             }
-            const [first] = failures;
-            if (first instanceof Told && failures.every(isBehind)) {
-                throw first.toError({ ...UNSENT, attempts });
+            const end = search.afterRound(answers, performance.now());
+            if (end) {
+                throw end.toError({ ...UNSENT, attempts });
             }
             await this.#pause(deadline.within(pauseMs));
         }
@@ -326,13 +329,6 @@ function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | 
         }
     }
     return [...steps, { events: [], range, place: position?.place ?? 0n }];
-}
-
-/** Other nodes may know better: during an upgrade some know no watches, and one that has just started not the keyspace. */
-function isBehind(failure: Failure): boolean {
-    return (
-        failure instanceof Told && (failure.code === status.UNIMPLEMENTED || failure.reason === "KEYSPACE_NOT_FOUND")
-    );
 }
 
 /** Whether no node would go on. */

@@ -91,6 +91,8 @@ class Node:
         self._connecting: Cell[Link | Failure] | None = None
         self._since = 0.0
         self._reached = -TAKEOVER
+        self._rejection: tuple[str, Failure] | None = None
+        """The last answer of another cluster's node, with the trouble that it caused."""
 
     def is_available(self) -> bool:
         self.standing()
@@ -116,10 +118,19 @@ class Node:
         why = f"a node of another cluster, {failure.metadata.get('ours')}, answers there"
         with self._lock:
             self.refuses = True
+            self._rejection = why, failure
             if (link := self.up) is not None:
                 self._fail(monotonic(), why)
                 link.close(why)
         return silent(Silence.UNREACHABLE, why)
+
+    def mismatch(self) -> Failure | None:
+        """The CLUSTER_MISMATCH error, if the node is unavailable because it belongs to another cluster."""
+        with self._lock:
+            if self._rejection is None or not self._circuit.is_open:
+                return None
+            why, failure = self._rejection
+            return failure if why == self.trouble else None
 
     async def link(self, wait: Wait, until: float) -> Link | Failure:
         link = self.up

@@ -14,13 +14,14 @@ from typing import NamedTuple
 from .. import _arguments as arguments
 from .._connection.link import Feed, Link
 from .._core import Deadline
-from .._failure import UNIMPLEMENTED, Failure, Retry, Silence, Troubles, decode, silent
+from .._failure import Failure, Retry, Silence, Troubles, decode, silent
 from .._generated import messages as pb
 from .._keys import KeyRange
 from .._positions import Positions
 from .._scope import Scope
 from .._waiting import Cell, Mailbox
 from ..data import Data, Event
+from .watch_search import Search, is_behind
 
 PAUSE_MIN = 0.02
 PAUSE_MAX = 1.0
@@ -117,7 +118,7 @@ class _Follower:
             finally:
                 feed.close()
             # What proved who this client is may have expired: it is proved anew.
-            if not (_passes(failure) or _is_behind(failure) or failure.reason == "UNAUTHENTICATED"):
+            if not (_passes(failure) or is_behind(failure) or failure.reason == "UNAUTHENTICATED"):
                 raise failure.error()
             await self._scope.pause(PAUSE_MIN)
 
@@ -157,23 +158,26 @@ class _Follower:
             found = await scope.routes.refresh(scope.wait, core.attempt_until(deadline))
             if isinstance(found, Failure) and found.reason in ("CLUSTER_MISMATCH", "INVALID_REQUEST"):
                 raise found.error()
+        search = Search()
         while True:
-            failures = []
+            answers: list[Failure | None] = []
             for address in core.addresses(scope.routes.known):
                 scope.check_open()
                 opened = await self._ask(address, core.attempt_until(deadline))
                 if not isinstance(opened, Failure):
                     core.answered(address)
                     return opened
-                failure = core.pool.get(address).without_strangers(opened)
-                if not (_passes(failure) or _is_behind(failure)):
+                node = core.pool.get(address)
+                failure = node.without_strangers(opened)
+                if not (_passes(failure) or is_behind(failure)):
                     raise failure.error()
-                failures.append(failure)
+                answers.append(failure if failure.silence is None else node.mismatch())
                 troubles.note(address, failure)
                 if not deadline.remaining():
-                    raise deadline.exceeded(f"no node began the watch: {troubles}")
-            if all(map(_is_behind, failures)):
-                raise failures[-1].error()
+                    late = deadline.exceeded(f"no node began the watch: {troubles}")
+                    raise late if search.evidence is None else search.evidence.error()
+            if (end := search.after_round(answers, monotonic())) is not None:
+                raise end.error()
             await scope.pause(min(pause, deadline.remaining()))
             pause = min(pause * 2, PAUSE_MAX)
 
@@ -202,14 +206,6 @@ class _Follower:
 
 def _passes(failure: Failure) -> bool:
     return failure.retry not in (Retry.NEVER, Retry.ANEW)
-
-
-def _is_behind(failure: Failure) -> bool:
-    """Whether others may know better.
-
-    A node of an earlier build has no watches, and one that just started no keyspaces.
-    """
-    return failure.code == UNIMPLEMENTED or failure.reason == "KEYSPACE_NOT_FOUND"
 
 
 def _event(change: pb.KeyChange) -> Event:

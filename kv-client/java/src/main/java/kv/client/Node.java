@@ -4,6 +4,7 @@ import static java.util.concurrent.CompletableFuture.failedFuture;
 
 import io.grpc.MethodDescriptor;
 import java.time.Duration;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import org.jspecify.annotations.Nullable;
@@ -44,6 +45,9 @@ final class Node {
 
     /** Why it was not reached last. */
     private @Nullable String trouble;
+
+    /** The answer of another cluster's node, while that answer is the reason why the circuit is open. */
+    private @Nullable Refusal mismatch;
 
     Node(String address, Pool pool) {
         this.address = address;
@@ -102,7 +106,13 @@ final class Node {
             pipeline.end(true, why);
         }
         refuses = true;
+        mismatch = refusal;
         return Silence.unreachable(why);
+    }
+
+    /** The {@code CLUSTER_MISMATCH} error, if the node is unavailable because it belongs to another cluster. */
+    Optional<Refusal> mismatch() {
+        return Optional.ofNullable(mismatch);
     }
 
     private void connect() {
@@ -126,6 +136,7 @@ final class Node {
                         isUp = true;
                         refuses = false;
                         trouble = null;
+                        mismatch = null;
                     }
                 },
                 error -> {});
@@ -148,6 +159,7 @@ final class Node {
     private void fail(String why) {
         circuit.failed(System.nanoTime(), ThreadLocalRandom.current().nextDouble());
         trouble = why;
+        mismatch = null;
     }
 
     Miss silence() {

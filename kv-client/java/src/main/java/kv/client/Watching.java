@@ -3,10 +3,11 @@ package kv.client;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import io.grpc.Status;
 import java.time.Duration;
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Deque;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -134,12 +135,7 @@ final class Watching {
     }
 
     private static boolean isFinal(Refusal refusal) {
-        return !refusal.passes() && !isBehind(refusal);
-    }
-
-    /** Other nodes may know better: one of an earlier version knows no watches, one that just started not the keyspace. */
-    private static boolean isBehind(Refusal refusal) {
-        return refusal.code == Status.Code.UNIMPLEMENTED || refusal.is("KEYSPACE_NOT_FOUND");
+        return !refusal.passes() && !WatchEvidence.isBehind(refusal);
     }
 
     /** Finds a node that goes on where the watch is. */
@@ -148,7 +144,8 @@ final class Watching {
         private final @Nullable Deadline deadline;
         private final Troubles troubles = new Troubles();
         private final Deque<Node> nodes = new ArrayDeque<>(core.nodes(scope.known));
-        private boolean areAllBehind = true;
+        private final List<Optional<Refusal>> answers = new ArrayList<>();
+        private final WatchEvidence evidence = new WatchEvidence();
         private long pause = PAUSE_MIN;
         private int attempts;
 
@@ -163,15 +160,19 @@ final class Watching {
 
         private CompletableFuture<Optional<Boolean>> step() {
             if (deadline != null && deadline.isOver()) {
-                throw deadline.exceeded(attempts, Outcome.NOT_APPLIED, troubles.tell());
+                KvException late = deadline.exceeded(attempts, Outcome.NOT_APPLIED, troubles.tell());
+                throw evidence.latest()
+                        .map(gone -> gone.told(Outcome.NOT_APPLIED))
+                        .orElse(late);
             }
             Node node = nodes.poll();
             if (node == null) {
-                if (areAllBehind) {
-                    throw troubles.cause().told(Outcome.NOT_APPLIED);
+                Optional<Refusal> end = evidence.afterRound(answers, System.nanoTime());
+                if (end.isPresent()) {
+                    throw end.get().told(Outcome.NOT_APPLIED);
                 }
                 nodes.addAll(core.nodes(scope.known));
-                areAllBehind = true;
+                answers.clear();
                 long now = deadline == null ? pause : Math.min(pause, deadline.remaining());
                 pause = Math.min(pause * 2, PAUSE_MAX);
                 return job.sleep(now);
@@ -185,7 +186,7 @@ final class Watching {
                         if (miss instanceof Refusal refusal && isFinal(refusal)) {
                             throw refusal.told(Outcome.NOT_APPLIED);
                         }
-                        areAllBehind &= miss instanceof Refusal refusal && isBehind(refusal);
+                        answers.add(miss instanceof Refusal refusal ? Optional.of(refusal) : node.mismatch());
                         troubles.note(node.address, miss);
                         return completedFuture(Optional.empty());
                     });

@@ -1,0 +1,56 @@
+package kv.client;
+
+import io.grpc.Status;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.TimeUnit;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * Decides when the search for a node that serves a watch is hopeless. Pure.
+ *
+ * <p>A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone. A single such answer proves
+ * nothing, since another cluster may have taken one address and a node may lag.
+ */
+final class WatchEvidence {
+    /** How long silent nodes may take to contradict the evidence. */
+    private static final long GIVE_UP_AFTER = TimeUnit.SECONDS.toNanos(10);
+
+    private @Nullable Refusal evidence;
+    private long since;
+
+    /** Takes each node's answer, empty for a silent node. Returns the refusal that ends the watch, if any. */
+    Optional<Refusal> afterRound(List<Optional<Refusal>> answers, long now) {
+        List<Refusal> heard = answers.stream().flatMap(Optional::stream).toList();
+        if (heard.isEmpty()) {
+            return Optional.empty();
+        }
+        Refusal last = heard.get(heard.size() - 1);
+        if (heard.size() == answers.size() && heard.stream().allMatch(answer -> isGone(answer) || isBehind(answer))) {
+            return Optional.of(last);
+        }
+        if (!heard.stream().allMatch(WatchEvidence::isGone)) {
+            evidence = null;
+            return Optional.empty();
+        }
+        if (evidence == null) {
+            since = now;
+        }
+        evidence = last;
+        return now - since >= GIVE_UP_AFTER ? Optional.of(last) : Optional.empty();
+    }
+
+    /** The uncontradicted evidence, which a caller receives in place of a timeout. */
+    Optional<Refusal> latest() {
+        return Optional.ofNullable(evidence);
+    }
+
+    /** Other nodes may know better: one of an earlier version knows no watches, one that just started not the keyspace. */
+    static boolean isBehind(Refusal refusal) {
+        return refusal.code == Status.Code.UNIMPLEMENTED || refusal.is("KEYSPACE_NOT_FOUND");
+    }
+
+    private static boolean isGone(Refusal refusal) {
+        return refusal.is("CLUSTER_MISMATCH") || refusal.is("KEYSPACE_NOT_FOUND");
+    }
+}

@@ -1,0 +1,99 @@
+//! Decides when the search for a node that serves a watch is hopeless. Pure.
+//!
+//! A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone: a node answers for another cluster, or
+//! does not know the keyspace. A single such answer proves nothing, since another cluster may have taken one address and a node may lag.
+//!
+//! Not here: asking the nodes (watch). The other clients have the same rule.
+
+use std::time::Duration;
+
+use kv_proto::errors::{Explained, ServiceError};
+use tokio::time::Instant;
+use tonic::Code;
+
+/// How long silent nodes may take to contradict the evidence: longer than a restart or an election.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+
+/// The evidence of one search.
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    /// The latest evidence, and since when no node has contradicted it.
+    gone: Option<(Explained, Instant)>,
+}
+
+impl Search {
+    /// Takes the answers of one round over all addresses, None for a silent node. Returns the error that ends the watch, if any.
+    pub(super) fn after_round(&mut self, answers: &[Option<Explained>], now: Instant) -> Option<Explained> {
+        let last = answers.iter().flatten().last()?;
+        let refuses = |answer: &Explained| is_gone(&answer.error) || is_behind(&answer.error);
+        if answers.iter().all(|answer| answer.as_ref().is_some_and(refuses)) {
+            return Some(last.clone());
+        }
+        if !answers.iter().flatten().all(|answer| is_gone(&answer.error)) {
+            self.gone = None;
+            return None;
+        }
+        let since = self.gone.as_ref().map_or(now, |(_, since)| *since);
+        self.gone = Some((last.clone(), since));
+        (now >= since + GIVE_UP_AFTER).then(|| last.clone())
+    }
+
+    /// The uncontradicted evidence, which a caller receives in place of a timeout.
+    pub(super) fn into_evidence(self) -> Option<Explained> {
+        self.gone.map(|(evidence, _)| evidence)
+    }
+}
+
+/// Whether other nodes may know better: while nodes are upgraded some know no watches yet, and one that has just started may not know
+/// the keyspace.
+pub(super) fn is_behind(error: &ServiceError) -> bool {
+    error.code() == Code::Unimplemented || matches!(error, ServiceError::KeyspaceNotFound { .. })
+}
+
+fn is_gone(error: &ServiceError) -> bool {
+    matches!(error, ServiceError::ClusterMismatch { .. } | ServiceError::KeyspaceNotFound { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The reason that ends the search, and after which second. Each round is a second, and has a letter for each node.
+    fn end_of(rounds: impl IntoIterator<Item = &'static str>) -> Option<(&'static str, u64)> {
+        let answer = |letter| match letter {
+            'm' => Some(ServiceError::ClusterMismatch { ours: "new".into(), theirs: "old".into() }),
+            'k' => Some(ServiceError::KeyspaceNotFound { name: "a".into() }),
+            'r' => Some(ServiceError::NotReady { why: "it starts".into(), retry_after: Duration::ZERO }),
+            'u' => Some(ServiceError::Foreign { code: Code::Unimplemented, message: String::new() }),
+            _ => None,
+        };
+        let (mut search, start) = (Search::default(), Instant::now());
+        rounds.into_iter().zip(0..).find_map(|(round, second)| {
+            let answers: Vec<_> = round.chars().map(|letter| answer(letter).map(Explained::from)).collect();
+            let end = search.after_round(&answers, start + Duration::from_secs(second))?;
+            Some((end.error.reason(), second))
+        })
+    }
+
+    #[test]
+    fn a_search_ends_at_once_if_every_node_refuses() {
+        assert_eq!(end_of(["---", "mmm"]), Some(("CLUSTER_MISMATCH", 1)));
+        assert_eq!(end_of(["mk"]), Some(("KEYSPACE_NOT_FOUND", 0)));
+        assert_eq!(end_of(["uu"]), Some(("", 0)));
+    }
+
+    #[test]
+    fn silent_nodes_get_time_to_contradict_the_evidence() {
+        assert_eq!(end_of(["-m-"; 30]), Some(("CLUSTER_MISMATCH", 10)));
+        assert_eq!(end_of(["kk-"; 30]), Some(("KEYSPACE_NOT_FOUND", 10)));
+        assert_eq!(end_of(["m--"; 8].into_iter().chain(["mr-"]).chain(["m--"; 30])), Some(("CLUSTER_MISMATCH", 19)));
+    }
+
+    #[test]
+    fn a_search_outlasts_an_outage_or_upgrade_of_its_own_cluster() {
+        for round in ["---", "mr-", "uu-"] {
+            assert_eq!(end_of([round; 100]), None, "{round}");
+        }
+        assert_eq!(end_of(["m--"].into_iter().chain(["---"; 100])), None);
+    }
+}
