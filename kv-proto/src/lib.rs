@@ -17,6 +17,7 @@ pub mod glob;
 pub mod limits;
 pub mod words;
 pub mod levels;
+mod expiry;
 mod operation;
 mod reply;
 mod trace;

@@ -143,7 +143,7 @@ pub(crate) fn kept(entry: &KeyValue, now_ms: u64) -> Entry {
         key: entry.key.clone(),
         value: entry.value.clone(),
         version: entry.commit_timestamp,
-        expires_ms: entry.ttl_ms.map_or(0, |ttl| now_ms.saturating_add(ttl)),
+        expires_ms: entry.expiry_time_ms(now_ms).unwrap_or(0),
         lease_id: if entry.lease_owner.is_some() { IS_LEASE } else { entry.lease_id },
         deleted: false,
     }

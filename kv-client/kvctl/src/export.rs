@@ -27,7 +27,6 @@ use crate::args::Promise;
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::file_format::{self, FileFormat};
-use crate::lifetime;
 use crate::progress::Progress;
 
 mod writer;
@@ -107,18 +106,18 @@ impl Context {
         // A page is written while the next one is read.
         let mut writing = spawn_blocking(move || Ok(writer));
         loop {
-            let page = scan.clone().page(cursor.take()).with_ttl().await;
-            let (page, ttls) = page.map_err(|error| error.read("export"))?;
+            let page = scan.clone().page(cursor.take()).in_full().await;
+            let (entries, next_page) = page.map_err(|error| error.read("export"))?;
             let now = human::now_ms();
-            let entries =
-                page.entries.into_iter().zip(ttls).filter(|(entry, _)| !is_bookmark(&entry.key, &entry.value));
-            let kept: Vec<Kept> = entries.map(|(entry, ttl)| Kept::new(entry, lifetime::end(ttl, now))).collect();
+            let entries = entries.into_iter().filter(|entry| !is_bookmark(&entry.key, &entry.value));
+            let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
+            let kept: Vec<Kept> = entries.map(|(expires_ms, entry)| Kept::new(entry, expires_ms)).collect();
             done.entries += kept.len() as u64;
             done.bytes += kept.iter().map(Kept::len).sum::<u64>();
             let mut writer = ended(writing).await.map_err(unwritten)?;
             writing = spawn_blocking(move || writer.write(&kept).map(|()| writer));
             progress.set(done.entries, done.text());
-            cursor = page.next;
+            cursor = next_page;
             if cursor.is_none() {
                 break;
             }

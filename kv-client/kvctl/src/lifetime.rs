@@ -121,14 +121,6 @@ pub(crate) fn read_end(text: &str) -> Result<Option<u64>, String> {
     })
 }
 
-/// When something ends whose time was read now, in milliseconds since 1970.
-pub(crate) fn end(ttl: TimeToLive, now_ms: u64) -> Option<u64> {
-    match ttl {
-        TimeToLive::Forever => None,
-        TimeToLive::Left(left) => Some(now_ms.saturating_add(millis(left))),
-    }
-}
-
 /// As JSON has it.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

@@ -12,7 +12,7 @@ use kv_client::{Batch, BatchResult, Keyspace, Timestamp};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Doing as _, MirrorError, Result};
-use crate::pieces::{Piece, Put, Write};
+use crate::pieces::{Ends, Piece, Put, Write};
 use crate::state::{KEY, NOBODY, State};
 
 /// For a batch, with whatever elections there are.
@@ -152,12 +152,14 @@ impl Chain {
     }
 }
 
-/// What is left of a key's life counts, by the clock of the cluster that it is written to.
 fn add(batch: Batch, Write { key, put }: Write) -> Batch {
     let Some(Put { value, ends }) = put else { return batch.delete(key) };
-    match ends.map(|at| at.saturating_duration_since(Instant::now())) {
+    match ends {
         None => batch.put(key, value),
-        Some(Duration::ZERO) => batch.delete(key),
-        Some(left) => batch.put_for(key, value, left),
+        Some(Ends::At(time)) => batch.put_expiring(key, value, time),
+        Some(Ends::After(at)) => match at.saturating_duration_since(Instant::now()) {
+            Duration::ZERO => batch.delete(key),
+            left => batch.put_for(key, value, left),
+        },
     }
 }

@@ -24,7 +24,7 @@ use crate::state;
 /// As many as fit into a batch, most of the time.
 const PAGE: usize = 4000;
 
-/// Two clusters do not count to the millisecond when a key ends.
+/// The tolerance between remaining TTLs, where a cluster reports no expiry time.
 const SAME_MS: u64 = 2000;
 
 /// A range that was compared.
@@ -172,6 +172,7 @@ fn difference(layout: Layout, wanted: Page<'_>, there: Page<'_>, now: Instant) -
 
 fn is_same(one: &KeyValue, other: &KeyValue) -> bool {
     let ends_so = match (one.ttl_ms, other.ttl_ms) {
+        _ if one.expires_ms != 0 && other.expires_ms != 0 => one.expires_ms == other.expires_ms,
         (Some(one), Some(other)) => one.abs_diff(other) < SAME_MS,
         (one, other) => one == other,
     };

@@ -4,7 +4,7 @@
 //! and these say so.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kv_client::latest::data::{KeyChange, KeyValue};
@@ -26,18 +26,30 @@ pub(crate) struct Write {
     pub(crate) put: Option<Put>,
 }
 
-/// A value and, if anything does, when it ends, by a clock that never jumps.
+/// A value and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Put {
     pub(crate) value: Bytes,
-    pub(crate) ends: Option<Instant>,
+    pub(crate) ends: Option<Ends>,
+}
+
+/// When a replicated key expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ends {
+    /// At the time that the source has stored.
+    At(SystemTime),
+    /// When its remaining TTL has passed, if the source reports no stored time.
+    After(Instant),
 }
 
 impl Put {
     /// Of an entry that was told now.
     pub(crate) fn of(entry: KeyValue, now: Instant) -> Self {
         // What lives longer than can be counted does not end.
-        let ends = entry.ttl_ms.and_then(|ttl| now.checked_add(Duration::from_millis(ttl)));
+        let ends = match entry.expires_ms {
+            0 => entry.ttl_ms.and_then(|ttl| now.checked_add(Duration::from_millis(ttl))).map(Ends::After),
+            at => UNIX_EPOCH.checked_add(Duration::from_millis(at)).map(Ends::At),
+        };
         Self { value: entry.value, ends }
     }
 }
@@ -194,7 +206,11 @@ mod tests {
         let put = |entry| of(entry, false).unwrap().1.put;
         assert_eq!(
             put(KeyValue { ttl_ms: Some(5), ..entry(b"a") }).unwrap().ends,
-            Some(now + Duration::from_millis(5))
+            Some(Ends::After(now + Duration::from_millis(5)))
+        );
+        assert_eq!(
+            put(KeyValue { ttl_ms: Some(5), expires_ms: 1500, ..entry(b"a") }).unwrap().ends,
+            Some(Ends::At(UNIX_EPOCH + Duration::from_millis(1500)))
         );
         assert_eq!(put(entry(b"a")).unwrap().ends, None);
         assert_eq!(put(KeyValue { lease_id: 7, ..entry(b"a") }), None, "it takes the place of what was there");

@@ -150,7 +150,7 @@ impl<'e> Rows<'e> {
         self.texts.push(text);
         self.bytes.push(if text.is_none() { Some(&entry.value) } else { None });
         self.versions.push(i64::try_from(entry.commit_timestamp).unwrap_or(i64::MAX));
-        self.ends.push(entry.ttl_ms.and_then(|ttl| i64::try_from(now_ms.saturating_add(ttl)).ok()));
+        self.ends.push(entry.expiry_time_ms(now_ms).and_then(|at| i64::try_from(at).ok()));
     }
 
     /// Values that are not what the column holds.
