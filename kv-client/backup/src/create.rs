@@ -63,7 +63,11 @@ async fn run(client: &Client, target: &Target, options: &Options, progress: &Pro
         begin(client, target, options, progress.bytes_per_second()).await?
     };
     let made = make(client, target, &plan, users, progress).await;
-    if made.is_err() && options.whole_or_nothing {
+    // A write of the manifest that reported an error may have finished the backup all the same.
+    if made.is_err()
+        && options.whole_or_nothing
+        && matches!(target.read_if_there(&file(&plan.id, MANIFEST)).await, Ok(None))
+    {
         // What made it fail is told, whatever becomes of this.
         let _ = listing::delete(target, &plan.id).await;
     }
@@ -234,6 +238,11 @@ async fn choose(client: &Client, options: &Options) -> Result<Vec<Planned>> {
     for keyspace in keyspaces {
         let doing = || format!("find the shards of keyspace {}", keyspace.name);
         let routes = client.keyspace(&keyspace.name).routes().await.doing(doing)?;
+        // The ranges of a deleted keyspace of the same name would hold none of this one's keys.
+        if routes.keyspace().0 != keyspace.keyspace_id {
+            let why = format!("keyspace {} was deleted and created again while the backup began", keyspace.name);
+            return Err(BackupError::refused(why, "try again"));
+        }
         let request = ListShardsRequest { keyspace: keyspace.name.clone(), ..ListShardsRequest::default() };
         let shards = admin.list_shards(request).await.doing(doing)?.shards;
         let size = shards.iter().filter_map(|shard| shard.replicas.iter().map(|replica| replica.data_bytes).max());

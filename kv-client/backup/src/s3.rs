@@ -19,6 +19,7 @@ use object_store::{ObjectStore, RetryConfig};
 use tokio::time::timeout;
 
 use crate::error::{BackupError, Result};
+use crate::s3_settings::S3Settings;
 
 /// To reach the store.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -29,21 +30,18 @@ const REQUEST: Duration = Duration::from_secs(180);
 /// A store that is away for so long is given up.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// The region that stores of their own accept, and buckets without one are in.
-const REGION: &str = "us-east-1";
-
-/// A variable that says something.
-fn variable(names: &[&str]) -> Option<String> {
-    let said = |name: &&str| std::env::var(name).ok().map(|value| value.trim().to_owned());
-    names.iter().filter_map(said).find(|value| !value.is_empty())
+/// Reads and validates the `AWS_` variables of this process.
+pub(crate) fn settings() -> Result<S3Settings> {
+    let lookup = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+    S3Settings::read(lookup).map_err(BackupError::Target)
 }
 
-/// A bucket.
+/// Opens a bucket whose name is valid.
 pub(crate) fn open(bucket: &str) -> Result<Arc<dyn ObjectStore>> {
+    let S3Settings { access_key_id, secret_access_key, session_token, region, endpoint } = settings()?;
     let missing = |name| move || BackupError::Target(format!("s3://{bucket}: set {name}, as for the AWS tools"));
-    let id = variable(&["AWS_ACCESS_KEY_ID"]).ok_or_else(missing("AWS_ACCESS_KEY_ID"))?;
-    let secret = variable(&["AWS_SECRET_ACCESS_KEY"]).ok_or_else(missing("AWS_SECRET_ACCESS_KEY"))?;
-    let region = variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| REGION.to_owned());
+    let id = access_key_id.ok_or_else(missing("AWS_ACCESS_KEY_ID"))?;
+    let secret = secret_access_key.ok_or_else(missing("AWS_SECRET_ACCESS_KEY"))?;
     let mut store = AmazonS3Builder::new()
         .with_bucket_name(bucket)
         .with_access_key_id(id)
@@ -51,11 +49,11 @@ pub(crate) fn open(bucket: &str) -> Result<Arc<dyn ObjectStore>> {
         .with_region(region)
         .with_http_connector(Connector)
         .with_retry(RetryConfig { retry_timeout: PATIENCE, ..RetryConfig::default() });
-    if let Some(token) = variable(&["AWS_SESSION_TOKEN"]) {
+    if let Some(token) = session_token {
         store = store.with_token(token);
     }
-    if let Some(endpoint) = variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]) {
-        store = store.with_allow_http(endpoint.starts_with("http://")).with_endpoint(endpoint.trim_end_matches('/'));
+    if let Some(endpoint) = endpoint {
+        store = store.with_allow_http(endpoint.starts_with("http://")).with_endpoint(endpoint);
     }
     let store = store.build().map_err(|error| BackupError::Target(format!("s3://{bucket}: {error}")))?;
     Ok(Arc::new(store))

@@ -4,6 +4,7 @@
 //!
 //! Not here: how S3 is spoken to (s3).
 
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,10 +12,12 @@ use futures::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode};
+use tokio::task::spawn_blocking;
 
 use crate::error::{BackupError, Doing as _, Result};
 use crate::part::{End, end_bytes, read_end};
-use crate::s3;
+use crate::s3_settings::parse_address;
+use crate::{local, s3};
 
 /// What the ends of most files take.
 const END_BYTES: u64 = 16 << 10;
@@ -23,6 +26,8 @@ const END_BYTES: u64 = 16 << 10;
 #[derive(Clone, Debug)]
 pub struct Target {
     store: Arc<dyn ObjectStore>,
+    /// The same store, if it is a local directory.
+    local: Option<Arc<LocalFileSystem>>,
     prefix: Path,
     /// As people write it.
     name: Arc<str>,
@@ -36,39 +41,79 @@ pub(crate) struct File {
     pub(crate) bytes: u64,
 }
 
+/// A target as the user wrote it, parsed.
+enum Address<'a> {
+    Bucket(&'a str, Path),
+    Directory(&'a std::path::Path),
+}
+
+impl<'a> Address<'a> {
+    fn parse(text: &'a str) -> Result<Self> {
+        if let Some(address) = text.strip_prefix("s3://") {
+            let invalid = |why| BackupError::Target(format!("{} {why}", text.escape_debug()));
+            let (bucket, prefix) = parse_address(address).map_err(invalid)?;
+            return Ok(Self::Bucket(bucket, prefix));
+        }
+        let scheme = text.split_once(":/").map(|(scheme, _)| scheme).filter(|_| !text.starts_with("file://"));
+        if let Some(scheme) = scheme.filter(|scheme| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric())) {
+            return Err(BackupError::Target(format!("{scheme}:/ is not known: a folder, or s3://BUCKET/PREFIX")));
+        }
+        let directory = text.strip_prefix("file://").unwrap_or(text);
+        if directory.is_empty() {
+            return Err(BackupError::Target("an empty target: a folder, or s3://BUCKET/PREFIX".to_owned()));
+        }
+        if directory.contains(|c: char| c.is_ascii_control()) {
+            return Err(BackupError::Target(format!("{text:?} contains a control character: remove it")));
+        }
+        Ok(Self::Directory(std::path::Path::new(directory)))
+    }
+}
+
 impl Target {
+    /// Checks the syntax of a target that another machine will open. Touches neither the store nor the environment.
+    ///
+    /// # Errors
+    /// If it is neither a directory's path nor a valid `s3://BUCKET/PREFIX`.
+    pub fn check_address(text: &str) -> Result<()> {
+        Address::parse(text).map(drop)
+    }
+
+    /// Checks the syntax of a target and, for a bucket, the `AWS_` variables that this process has. Does not touch the store.
+    ///
+    /// # Errors
+    /// If the address or a variable is malformed. Credentials may still be missing.
+    pub fn check(text: &str) -> Result<()> {
+        match Address::parse(text)? {
+            Address::Bucket(..) => s3::settings().map(drop),
+            Address::Directory(_) => Ok(()),
+        }
+    }
+
     /// A folder, or `s3://bucket/prefix`. To write to, a folder is made.
     ///
     /// # Errors
     /// If it is none, or is not there.
     pub fn open(text: &str, is_written: bool) -> Result<Self> {
         let name = Arc::from(text);
-        if let Some(rest) = text.strip_prefix("s3://") {
-            let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-            if bucket.is_empty() {
-                return Err(BackupError::Target(format!("{text} names no bucket: s3://BUCKET/PREFIX")));
-            }
-            let prefix = Path::parse(prefix.trim_matches('/'));
-            let prefix = prefix.map_err(|error| BackupError::Target(format!("{text}: {error}")))?;
-            return Ok(Self { store: s3::open(bucket)?, prefix, name });
-        }
-        let scheme = text.split_once(":/").map(|(scheme, _)| scheme).filter(|_| !text.starts_with("file://"));
-        if let Some(scheme) = scheme.filter(|scheme| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric())) {
-            return Err(BackupError::Target(format!("{scheme}:/ is not known: a folder, or s3://BUCKET/PREFIX")));
-        }
-        let folder = std::path::Path::new(text.strip_prefix("file://").unwrap_or(text));
-        if folder.as_os_str().is_empty() {
-            return Err(BackupError::Target("an empty target: a folder, or s3://BUCKET/PREFIX".to_owned()));
-        }
+        let folder = match Address::parse(text)? {
+            Address::Bucket(bucket, prefix) => return Ok(Self { store: s3::open(bucket)?, local: None, prefix, name }),
+            Address::Directory(folder) => folder,
+        };
         if folder.exists() && !folder.is_dir() {
             return Err(BackupError::Target(format!("{text} is a file, not a folder")));
         }
-        let made = if is_written { std::fs::create_dir_all(folder) } else { std::fs::metadata(folder).map(drop) };
+        let made = if is_written { local::create_directory(folder) } else { std::fs::metadata(folder).map(drop) };
         made.map_err(|error| BackupError::Target(format!("folder {text}: {error}")))?;
         let store = LocalFileSystem::new_with_prefix(folder).doing(|| format!("open {text}"))?.with_fsync(true);
         // Folders that are left empty would look like backups.
-        let store = store.with_automatic_cleanup(true);
-        Ok(Self { store: Arc::new(store), prefix: Path::default(), name })
+        let store = Arc::new(store.with_automatic_cleanup(true));
+        Ok(Self { local: Some(Arc::clone(&store)), store, prefix: Path::default(), name })
+    }
+
+    /// Returns a target within this one.
+    pub(crate) fn below(&self, directory: &str) -> Self {
+        let name = format!("{}/{directory}", self.name.trim_end_matches('/')).into();
+        Self { prefix: self.at(directory), name, ..self.clone() }
     }
 }
 
@@ -83,26 +128,45 @@ impl Target {
         file.split('/').filter(|part| !part.is_empty()).fold(self.prefix.clone(), |path, part| path.join(part))
     }
 
-    /// Writes a file, in place of one of that name.
-    pub(crate) async fn write(&self, file: &str, bytes: Bytes) -> Result<()> {
-        self.store.put(&self.at(file), bytes.into()).await.doing(|| format!("write {file}")).map(drop)
+    async fn put(&self, file: &str, bytes: Bytes, mode: PutMode) -> object_store::Result<()> {
+        let location = self.at(file);
+        let Some(directory) = &self.local else {
+            return self.store.put_opts(&location, bytes.into(), mode.into()).await.map(drop);
+        };
+        let path = directory.path_to_filesystem(&location)?;
+        let written = spawn_blocking(move || local::write(&path, &bytes, &mode)).await;
+        written.unwrap_or_else(|stopped| Err(io::Error::other(stopped))).map_err(|error| {
+            if error.kind() == ErrorKind::AlreadyExists {
+                object_store::Error::AlreadyExists { path: location.to_string(), source: error.into() }
+            } else {
+                object_store::Error::Generic { store: "LocalFileSystem", source: error.into() }
+            }
+        })
     }
 
-    /// Writes a file unless there is one of that name; whether it did.
+    /// Writes a file, in place of one of that name.
+    pub(crate) async fn write(&self, file: &str, bytes: Bytes) -> Result<()> {
+        self.put(file, bytes, PutMode::Overwrite).await.doing(|| format!("write {file}"))
+    }
+
+    /// Writes a file unless another of that name exists. Returns whether the file now holds these bytes.
     pub(crate) async fn write_new(&self, file: &str, bytes: Bytes) -> Result<bool> {
-        let path = self.at(file);
-        match self.store.put_opts(&path, bytes.clone().into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            // Some stores know no conditions: two who write at the same time are rare.
-            Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
-                let is_there = self.read_if_there(file).await?.is_some();
-                if !is_there {
-                    self.write(file, bytes).await?;
-                }
-                Ok(!is_there)
+        let error = match self.put(file, bytes.clone(), PutMode::Create).await {
+            Ok(()) => return Ok(true),
+            Err(error) => error,
+        };
+        // A store may have kept the file although its response was lost, and then refuses the retry.
+        match (self.read_if_there(file).await, error) {
+            // A local file is visible even if its sync failed.
+            (Ok(Some(_)), error @ object_store::Error::Generic { .. }) if self.local.is_some() => {
+                Err(error).doing(|| format!("write {file}"))
             }
-            Err(error) => Err(error).doing(|| format!("write {file}")),
+            (Ok(Some(stored)), _) => Ok(stored == bytes),
+            // Some stores have no conditional writes. Two writers at the same time are rare.
+            (Ok(None), object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
+                self.write(file, bytes).await.map(|()| true)
+            }
+            (Ok(None) | Err(_), error) => Err(error).doing(|| format!("write {file}")),
         }
     }
 
@@ -197,6 +261,31 @@ mod tests {
         target.delete("x/2/b").await.unwrap();
         target.delete("x/2/b").await.unwrap();
         assert_eq!(target.files("x").await.unwrap(), [file("x/1/a")]);
+    }
+
+    #[tokio::test]
+    async fn a_repeated_conditional_write_recognises_its_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::open(dir.path().to_str().unwrap(), true).unwrap();
+        assert!(target.write_new("manifest", "own".into()).await.unwrap());
+        assert!(target.write_new("manifest", "own".into()).await.unwrap());
+        assert!(!target.write_new("manifest", "other".into()).await.unwrap());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left");
+    }
+
+    #[tokio::test]
+    async fn new_files_and_directories_are_private_and_existing_directories_keep_their_mode() {
+        use std::os::unix::fs::PermissionsExt as _;
+
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        let target = Target::open(dir.path().join("a/b").to_str().unwrap(), true).unwrap();
+        target.write("c/d/replaced", "1".into()).await.unwrap();
+        target.write("c/d/replaced", "2".into()).await.unwrap();
+        target.below("e").write_new("new", "3".into()).await.unwrap();
+        let mode = |path: &str| dir.path().join(path).metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!(["a", "a/b", "a/b/c", "a/b/c/d", "a/b/e"].map(mode), [0o700; 5]);
+        assert_eq!(["a/b/c/d/replaced", "a/b/e/new", ""].map(mode), [0o600, 0o600, 0o755]);
     }
 
     #[tokio::test]

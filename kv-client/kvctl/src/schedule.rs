@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use kv_backup::target::Target;
 use kv_proto::pb::admin::v1::{
     BackupSchedule, BackupState, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
 };
@@ -12,7 +13,7 @@ use kv_view::human;
 use kv_view::schedules::{ScheduleView, next_backup_ms};
 use serde_json::json;
 
-use crate::backup::{TARGETS, TargetArg, rate};
+use crate::backup::{TARGETS, TargetArg, failed, rate};
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
 use crate::output::{Grid, Text, Tone, toned};
@@ -89,6 +90,8 @@ impl Context {
     pub(crate) async fn schedule(&self, command: &ScheduleCommand) -> Result<Exit, Failure> {
         match command {
             ScheduleCommand::Create(args) => {
+                // Nodes of earlier builds accept any address.
+                Target::check_address(&args.target.target).map_err(failed)?;
                 let schedule = BackupSchedule {
                     name: args.name.clone(),
                     target: args.target.target.clone(),

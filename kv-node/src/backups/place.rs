@@ -2,6 +2,8 @@
 
 use std::path::{Component, Path};
 
+use kv_backup::target::Target;
+
 const ADVICE: &str = "or name a bucket: s3://BUCKET/PREFIX";
 
 /// Whether the folder is there: a share that is not mounted must not become a folder of the node's own disk.
@@ -15,11 +17,12 @@ pub fn check_mounted(target: &str, folder: &Path) -> Result<(), String> {
     Err(format!("{} (backup_folder) is not there on this node: mount it, or make it", folder.display()))
 }
 
-/// What is wrong with a target; `folder` is the one that nodes may write backups to, and is empty without one.
+/// Checks a target and, for a bucket, this node's `AWS_` variables. `folder` is the one that nodes may write backups to, and is empty without one.
 ///
 /// # Errors
 /// With what to do.
 pub fn check(target: &str, folder: &Path) -> Result<(), String> {
+    Target::check(target).map_err(|error| error.to_string())?;
     if target.starts_with("s3://") {
         return Ok(());
     }
@@ -49,6 +52,13 @@ mod tests {
         let missing = dir.path().join("missing");
         assert!(check_mounted("/x/y", dir.path()).is_ok() && check_mounted("s3://b", &missing).is_ok());
         assert!(check_mounted("/x/y", &missing).unwrap_err().contains("not there"));
+    }
+
+    #[test]
+    fn a_malformed_target_is_refused() {
+        for target in ["s3://<bucket>/p", "s3://my backups", "s3://", "s3://b/../p", "/mnt/b/a\0b"] {
+            assert!(check(target, Path::new("/mnt/b")).is_err(), "{target}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::SCHEDULES;
+use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
 use super::access::{check_name, exists, missing};
@@ -17,6 +18,9 @@ const SCHEDULES_MAX: usize = 16;
 
 /// A backup costs all shards something, however little there is to copy.
 const EVERY_SECONDS_MIN: u64 = 60;
+
+/// A century.
+const EVERY_SECONDS_MAX: u64 = 100 * 366 * 24 * 3600;
 
 /// Of a target.
 const TARGET_BYTES_MAX: usize = 1024;
@@ -66,6 +70,12 @@ fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
     let faults = [
         ("target", target.is_empty() || target.len() > TARGET_BYTES_MAX, "must be 1 to 1024 bytes".to_owned()),
         ("every_seconds", *every_seconds < EVERY_SECONDS_MIN, format!("must be at least {EVERY_SECONDS_MIN}")),
+        ("every_seconds", *every_seconds > EVERY_SECONDS_MAX, format!("must be at most {EVERY_SECONDS_MAX}")),
+        (
+            "first_ms",
+            schedule.first_ms > EXPIRES_MS_MAX,
+            "must be milliseconds since 1970, before the year 10000".to_owned(),
+        ),
         (
             "full_every_seconds",
             (1..*every_seconds).contains(full_every_seconds),
@@ -150,6 +160,9 @@ mod tests {
         let Err(ServiceError::Invalid { violations }) = create(&records(), &wrong, 0) else { panic!("it was taken") };
         let fields: Vec<_> = violations.iter().map(|violation| violation.field.as_str()).collect();
         assert_eq!(fields, ["target", "every_seconds", "full_every_seconds", "keep_seconds"]);
+        let huge = BackupSchedule { every_seconds: u64::MAX, first_ms: u64::MAX, ..daily() };
+        let fields: Vec<_> = super::violations(&huge).into_iter().map(|violation| violation.field).collect();
+        assert_eq!(fields, ["every_seconds", "first_ms"]);
         let unknown = BackupSchedule { keyspaces: vec!["x".into()], ..daily() };
         assert!(matches!(create(&records(), &unknown, 0), Err(ServiceError::KeyspaceNotFound { .. })));
         let old = Records { cluster: Some(Cluster::default()), ..Records::default() };
