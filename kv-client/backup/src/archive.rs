@@ -12,6 +12,7 @@
 //!
 //! Not here: restoring it (forward).
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,9 +23,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::cipher::DataKey;
 use crate::copy::kept;
 use crate::error::{BackupError, Doing as _, Result};
-use crate::listing::done;
+use crate::listing::{Backup, of_cluster};
 use crate::part::{Entry, PartWriter};
 use crate::plan::{from_text, now_ms};
+use crate::record::{ARCHIVE, Record};
+use crate::rounds::Rounds;
 use crate::sealed::draw_for;
 use crate::target::Target;
 
@@ -34,14 +37,8 @@ const LOOK: Duration = Duration::from_millis(100);
 /// Changes between two looks.
 const COMMITS: usize = 1000;
 
-/// While nothing changes this often it is noted that nothing did.
-const IDLE: Duration = Duration::from_secs(10);
-
 /// A row may hold some changes of the moments after it, and several may have been written at once, or given up.
 const ROWS_BEFORE: usize = 4;
-
-/// Everything lies below this folder.
-pub(crate) const ARCHIVE: &str = "archive";
 
 /// The files of a keyspace.
 pub(crate) fn folder((cluster_id, keyspace_id): (&str, u32)) -> String {
@@ -51,6 +48,11 @@ pub(crate) fn folder((cluster_id, keyspace_id): (&str, u32)) -> String {
 /// Files that belong together have this in common.
 pub(crate) fn row(name: &str) -> &str {
     name.rsplit_once('-').map_or(name, |(row, _)| row)
+}
+
+/// The number of a file within its segment.
+pub(crate) fn number(name: &str) -> Option<usize> {
+    name.rsplit_once('-')?.1.parse().ok()
 }
 
 /// The moment that a file begins after.
@@ -73,6 +75,8 @@ pub(crate) struct Archive {
     keyspace: Keyspace,
     /// The cluster, and the keyspace in it.
     ids: (String, u32),
+    /// What to record of the keyspace if the archive has no record yet.
+    record: Record,
     folder: String,
     /// Drawn at random.
     writer: u32,
@@ -83,7 +87,7 @@ pub(crate) struct Archive {
 pub(crate) enum News {
     /// Every moment up to here can be restored, as far back as there is a backup since the last gap.
     Reached(Timestamp),
-    /// What was committed before this moment is not followed by what comes now: a new backup is needed.
+    /// No backup leads up to the changes after this timestamp: restoring them takes a new backup.
     Gap(Timestamp),
 }
 
@@ -96,28 +100,40 @@ struct Last {
 impl Archive {
     /// Of a keyspace with retention.
     #[must_use]
-    pub(crate) fn new(target: &Target, keyspace: Keyspace, (cluster_id, keyspace_id): (&str, u32)) -> Self {
+    pub(crate) fn new(
+        target: &Target,
+        keyspace: Keyspace,
+        (cluster_id, keyspace_id): (&str, u32),
+        record: Record,
+    ) -> Self {
         let folder = folder((cluster_id, keyspace_id));
         let ids = (cluster_id.to_owned(), keyspace_id);
-        Self { target: target.clone(), keyspace, ids, folder, writer: rand::random() }
+        Self { target: target.clone(), keyspace, ids, record, folder, writer: rand::random() }
     }
 
     /// Writes what changed every so often, for ever; tells how far it is.
     ///
     /// # Errors
     /// If the cluster or the target fails. Called again it goes on where it was, as long as the cluster knows what changed since.
-    pub(crate) async fn follow(&self, interval: Duration, told: impl Fn(News)) -> Result<()> {
-        // One that is gone is told from one that a node does not know yet.
-        self.now().await?;
+    pub(crate) async fn follow(&self, rounds: &RefCell<Rounds>, told: impl Fn(News)) -> Result<()> {
         let key = draw_for(&Admin::of(&self.keyspace).latest(), self.ids.1).await?;
-        let known = [self.last().await?, self.backed_up().await?];
-        let mut known = known.into_iter().flatten();
+        let mut backups = of_cluster(&self.target, &self.ids.0).await?;
+        backups.retain(|backup| backup.keyspace_id(self.keyspace.name()) == Some(self.ids.1));
+        let continuous_since = self.continuous_since().await?;
+        let last = self.last().await?;
+        // The previous archiver may have stopped before the backup that it asked for was made.
+        if let Some(last) = &last
+            && backups.last().is_none_or(|backup| backup.manifest.at < continuous_since)
+        {
+            told(News::Gap(last.reached));
+        }
+        let mut known = [last, self.backed_up(&backups)].into_iter().flatten();
         loop {
             let from = match known.next() {
                 Some(last) => last,
                 None => self.begin(key.as_ref(), &told).await?,
             };
-            match self.copy((from, key.as_ref()), interval, &told).await {
+            match self.copy((from, key.as_ref()), rounds, &told).await {
                 // The next row of files has no connection to this one.
                 Err(BackupError::Cluster { error, .. }) if error.is_position_collected() => {}
                 ended => return ended,
@@ -128,14 +144,17 @@ impl Archive {
     async fn copy(
         &self,
         (from, key): (Last, Option<&DataKey>),
-        interval: Duration,
+        rounds: &RefCell<Rounds>,
         told: &impl Fn(News),
     ) -> Result<()> {
         let mut watch = self.keyspace.watch().after(from.position).await.doing(|| self.doing())?;
         let mut after = from.reached;
+        // A segment must end after all changes of earlier segments, since a restore looks back by one segment only.
+        let mut floor = self.now().await?;
         loop {
             let (mut writer, mut number) = (PartWriter::named(&self.name((after, 1)), key), 1);
-            let (mut begun, mut closing) = (Instant::now(), None);
+            let mut newest = floor;
+            let mut closing = None;
             loop {
                 let until = Instant::now() + LOOK;
                 for _ in 0..COMMITS {
@@ -143,6 +162,7 @@ impl Archive {
                     let now_ms = now_ms();
                     for change in commit.doing(|| self.doing())?.changes {
                         let entry = change.entry.unwrap_or_default();
+                        newest = newest.max(Timestamp(entry.commit_timestamp));
                         writer.push(&Entry { deleted: change.deleted, ..kept(&entry, now_ms) });
                     }
                 }
@@ -153,24 +173,38 @@ impl Archive {
                     number += 1;
                 }
                 let is_idle = writer.is_empty() && number == 1;
-                if closing.is_none() && begun.elapsed() >= if is_idle { IDLE.max(interval) } else { interval } {
-                    closing = Some(self.now().await?);
+                if closing.is_none() {
+                    let round = rounds.borrow_mut().poll_open(self.ids.1, !is_idle, Instant::now());
+                    let Some(round) = round else { continue };
+                    closing = Some((round, self.now().await?));
                 }
                 // Once the watch is there, every transaction has ended that may have committed before.
-                let Some(at) = closing.filter(|at| watch.position().has_reached(*at)) else { continue };
-                if writer.is_empty() && number == 1 {
+                let Some((round, own)) = closing.filter(|(_, at)| watch.position().has_reached(*at)) else { continue };
+                let Some(common) = rounds.borrow_mut().poll_end(self.ids.1, round, own, Instant::now()) else {
+                    continue;
+                };
+                let at = if common > floor { common } else { own };
+                if is_idle {
                     // The same file says each time that nothing changed for longer.
                     let writer = PartWriter::named(&self.name((after, 0)), key);
                     self.close(writer, (after, 0), at, &watch.position()).await?;
-                    (begun, closing) = (Instant::now(), None);
-                    told(News::Reached(at));
-                    continue;
+                } else {
+                    self.close(writer, (after, number), at, &watch.position()).await?;
+                    after = at;
                 }
-                self.close(writer, (after, number), at, &watch.position()).await?;
-                after = at;
+                floor = newest.max(at);
                 told(News::Reached(at));
                 break;
             }
+        }
+    }
+
+    /// Returns where the last gap ends, and records the keyspace if the archive does not know it yet.
+    async fn continuous_since(&self) -> Result<u64> {
+        let ids = (self.ids.0.as_str(), self.ids.1);
+        match Record::read(&self.target, ids).await? {
+            Some(record) => Ok(record.continuous_since),
+            None => self.record.write(&self.target, ids).await.map(|()| 0),
         }
     }
 
@@ -187,6 +221,8 @@ impl Archive {
     async fn begin(&self, key: Option<&DataKey>, told: &impl Fn(News)) -> Result<Last> {
         let position = self.keyspace.watch().keys_only().await.doing(|| self.doing())?.position();
         let reached = self.now().await?;
+        let record = Record { continuous_since: reached.0, ..self.record.clone() };
+        record.write(&self.target, (&self.ids.0, self.ids.1)).await?;
         let writer = PartWriter::named(&self.name((reached, 0)), key);
         self.close(writer, (reached, 0), reached, &position).await?;
         told(News::Gap(reached));
@@ -205,15 +241,12 @@ impl Archive {
     }
 
     /// The moment of the last backup, if that noted what comes after it.
-    async fn backed_up(&self) -> Result<Option<Last>> {
-        let (cluster_id, keyspace_id) = &self.ids;
-        let noted = done(&self.target).await?.into_iter().rev().find_map(|manifest| {
-            let own = manifest.keyspaces.get(self.keyspace.name()).filter(|own| own.keyspace_id == *keyspace_id);
-            let position = own.filter(|_| manifest.cluster_id == *cluster_id)?.position.as_deref()?;
+    fn backed_up(&self, backups: &[Backup]) -> Option<Last> {
+        backups.iter().rev().find_map(|Backup { manifest, .. }| {
+            let position = manifest.keyspaces.get(self.keyspace.name())?.position.as_deref()?;
             let position = WatchPosition::from_bytes(from_text(position)?)?;
             Some(Last { reached: manifest.timestamp(), position })
-        });
-        Ok(noted)
+        })
     }
 
     fn name(&self, (after, number): (Timestamp, usize)) -> String {

@@ -1,33 +1,39 @@
-//! Archives all keyspaces that keep a history, also those that come later, for as long as somebody wants it.
+//! Archives all keyspaces that have a retention, including those that are created later, and records deletions.
 //!
-//! Invariants: it ends only if the target fails, or what was asked for cannot be; whoever listens is told of every gap.
+//! Invariants: once it has started, only a failure of the target ends it; no keyspace keeps another from being archived; the
+//! caller learns of every gap, deletion and stall.
 //!
 //! Not here: how the changes of one keyspace are copied (archive).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
+use futures::future::{AbortHandle, LocalBoxFuture, abortable};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use kv_client::latest::admin::Keyspace;
+use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace};
 use kv_client::{Client, Timestamp};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, News};
-use crate::error::{BackupError, Result};
-use crate::keyspaces;
+use crate::error::{BackupError, Doing as _, Result};
+use crate::keyspaces::{self, serves};
+use crate::record::Record;
+use crate::rounds::{IDLE_INTERVAL, Rounds};
 use crate::target::Target;
 
-/// How often new keyspaces are looked for.
-const LOOK: Duration = Duration::from_secs(30);
+/// The catalog is polled for new and deleted keyspaces once per interval, within these bounds.
+const CATALOG_POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const CATALOG_POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// Before another try, if the cluster did not answer.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Before a retry, if the cluster did not respond or did not know the keyspace.
+const UNAVAILABLE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The same if it refused.
-const TROUBLE: Duration = Duration::from_secs(30);
+/// Before a retry, if the cluster refused a request.
+const REFUSED_BACKOFF: Duration = Duration::from_secs(5);
+
+/// A keyspace is reported as stalled when its next segment is this late.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What there is to tell.
 #[derive(Debug)]
@@ -42,9 +48,6 @@ pub enum Told<'a> {
     Trouble(&'a BackupError),
 }
 
-/// Up to where each keyspace was copied; 0 before its begin.
-type Reached = RefCell<BTreeMap<u32, Timestamp>>;
-
 /// Copies changes of these keyspaces, or of all that have retention, every so often and for ever.
 ///
 /// # Errors
@@ -57,95 +60,201 @@ pub fn archive<'a>(
     told: &'a dyn Fn(Told<'_>),
 ) -> LocalBoxFuture<'a, Result<()>> {
     // Compiled here once, and not again by whoever awaits it.
-    Box::pin(run(client, target, only, interval, told))
+    Box::pin(async move {
+        let rounds = RefCell::new(Rounds::new(interval, Instant::now()));
+        Archiver { client, target, only, interval, told, rounds, followed: RefCell::default() }.run().await
+    })
 }
 
-async fn run(
-    client: &Client,
-    target: &Target,
-    only: &[String],
+struct Archiver<'a> {
+    client: &'a Client,
+    target: &'a Target,
+    only: &'a [String],
     interval: Duration,
-    told: &dyn Fn(Told<'_>),
-) -> Result<()> {
-    let reached = Reached::default();
-    let mut following = FuturesUnordered::new();
-    loop {
-        let known = reached.borrow().len();
-        match choose(client, only).await {
-            Ok(keyspaces) => {
-                for keyspace in keyspaces {
-                    if let Entry::Vacant(new) = reached.borrow_mut().entry(keyspace.keyspace_id) {
-                        new.insert(Timestamp(0));
-                        following.push(follow(client, target, keyspace, interval, (&reached, told)));
-                    }
+    told: &'a dyn Fn(Told<'_>),
+    rounds: RefCell<Rounds>,
+    /// By keyspace ID.
+    followed: RefCell<BTreeMap<u32, Followed>>,
+}
+
+/// A keyspace that is being archived.
+struct Followed {
+    name: String,
+    task: AbortHandle,
+    /// 0 before its first segment.
+    reached: Timestamp,
+    /// When it last advanced. None once its stall was reported.
+    advanced: Option<Instant>,
+}
+
+impl Archiver<'_> {
+    async fn run(&self) -> Result<()> {
+        let mut catalog = self.catalog().await?;
+        check(&catalog, self.only)?;
+        let cluster_id = catalog.cluster_id.clone();
+        // Includes keyspaces that were deleted while no archiver ran.
+        let mut existing = Record::read_all(self.target, &cluster_id).await?;
+        existing.retain(|_, record| record.deleted_by.is_none());
+        let mut tasks = FuturesUnordered::new();
+        loop {
+            let deleted: BTreeMap<u32, Record>;
+            (deleted, existing) = existing.into_iter().partition(|(id, record)| is_deleted(&catalog, *id, record));
+            for (id, record) in deleted {
+                if let Some(followed) = self.followed.borrow_mut().remove(&id) {
+                    followed.task.abort();
+                    (self.told)(Told::Gone(&followed.name));
+                }
+                Record { deleted_by: Some(catalog.version), ..record }.write(self.target, (&cluster_id, id)).await?;
+            }
+            for Keyspace { name, keyspace_id: id, .. } in archivable(&catalog, self.only) {
+                if self.followed.borrow().contains_key(&id) {
+                    continue;
+                }
+                let record = Record::new(&name, catalog.version);
+                existing.insert(id, record.clone());
+                let archive = Archive::new(self.target, self.client.keyspace(&name), (&cluster_id, id), record);
+                let (following, task) = abortable(self.follow(archive, name.clone(), id));
+                tasks.push(following);
+                let followed = Followed { name, task, reached: Timestamp(0), advanced: Some(Instant::now()) };
+                self.followed.borrow_mut().insert(id, followed);
+            }
+            let mut next = std::pin::pin!(self.newer_catalog(catalog.version));
+            catalog = loop {
+                tokio::select! {
+                    Some(ended) = tasks.next() => ended.unwrap_or(Ok(()))?,
+                    newer = &mut next => break newer,
+                }
+            };
+        }
+    }
+
+    async fn catalog(&self) -> Result<Catalog> {
+        let response = self.client.admin().latest().get_catalog(GetCatalogRequest {}).await;
+        Ok(response.doing(|| "read the catalog".to_owned())?.catalog.unwrap_or_default())
+    }
+
+    /// Polls until a node has a later version of the catalog, and reports stalls meanwhile.
+    async fn newer_catalog(&self, version: u64) -> Catalog {
+        let mut is_failing = false;
+        loop {
+            sleep(self.interval.clamp(CATALOG_POLL_INTERVAL_MIN, CATALOG_POLL_INTERVAL_MAX)).await;
+            self.report_stalls();
+            match self.catalog().await {
+                Ok(catalog) if catalog.version > version => return catalog,
+                Ok(_) => is_failing = false,
+                Err(_) if is_failing => {}
+                Err(error) => {
+                    is_failing = true;
+                    (self.told)(Told::Trouble(&error));
                 }
             }
-            Err(error @ BackupError::Cluster { .. }) if known > 0 => told(Told::Trouble(&error)),
-            Err(error) => return Err(error),
         }
-        let looking = sleep(LOOK);
-        tokio::pin!(looking);
+    }
+
+    fn report_stalls(&self) {
+        let limit = self.interval.max(IDLE_INTERVAL).saturating_add(STALL_TIMEOUT);
+        for Followed { name, advanced, .. } in self.followed.borrow_mut().values_mut() {
+            if advanced.take_if(|advanced| advanced.elapsed() > limit).is_some() {
+                let why = format!("the archive of keyspace {name} has not advanced for {} s", limit.as_secs());
+                (self.told)(Told::Trouble(&BackupError::refused(why, "kvctl doctor shows unavailable shards")));
+            }
+        }
+    }
+
+    fn advance(&self, keyspace_id: u32, at: Timestamp) {
+        let mut followed = self.followed.borrow_mut();
+        if let Some(own) = followed.get_mut(&keyspace_id) {
+            own.reached = at;
+            own.advanced = Some(Instant::now());
+        }
+        if let Some(oldest) = followed.values().map(|one| one.reached).min().filter(|oldest| oldest.0 > 0) {
+            (self.told)(Told::Reached(oldest));
+        }
+    }
+
+    /// Archives a keyspace until the target fails. Only the catalog decides that a keyspace was deleted.
+    async fn follow(&self, archive: Archive, name: String, keyspace_id: u32) -> Result<()> {
+        let news = |news| match news {
+            News::Reached(at) => self.advance(keyspace_id, at),
+            News::Gap(at) => (self.told)(Told::Begins(&name, at)),
+        };
         loop {
-            tokio::select! {
-                Some(ended) = following.next() => ended?,
-                () = &mut looking => break,
+            match archive.follow(&self.rounds, news).await {
+                Err(BackupError::Cluster { error, .. })
+                    if error.service().is_none_or(|error| error.reason() == "KEYSPACE_NOT_FOUND") =>
+                {
+                    sleep(UNAVAILABLE_BACKOFF).await;
+                }
+                Err(error @ (BackupError::Cluster { .. } | BackupError::Refused { .. })) => {
+                    (self.told)(Told::Trouble(&error));
+                    sleep(REFUSED_BACKOFF).await;
+                }
+                ended => return ended,
             }
         }
     }
 }
 
-async fn choose(client: &Client, only: &[String]) -> Result<Vec<Keyspace>> {
-    let mut chosen = keyspaces::serving(client).await?;
-    let tenants = keyspaces::tenants_of(client, &chosen).await?;
-    keyspaces::choose(&mut chosen, &tenants, only)?;
-    chosen.retain(|keyspace| !only.is_empty() || keyspace.retention_seconds > 0);
+/// Whether a catalog shows that a keyspace was deleted. A node that lags may not know a new keyspace yet.
+fn is_deleted(catalog: &Catalog, keyspace_id: u32, record: &Record) -> bool {
+    let exists = catalog.keyspaces.iter().any(|keyspace| keyspace.keyspace_id == keyspace_id && serves(keyspace));
+    !exists && catalog.version > record.catalog_version
+}
+
+/// Returns the requested keyspaces that exist and have a retention.
+fn archivable(catalog: &Catalog, only: &[String]) -> Vec<Keyspace> {
+    let is_wanted = |keyspace: &&Keyspace| {
+        serves(keyspace) && keyspace.retention_seconds > 0 && keyspaces::is_chosen(keyspace, &catalog.tenants, only)
+    };
+    catalog.keyspaces.iter().filter(is_wanted).cloned().collect()
+}
+
+/// Refuses to start if a named keyspace cannot be archived, or if none can.
+fn check(catalog: &Catalog, only: &[String]) -> Result<()> {
+    let mut chosen: Vec<_> = catalog.keyspaces.iter().filter(|keyspace| serves(keyspace)).cloned().collect();
+    keyspaces::choose(&mut chosen, &catalog.tenants, only)?;
     let advice = |name: &str| format!("kvctl keyspace update {name} --retention 1h has the cluster keep one");
-    if let Some(keyspace) = chosen.iter().find(|keyspace| keyspace.retention_seconds == 0) {
+    if let Some(keyspace) = chosen.iter().find(|keyspace| !only.is_empty() && keyspace.retention_seconds == 0) {
         let why = format!("keyspace {} has no retention", keyspace.name);
         return Err(BackupError::refused(why, advice(&keyspace.name)));
     }
-    if chosen.is_empty() {
+    if chosen.iter().all(|keyspace| keyspace.retention_seconds == 0) {
         return Err(BackupError::refused("no keyspace has retention", advice("NAME")));
     }
-    Ok(chosen)
+    Ok(())
 }
 
-/// Until the keyspace is gone, or the target fails.
-async fn follow(
-    client: &Client,
-    target: &Target,
-    Keyspace { name, keyspace_id, .. }: Keyspace,
-    interval: Duration,
-    (reached, told): (&Reached, &dyn Fn(Told<'_>)),
-) -> Result<()> {
-    let cluster = client.cluster_id().unwrap_or_default();
-    let archive = Archive::new(target, client.keyspace(&name), (cluster, keyspace_id));
-    let news = |news| match news {
-        News::Reached(at) => {
-            reached.borrow_mut().insert(keyspace_id, at);
-            let oldest = reached.borrow().values().min().copied().unwrap_or_default();
-            if oldest.0 > 0 {
-                told(Told::Reached(oldest));
-            }
-        }
-        News::Gap(at) => told(Told::Begins(&name, at)),
-    };
-    loop {
-        match archive.follow(interval, news).await {
-            Err(BackupError::Cluster { error, .. }) if error.service().is_none() => sleep(PAUSE).await,
-            Err(BackupError::Cluster { error, .. })
-                if error.service().is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND") =>
-            {
-                told(Told::Gone(&name));
-                reached.borrow_mut().remove(&keyspace_id);
-                return Ok(());
-            }
-            // The others go on.
-            Err(error @ (BackupError::Cluster { .. } | BackupError::Refused { .. })) => {
-                told(Told::Trouble(&error));
-                sleep(TROUBLE).await;
-            }
-            ended => return ended,
-        }
+#[cfg(test)]
+mod tests {
+    use kv_client::latest::admin::KeyspaceState;
+
+    use super::*;
+
+    fn catalog(version: u64, keyspaces: &[(&str, u32, KeyspaceState)]) -> Catalog {
+        let keyspace = |(name, id, state): &(&str, u32, KeyspaceState)| Keyspace {
+            name: (*name).to_owned(),
+            keyspace_id: *id,
+            state: (*state).into(),
+            retention_seconds: 60,
+            ..Keyspace::default()
+        };
+        Catalog { version, keyspaces: keyspaces.iter().map(keyspace).collect(), ..Catalog::default() }
+    }
+
+    #[test]
+    fn only_a_later_catalog_shows_a_deletion() {
+        let deleted = |catalog| is_deleted(&catalog, 2, &Record::new("a", 10));
+        assert!(!deleted(catalog(9, &[])), "the node lags");
+        assert!(!deleted(catalog(11, &[("a", 2, KeyspaceState::Ready)])));
+        assert!(deleted(catalog(11, &[("a", 2, KeyspaceState::Deleting)])));
+        assert!(deleted(catalog(11, &[("a", 3, KeyspaceState::Ready)])), "the name belongs to a new keyspace");
+    }
+
+    #[test]
+    fn a_missing_named_keyspace_is_refused_only_at_the_start() {
+        let catalog = catalog(1, &[("a", 2, KeyspaceState::Ready), ("c", 4, KeyspaceState::Ready)]);
+        let only = ["a".to_owned(), "b".to_owned()];
+        assert!(check(&catalog, &only).unwrap_err().to_string().contains("no keyspace \"b\""));
+        assert_eq!(archivable(&catalog, &only).iter().map(|one| one.keyspace_id).collect::<Vec<_>>(), [2]);
     }
 }

@@ -1,106 +1,166 @@
-//! What an archive has between a backup and a moment, to be written after the backup.
+//! Rolls a backup forward: finds the archive's segments between a backup and a later time, and writes their changes.
 //!
-//! Not here: how it came there (archive).
+//! A segment is a sequence of files that completes the archive from one timestamp to a later one. It may also hold some
+//! changes after its end, which the next segment of the same writer then lacks. Segments of different writers overlap.
+//!
+//! Not here: how segments are written (archive), how far a restore goes (selection).
 
-use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use kv_client::Timestamp;
 
-use crate::archive::{begins_after, folder, needed_from, row};
-use crate::error::{BackupError, Result};
+use crate::archive::{begins_after, folder, needed_from, number, row};
+use crate::error::Result;
 use crate::part::Entry;
 use crate::sealed::Files;
-use crate::target::{File, Target};
+use crate::target::Target;
 use crate::write::{Writer, Written};
 
-/// See the module.
 #[derive(Debug)]
-pub(crate) struct Archived {
-    /// Groups of files in their order: each is whole by itself.
-    segments: Vec<Vec<String>>,
-    since: Timestamp,
-    until: Timestamp,
-}
-
-/// Files that belong together.
 struct Segment {
     after: Timestamp,
     reached: Timestamp,
     files: Vec<String>,
 }
 
-/// How far back and forth an archive reaches from a moment.
-#[derive(Debug)]
-struct Reach {
-    /// All is there up to here.
-    reached: Timestamp,
-    segments: Vec<Vec<String>>,
-    /// What is wrong with files that might have told more.
-    damages: Vec<String>,
+/// The segments in the archive of one keyspace.
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    /// All files, also those that are too old to be read.
+    names: Vec<String>,
+    /// Complete segments, ordered by their start.
+    segments: Vec<Segment>,
+    /// Each with the start of its segment.
+    damages: Vec<(Timestamp, String)>,
 }
 
-impl Reach {
-    /// From a moment on, and no further than needed.
-    async fn find(target: &Target, keyspace: (&str, u32), since: Timestamp, until: Timestamp) -> Result<Self> {
-        let (segments, damages) = segments(target, keyspace, since).await?;
-        let (mut reached, mut wanted, mut before) = (since, Vec::new(), None);
-        for segment in segments {
+/// How far an archive continues from a backup.
+#[derive(Debug)]
+pub(crate) struct Reach {
+    /// The archive is complete up to here. At least the backup's timestamp.
+    pub(crate) reached: Timestamp,
+    /// The files of the segments to restore, in order.
+    pub(crate) segments: Vec<Vec<String>>,
+    /// Where the archive continues after a gap.
+    pub(crate) resumes: Option<Timestamp>,
+    /// Files that might have let it continue further.
+    pub(crate) damages: Vec<String>,
+}
+
+impl Index {
+    /// Reads the ends of the files that may hold changes after `since`.
+    pub(crate) async fn read(target: &Target, keyspace: (&str, u32), since: Timestamp) -> Result<Self> {
+        let names: Vec<String> = target.files(&folder(keyspace)).await?.into_iter().map(|file| file.name).collect();
+        let from = needed_from(names.iter().map(String::as_str), since);
+        let mut segments = Vec::new();
+        let mut damages = Vec::new();
+        let mut open = Vec::<String>::new();
+        for name in &names {
+            let Some(after) = begins_after(name).filter(|after| *after >= from) else { continue };
+            if open.last().is_some_and(|last| row(last) != row(name)) {
+                // The writer of those files stopped before the end of their segment.
+                open.clear();
+            }
+            let Some(end) = target.read_end(name).await? else {
+                damages.push((after, format!("{name} is cut short or was changed")));
+                continue;
+            };
+            open.push(name.clone());
+            if end.reached == 0 {
+                continue;
+            }
+            let files = std::mem::take(&mut open);
+            // Files are numbered from 1. Number 0 is a segment without changes.
+            if number(name).is_some_and(|number| number > files.len()) {
+                damages.push((after, format!("a file before {name} is missing or damaged")));
+            } else {
+                segments.push(Segment { after, reached: Timestamp(end.reached), files });
+            }
+        }
+        Ok(Self { names, segments, damages })
+    }
+
+    /// Whether the keyspace was never archived.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
+    /// Follows the segments from `since` until they end or pass `until`.
+    pub(crate) fn reach(&self, since: Timestamp, until: Timestamp) -> Reach {
+        let mut reached = since;
+        let mut resumes = None;
+        let mut wanted = BTreeSet::new();
+        let mut starts = BTreeSet::new();
+        for (position, segment) in self.segments.iter().enumerate() {
             if reached >= until {
                 break;
             }
-            if segment.reached <= reached {
-                before = Some(segment.files);
-            } else if segment.after <= reached {
+            if segment.after > reached {
+                resumes = Some(segment.after);
+                break;
+            }
+            if segment.reached > reached {
                 reached = segment.reached;
-                wanted.push(segment.files);
+                wanted.insert(position);
+                starts.insert(segment.after);
             }
         }
-        // While its end was written down, some changes of the time after it came already.
-        Ok(Self { reached, segments: before.into_iter().chain(wanted).collect(), damages })
+        // The predecessor of a segment may hold some of that segment's changes.
+        let segments = self.segments.iter().enumerate();
+        let segments = segments.filter(|(position, one)| wanted.contains(position) || starts.contains(&one.reached));
+        let from = needed_from(self.names.iter().map(String::as_str), since);
+        let damages = self.damages.iter().filter(|(after, _)| *after >= from);
+        Reach {
+            reached,
+            segments: segments.map(|(_, segment)| segment.files.clone()).collect(),
+            resumes,
+            damages: damages.map(|(_, damage)| damage.clone()).collect(),
+        }
+    }
+
+    /// An index for tests, from the start and end of each segment in milliseconds.
+    #[cfg(test)]
+    pub(crate) fn of_spans(spans: &[(u64, u64)]) -> Self {
+        let segment = |(after, reached): &(u64, u64)| Segment {
+            after: Timestamp::from_millis(*after),
+            reached: Timestamp::from_millis(*reached),
+            files: Vec::new(),
+        };
+        Self { names: vec![String::new()], segments: spans.iter().map(segment).collect(), damages: Vec::new() }
     }
 }
 
-impl Archived {
-    /// Up to which moment all is there that was committed after another one; None if nothing is.
-    ///
-    /// # Errors
-    /// If files are damaged without which it would reach further.
-    pub(crate) async fn reach(target: &Target, keyspace: (&str, u32), since: Timestamp) -> Result<Option<Timestamp>> {
-        let reach = Reach::find(target, keyspace, since, Timestamp(u64::MAX)).await?;
-        if !reach.damages.is_empty() {
-            return Err(BackupError::Damaged { damages: reach.damages });
-        }
-        Ok((reach.reached > since).then_some(reach.reached))
-    }
+/// Archived changes whose files were found intact.
+#[derive(Debug)]
+pub(crate) struct Archived {
+    segments: Vec<Vec<String>>,
+    /// The version to restore of each key that changed. The order of overlapping segments does not decide it.
+    versions: HashMap<Bytes, u64>,
+}
 
-    /// Finds all that was committed after the first moment and up to the second, and checks it.
-    pub(crate) async fn find(
+impl Archived {
+    /// Reads all files of the segments, for the changes after `since` and up to `until`.
+    pub(crate) async fn check(
         files: Files<'_>,
-        (name, keyspace): (&str, (&str, u32)),
+        segments: Vec<Vec<String>>,
         (since, until): (Timestamp, Timestamp),
     ) -> Result<Self> {
-        let Reach { reached, segments, damages } = Reach::find(files.target, keyspace, since, until).await?;
-        if reached < until {
-            let why = format!("the archive of keyspace {name} is whole only up to {}", moment(reached));
-            return Err(match (damages.is_empty(), reached > since) {
-                (false, _) => BackupError::Damaged { damages: damages.into_iter().chain([why]).collect() },
-                (true, true) => BackupError::refused(
-                    why,
-                    "it follows the cluster within seconds; --at latest restores what there is",
-                ),
-                (true, false) => BackupError::refused(
-                    format!("nothing was archived of keyspace {name} after the last backup before that moment"),
-                    "that takes a retention and `kvctl backup archive`; --only names other keyspaces, and without --at the backup itself is restored",
-                ),
-            });
+        let mut versions = HashMap::<Bytes, u64>::new();
+        for name in segments.iter().flatten() {
+            for entry in files.read(name).await?.entries() {
+                let Entry { key, version, .. } = entry?;
+                if version <= since.0 || version > until.0 {
+                    continue;
+                }
+                match versions.get_mut(&key) {
+                    Some(newest) => *newest = version.max(*newest),
+                    // The entry's own key would keep its whole block in memory.
+                    None => _ = versions.insert(Bytes::copy_from_slice(&key), version),
+                }
+            }
         }
-        let archived = Self { segments, since, until };
-        for file in archived.segments.iter().flatten() {
-            files.read(file).await?;
-        }
-        Ok(archived)
+        Ok(Self { segments, versions })
     }
 
     pub(crate) async fn write(&self, files: Files<'_>, writer: &Writer<'_>) -> Result<Written> {
@@ -111,48 +171,19 @@ impl Archived {
         Ok(written)
     }
 
-    /// Of each key that files tell of what it was last, so that all can be written at once.
+    /// Returns the entries of a segment that are the last change of their key.
     async fn last(&self, files: Files<'_>, names: &[String]) -> Result<BTreeMap<Bytes, Entry>> {
-        let mut last: BTreeMap<Bytes, Entry> = BTreeMap::new();
+        let mut last = BTreeMap::new();
         for name in names {
             for entry in files.read(name).await?.entries() {
                 let entry = entry?;
-                if (self.since.0 + 1..=self.until.0).contains(&entry.version) {
+                if self.versions.get(&entry.key) == Some(&entry.version) {
                     last.insert(entry.key.clone(), entry);
                 }
             }
         }
         Ok(last)
     }
-}
-
-/// A moment that is whole, for people.
-fn moment(at: Timestamp) -> humantime::Rfc3339Timestamp {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.millis().saturating_sub(1)))
-}
-
-/// Those that were finished and may hold something from after a moment, in their order; and what is wrong with others.
-async fn segments(target: &Target, keyspace: (&str, u32), since: Timestamp) -> Result<(Vec<Segment>, Vec<String>)> {
-    let files = target.files(&folder(keyspace)).await?;
-    let from = needed_from(files.iter().map(|file| file.name.as_str()), since);
-    let (mut segments, mut damaged, mut open) = (Vec::new(), Vec::new(), Vec::<String>::new());
-    for File { name, .. } in files {
-        let Some(after) = begins_after(&name).filter(|after| *after >= from) else { continue };
-        if open.last().is_some_and(|last| row(last) != row(&name)) {
-            // Whoever wrote these did not come to their end.
-            open.clear();
-        }
-        match target.read_end(&name).await? {
-            None => damaged.push(format!("{name} is cut short or was changed")),
-            Some(end) => {
-                open.push(name);
-                if end.reached > 0 {
-                    segments.push(Segment { after, reached: Timestamp(end.reached), files: std::mem::take(&mut open) });
-                }
-            }
-        }
-    }
-    Ok((segments, damaged))
 }
 
 #[cfg(test)]
@@ -172,6 +203,23 @@ mod tests {
         target.write(&format!("{}/{name}", folder(KEYSPACE)), file).await.unwrap();
     }
 
+    /// The version of the key that a restore writes, or how far the archive reaches.
+    async fn restored(target: &Target, since: u64, until: u64) -> std::result::Result<Option<u64>, Reach> {
+        let (since, until) = (Timestamp(since), Timestamp(until));
+        let reach = Index::read(target, KEYSPACE, since).await.unwrap().reach(since, until);
+        if reach.reached < until {
+            return Err(reach);
+        }
+        let plain = Files { target, opener: None };
+        let archived = Archived::check(plain, reach.segments, (since, until)).await.unwrap();
+        for files in archived.segments.iter().rev() {
+            if let Some(entry) = archived.last(plain, files).await.unwrap().into_values().next() {
+                return Ok(Some(entry.version));
+            }
+        }
+        Ok(None)
+    }
+
     #[tokio::test]
     async fn a_moment_has_all_that_came_since_the_backup_whichever_file_it_lies_in() {
         let dir = tempfile::tempdir().unwrap();
@@ -182,26 +230,37 @@ mod tests {
         archived(&target, "00000000000000000020-aa-0002", &[28], 30).await;
         // Another one archived as well, and was ended.
         archived(&target, "00000000000000000024-bb-0001", &[25], 0).await;
-        let found = async |since, until| {
-            let between = (Timestamp(since), Timestamp(until));
-            let plain = Files { target: &target, opener: None };
-            let archived = Archived::find(plain, ("k", KEYSPACE), between).await.map_err(|error| error.to_string())?;
-            let mut versions = Vec::new();
-            for files in &archived.segments {
-                versions.extend(archived.last(plain, files).await.unwrap().into_values().map(|entry| entry.version));
-            }
-            Ok::<_, String>(versions)
-        };
-        assert_eq!(found(21, 30).await.unwrap(), [22, 28]);
-        assert_eq!(found(21, 26).await.unwrap(), [22, 25]);
-        assert_eq!(found(11, 19).await.unwrap(), [18]);
-        assert!(found(21, 31).await.unwrap_err().contains("whole only up to"));
-        assert!(found(5, 30).await.unwrap_err().contains("nothing was archived"), "there is a gap");
-        assert_eq!(Archived::reach(&target, KEYSPACE, Timestamp(11)).await.unwrap(), Some(Timestamp(30)));
-        assert_eq!(Archived::reach(&target, KEYSPACE, Timestamp(5)).await.unwrap(), None);
+        for (since, until, version) in [(21, 30, 28), (21, 26, 25), (21, 24, 22), (11, 19, 18)] {
+            assert_eq!(restored(&target, since, until).await.unwrap(), Some(version));
+        }
+        assert_eq!(restored(&target, 22, 24).await.unwrap(), None);
+        assert_eq!(restored(&target, 21, 31).await.unwrap_err().reached, Timestamp(30));
+        let gap = restored(&target, 5, 30).await.unwrap_err();
+        assert_eq!((gap.reached, gap.resumes), (Timestamp(5), Some(Timestamp(10))));
         std::fs::write(dir.path().join("archive/c/2/00000000000000000020-aa-0002"), "torn").unwrap();
-        let damaged = found(15, 30).await.unwrap_err();
-        assert!(damaged.contains("aa-0002 is cut short"), "{damaged}");
-        assert_eq!(found(11, 19).await.unwrap(), [18], "a damaged file harms no moment that does without it");
+        let damages = restored(&target, 15, 30).await.unwrap_err().damages.concat();
+        assert!(damages.contains("aa-0002 is cut short"), "{damages}");
+        assert_eq!(restored(&target, 11, 19).await.unwrap(), Some(18), "the damaged file is not needed");
+    }
+
+    #[tokio::test]
+    async fn overlapping_segments_of_two_writers_restore_the_newest_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::open(dir.path().to_str().unwrap(), true).unwrap();
+        archived(&target, "00000000000000000010-aa-0001", &[18, 23], 20).await;
+        archived(&target, "00000000000000000015-bb-0001", &[18], 21).await;
+        archived(&target, "00000000000000000020-aa-0001", &[], 30).await;
+        assert_eq!(restored(&target, 11, 30).await.unwrap(), Some(23));
+        assert_eq!(restored(&target, 22, 30).await.unwrap(), Some(23));
+    }
+
+    #[tokio::test]
+    async fn a_segment_that_lacks_a_file_is_not_restored() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::open(dir.path().to_str().unwrap(), true).unwrap();
+        archived(&target, "00000000000000000010-aa-0001", &[12], 0).await;
+        archived(&target, "00000000000000000010-aa-0003", &[], 20).await;
+        let damages = restored(&target, 10, 20).await.unwrap_err().damages.concat();
+        assert!(damages.contains("a file before archive/c/2/00000000000000000010-aa-0003"), "{damages}");
     }
 }

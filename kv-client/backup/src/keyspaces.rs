@@ -18,7 +18,7 @@ pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
 }
 
 /// A new one takes writes before the catalog calls it ready, and the node that was asked may hear of that later still.
-fn serves(keyspace: &Keyspace) -> bool {
+pub(crate) fn serves(keyspace: &Keyspace) -> bool {
     matches!(keyspace.state(), KeyspaceState::Creating | KeyspaceState::Ready)
 }
 
@@ -42,13 +42,14 @@ pub(crate) fn choose(keyspaces: &mut Vec<Keyspace>, tenants: &[Tenant], named: &
         let why = format!("there is no keyspace {name:?}");
         return Err(BackupError::refused(why, "kvctl keyspace list shows those there are"));
     }
-    let is_erased = |id| tenants.iter().any(|tenant| tenant.tenant_id == id && tenant.is_erased);
-    keyspaces.retain(
-        |keyspace| {
-            if named.is_empty() { !is_erased(keyspace.tenant_id) } else { named.contains(&keyspace.name) }
-        },
-    );
+    keyspaces.retain(|keyspace| is_chosen(keyspace, tenants, named));
     Ok(())
+}
+
+/// Whether a keyspace is named or, if none are, whether it is still readable.
+pub(crate) fn is_chosen(keyspace: &Keyspace, tenants: &[Tenant], named: &[String]) -> bool {
+    let is_erased = tenants.iter().any(|tenant| tenant.tenant_id == keyspace.tenant_id && tenant.is_erased);
+    if named.is_empty() { !is_erased } else { named.contains(&keyspace.name) }
 }
 
 #[cfg(test)]

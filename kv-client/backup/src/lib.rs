@@ -16,12 +16,17 @@
 //! Not here: how a moment of a keyspace stays readable (kv-raft, data engine, cuts).
 
 pub mod restore;
+mod inventory;
+mod selection;
+pub mod baseline;
 pub mod create;
 pub mod users;
 mod forward;
 pub mod prune;
 pub mod archiving;
 mod archive;
+mod rounds;
+mod record;
 pub mod verify;
 pub mod write;
 mod changes;

@@ -5,7 +5,7 @@ use kv_client::Timestamp;
 
 use crate::error::{BackupError, Result};
 use crate::manifest::{self, Manifest};
-use crate::plan::{Plan, is_id};
+use crate::plan::{Plan, format_time, is_id};
 use crate::target::Target;
 
 /// That are looked into for backups.
@@ -66,6 +66,41 @@ pub(crate) async fn done(target: &Target) -> Result<Vec<Manifest>> {
     Ok(finished(list(target).await?))
 }
 
+/// Returns the target that holds the baselines of a target's archive.
+pub(crate) fn baselines(target: &Target) -> Target {
+    target.below("baselines")
+}
+
+/// A finished backup or baseline.
+#[derive(Clone, Debug)]
+pub(crate) struct Backup {
+    pub(crate) manifest: Manifest,
+    /// Its files are in [`baselines`].
+    pub(crate) is_baseline: bool,
+}
+
+impl Backup {
+    /// Identifies it within its target.
+    pub(crate) fn key(&self) -> (bool, &str) {
+        (self.is_baseline, &self.manifest.id)
+    }
+
+    pub(crate) fn keyspace_id(&self, name: &str) -> Option<u32> {
+        self.manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id)
+    }
+}
+
+/// Lists the finished backups and baselines of a cluster, the oldest first.
+pub(crate) async fn of_cluster(target: &Target, cluster_id: &str) -> Result<Vec<Backup>> {
+    let mut backups = Vec::new();
+    for (target, is_baseline) in [(target.clone(), false), (baselines(target), true)] {
+        let own = done(&target).await?.into_iter().filter(|manifest| manifest.cluster_id == cluster_id);
+        backups.extend(own.map(|manifest| Backup { manifest, is_baseline }));
+    }
+    backups.sort_by_key(|backup| backup.manifest.at);
+    Ok(backups)
+}
+
 /// Those of a list.
 pub(crate) fn finished(listed: Vec<Listed>) -> Vec<Manifest> {
     let done = listed.into_iter().filter_map(|listed| match listed {
@@ -109,7 +144,13 @@ pub async fn find(target: &Target, wanted: Wanted<'_>) -> Result<Manifest> {
             || BackupError::refused(format!("backup {id} is of a later moment"), "name one from before it, or none");
         return if is_early(&manifest) { Ok(manifest) } else { Err(late()) };
     }
-    let mut done: Vec<_> = done(target).await?.into_iter().rev().filter(is_early).collect();
+    let all = done(target).await?;
+    if let Some(first) = all.iter().min_by_key(|manifest| manifest.at).filter(|first| !is_early(first)) {
+        let first = format_time(first.timestamp());
+        let why = format!("{target} has no backup from before that time: the first restorable time is {first}");
+        return Err(BackupError::refused(why, "kvctl backup list shows the backups"));
+    }
+    let mut done: Vec<_> = all.into_iter().rev().filter(is_early).collect();
     if !wanted.of_any_cluster
         && done.iter().any(|manifest| done.first().is_some_and(|first| first.cluster_id != manifest.cluster_id))
     {
@@ -126,9 +167,9 @@ pub async fn find(target: &Target, wanted: Wanted<'_>) -> Result<Manifest> {
         return Err(BackupError::refused(format!("{target} has no backups"), hint));
     }
     let best = done.iter().position(has).or_else(|| (!done.is_empty()).then_some(0));
-    let when = if wanted.before.is_some() { " from before that moment" } else { " that is done" };
-    let none =
-        || BackupError::refused(format!("{target} has no backup{when}"), "kvctl backup list shows those there are");
+    let none = || {
+        BackupError::refused(format!("{target} has no backup that is done"), "kvctl backup list shows those there are")
+    };
     best.map(|best| done.swap_remove(best)).ok_or_else(none)
 }
 
@@ -181,4 +222,32 @@ pub async fn delete(target: &Target, id: &str) -> Result<()> {
         target.delete(&file.name).await?;
     }
     Ok(())
+}
+
+/// Constructors for tests, from a time in milliseconds and the names and IDs of keyspaces.
+#[cfg(test)]
+impl Backup {
+    pub(crate) fn partial(at_ms: u64, keyspaces: &[(&str, u32)]) -> Self {
+        let keyspace = |keyspace_id| manifest::KeyspaceBackup { keyspace_id, ..Default::default() };
+        let manifest = Manifest {
+            format: manifest::FORMAT,
+            id: at_ms.to_string(),
+            cluster_id: "c".to_owned(),
+            at: Timestamp::from_millis(at_ms).0,
+            ended_ms: at_ms,
+            base: None,
+            has_all: false,
+            keyspaces: keyspaces.iter().map(|(name, id)| ((*name).to_owned(), keyspace(*id))).collect(),
+            users: None,
+        };
+        Self { manifest, is_baseline: false }
+    }
+
+    pub(crate) fn full(at_ms: u64, keyspaces: &[(&str, u32)]) -> Self {
+        Self { manifest: Manifest { has_all: true, ..Self::partial(at_ms, keyspaces).manifest }, is_baseline: false }
+    }
+
+    pub(crate) fn baseline(at_ms: u64, keyspace: (&str, u32)) -> Self {
+        Self { is_baseline: true, ..Self::partial(at_ms, &[keyspace]) }
+    }
 }

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kv_client::Timestamp;
 use kv_proto::key_range::KeyRange;
+use kv_proto::limits::EXPIRES_MS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::Settings;
@@ -84,6 +85,11 @@ pub(crate) fn now_ms() -> u64 {
 
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Formats the millisecond of a timestamp as `--at` reads it.
+pub(crate) fn format_time(at: Timestamp) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.millis().min(EXPIRES_MS_MAX))).to_string()
 }
 
 /// The name of a backup: when it was begun. They sort by time, and every store takes them.

@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 use futures::future::LocalBoxFuture;
 use kv_client::Timestamp;
 
-use crate::archive::{ARCHIVE, begins_after, needed_from};
+use crate::archive::{begins_after, needed_from};
 use crate::error::Result;
-use crate::listing::{Listed, delete, finished, list, plan};
+use crate::listing::{Listed, baselines, delete, finished, list, plan};
 use crate::manifest::Manifest;
 use crate::plan::{id as name_at, now_ms};
+use crate::record::ARCHIVE;
 use crate::target::{File, Target};
 
 /// Whoever makes a backup may have another clock, and goes on while the cluster is away for a while.
@@ -46,6 +47,29 @@ fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String>
         }
     }
     done.iter().map(|manifest| &manifest.id).filter(|id| !needed.contains(id.as_str())).cloned().collect()
+}
+
+/// Whether a later backup or baseline replaces a baseline for all times from `from` on.
+fn is_superseded<'m>(baseline: &Manifest, mut others: impl Iterator<Item = &'m Manifest>, from: Timestamp) -> bool {
+    others.any(|other| {
+        let covers = other.has_all || baseline.keyspaces.keys().all(|name| other.keyspaces.contains_key(name));
+        other.cluster_id == baseline.cluster_id && other.at > baseline.at && other.timestamp() <= from && covers
+    })
+}
+
+/// Deletes superseded baselines, and returns the number of their files. `backups` are those of the clusters to prune.
+async fn prune_baselines(target: &Target, backups: &[Manifest], from: Timestamp) -> Result<usize> {
+    let target = baselines(target);
+    let listed = list(&target).await?;
+    sweep(&target, &listed).await?;
+    let mut done = finished(listed);
+    done.retain(|baseline| backups.iter().any(|backup| backup.cluster_id == baseline.cluster_id));
+    let mut files = 0;
+    for baseline in done.iter().filter(|baseline| is_superseded(baseline, backups.iter().chain(&done), from)) {
+        delete(&target, &baseline.id).await?;
+        files += 1 + baseline.keyspaces.values().map(|keyspace| keyspace.parts.len()).sum::<usize>();
+    }
+    Ok(files)
 }
 
 /// Deletes what is left of backups that were given up; tells which ones others are being made on top of.
@@ -92,6 +116,7 @@ async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Prune
     for id in pruned.backups.iter().rev() {
         delete(target, id).await?;
     }
+    pruned.files += prune_baselines(target, &done, from).await?;
     let files = target.files(ARCHIVE).await?;
     let folder = |file: &File| file.name.rsplit_once('/').map(|(folder, _)| folder.to_owned());
     for keyspace in files.chunk_by(|one, other| folder(one) == folder(other)) {
@@ -145,6 +170,16 @@ mod tests {
         assert_eq!([5, 15, 25, 45, 55].map(pruned), ["", "", "a", "a", "abcd"]);
         assert_eq!(surplus(&all, &["d".to_owned()], Timestamp(55)), ["a"], "another one is being made on top of it");
         assert_eq!(surplus(&[], &[], Timestamp(9)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_baseline_stays_until_a_later_backup_of_its_keyspace_is_old_enough() {
+        let only = |at, name| Manifest { has_all: false, ..backup("", at, None, &[name]) };
+        let superseded = |other: Manifest, from| is_superseded(&only(20, "k"), [&other].into_iter(), Timestamp(from));
+        assert!(superseded(only(30, "k"), 30) && superseded(backup("", 30, None, &[]), 30));
+        assert!(!superseded(only(30, "k"), 29) && !superseded(only(30, "other"), 99));
+        assert!(!superseded(only(20, "k"), 99) && !superseded(backup("", 10, None, &["k"]), 99));
+        assert!(!superseded(Manifest { cluster_id: "other".into(), ..only(30, "k") }, 99));
     }
 
     #[test]

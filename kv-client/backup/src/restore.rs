@@ -4,8 +4,9 @@
 //!
 //! Invariants: nothing is written before all files were found whole; every key gets a later version than it had.
 //!
-//! Not here: which files (listing), whether they are whole (verify), what came after the backup (forward).
+//! Not here: which keyspaces and backups (selection), whether they are whole (verify), what came after the backup (forward).
 
+use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,11 +18,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{BackupError, Doing as _, Result};
 use crate::forward::Archived;
+use crate::inventory;
 use crate::keyspaces::tenants;
-use crate::listing::{chain, file};
+use crate::listing::{baselines, chain, file};
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
 use crate::progress::Progress;
 use crate::sealed::{Files, Opener, check_home};
+use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
 use crate::users::Users;
 use crate::verify::{OTHER, is_listed, verify_opened};
@@ -58,7 +61,7 @@ pub enum At {
     Backup,
     /// This one, by the archive.
     Moment(Timestamp),
-    /// The last that all archived keyspaces have; that of the backup for others.
+    /// For each keyspace, the last that its archive has; that of the backup if it is not archived.
     Latest,
 }
 
@@ -75,6 +78,18 @@ pub struct Restored {
     pub written: Written,
 }
 
+/// The result of [`restore_with_report`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The keyspaces that were restored.
+    pub keyspaces: Vec<Restored>,
+    /// One sentence for each keyspace that is left out, or whose state is older than that of the others.
+    pub warnings: Vec<String>,
+    /// Keyspaces that were deleted and created again after the backup. Its roles were for their predecessors.
+    pub recreated: Vec<String>,
+}
+
 /// A keyspace that is restored: its last backup that has all of it, and what came after that.
 struct Source<'a> {
     from: &'a str,
@@ -82,7 +97,9 @@ struct Source<'a> {
     levels: Vec<(&'a Manifest, &'a KeyspaceBackup)>,
     last: &'a KeyspaceBackup,
     at: Timestamp,
-    archived: Option<Archived>,
+    /// The changes after the backup, and the files that hold them.
+    archived: Option<(Archived, Files<'a>)>,
+    /// The files of the backup.
     files: Files<'a>,
 }
 
@@ -98,20 +115,60 @@ pub async fn restore(
     options: &Options,
     progress: &Progress,
 ) -> Result<Vec<Restored>> {
+    Ok(restore_with_report(client, target, manifest, options, progress).await?.keyspaces)
+}
+
+/// Like [`restore`], and also returns the warnings that a user must see.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_with_report(
+    client: &Client,
+    target: &Target,
+    start: Manifest,
+    options: &Options,
+    progress: &Progress,
+) -> Result<Report> {
+    let until = match options.at {
+        At::Backup => Some(start.timestamp()),
+        At::Moment(until) => Some(until),
+        At::Latest => None,
+    };
+    let request = Request { start: &start, only: &options.keyspaces, renamed: &options.renamed, until };
+    let inventory = if options.at == At::Backup {
+        Inventory::of_backup(start.clone())
+    } else {
+        inventory::read(target, &request).await?
+    };
+    let Selection { keyspaces: selected, warnings } = inventory.select(&request)?;
+    let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
     let there = check_names(client, &manifest, &chosen, options.overwrite).await?;
     let sealed = chosen.keys().filter_map(|from| Some((from, manifest.keyspaces.get(from)?.sealed_for.as_deref()?)));
     let openers: BTreeMap<String, Opener> =
         sealed.map(|(from, tenant)| (from.clone(), Opener::new(client.admin().latest(), tenant))).collect();
-    let chain = chain(target, manifest).await?;
     let opener = |from: &str, backup: &KeyspaceBackup| {
         openers.get(from).filter(|opener| opener.is_of(backup.sealed_for.as_deref()))
     };
-    verify_opened(target, &chain, |name| chosen.contains_key(name), opener, progress).await?;
-    let files = |from: &str| Files { target, opener: openers.get(from) };
-    let sources = chosen.iter().map(|(from, to)| source(&chain, (from, to), files(from)));
-    let mut sources: Vec<_> = sources.collect::<Result<_>>()?;
-    forward(&chain, &mut sources, options.at).await?;
+    let baselines = baselines(target);
+    let location = |is_baseline| if is_baseline { &baselines } else { target };
+    let mut chains = BTreeMap::new();
+    for Selected { backup, .. } in selected.values() {
+        if let MapEntry::Vacant(vacant) = chains.entry(backup.key()) {
+            let chain = vacant.insert(chain(location(backup.is_baseline), backup.manifest.clone()).await?);
+            let wants = |name: &str| selected.get(name).is_some_and(|other| other.backup.key() == backup.key());
+            verify_opened(location(backup.is_baseline), chain, wants, opener, progress).await?;
+        }
+    }
+    let mut sources = Vec::new();
+    for (from, Selected { backup, at, segments }) in &selected {
+        let files = |target| Files { target, opener: openers.get(from) };
+        let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
+        let to = chosen.get(from).unwrap_or(from);
+        let source = source(chain, (from, to), files(location(backup.is_baseline)))?;
+        let archived = Archived::check(files(target), segments.clone(), (source.at, *at)).await?;
+        sources.push(Source { at: *at, archived: Some((archived, files(target))), ..source });
+    }
     let at = sources.iter().map(|source| source.at).max().unwrap_or_default();
     if let Some(any) = there.any.as_deref() {
         check_clock(&client.keyspace(any), at).await?;
@@ -127,7 +184,7 @@ pub async fn restore(
             create(client, (source.to, tenant), &source.last.settings).await?;
         }
     }
-    progress.begin(chain.iter().map(Manifest::bytes).sum());
+    progress.begin(sources.iter().flat_map(|source| &source.levels).map(|(_, backup)| backup.bytes).sum());
     let mut restored = Vec::new();
     for source in &sources {
         let keyspace = client.keyspace(source.to);
@@ -138,7 +195,21 @@ pub async fn restore(
         };
         restored.push(Restored { from: source.from.to_owned(), to: source.to.to_owned(), at: source.at, written });
     }
-    Ok(restored)
+    let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);
+    let is_recreated = |name: &&String| id(&start, name).is_some_and(|old| Some(old) != id(&manifest, name));
+    Ok(Report { keyspaces: restored, warnings, recreated: chosen.keys().filter(is_recreated).cloned().collect() })
+}
+
+/// Returns the backup's manifest with each keyspace as it will be restored, and without those that were deleted.
+fn with_selected(start: &Manifest, selected: &BTreeMap<String, Selected<'_>>, options: &Options) -> Manifest {
+    let mut manifest = start.clone();
+    if options.keyspaces.is_empty() {
+        manifest.keyspaces.clear();
+    }
+    for (name, Selected { backup, .. }) in selected {
+        manifest.keyspaces.extend(backup.manifest.keyspaces.get(name).map(|own| (name.clone(), own.clone())));
+    }
+    manifest
 }
 
 fn source<'a>(chain: &'a [Manifest], (from, to): (&'a str, &'a str), files: Files<'a>) -> Result<Source<'a>> {
@@ -148,28 +219,6 @@ fn source<'a>(chain: &'a [Manifest], (from, to): (&'a str, &'a str), files: File
     let levels = levels.get(whole..).unwrap_or_default().to_vec();
     let (manifest, last) = *levels.last().ok_or_else(missing)?;
     Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files })
-}
-
-/// Finds what was archived after the backup.
-async fn forward(chain: &[Manifest], sources: &mut [Source<'_>], at: At) -> Result<()> {
-    let cluster = chain.last().map(|manifest| manifest.cluster_id.as_str()).unwrap_or_default();
-    let keyspace = |source: &Source<'_>| (cluster, source.last.keyspace_id);
-    // None: the moment of the backup.
-    let mut reached = Vec::new();
-    for source in sources.iter() {
-        reached.push(match at {
-            At::Backup => None,
-            At::Moment(until) => Some(until),
-            At::Latest => Archived::reach(source.files.target, keyspace(source), source.at).await?,
-        });
-    }
-    let Some(until) = reached.iter().flatten().min().copied() else { return Ok(()) };
-    for (source, _) in sources.iter_mut().zip(reached).filter(|(_, reached)| reached.is_some()) {
-        source.archived =
-            Some(Archived::find(source.files, (source.from, keyspace(source)), (source.at, until)).await?);
-        source.at = until;
-    }
-    Ok(())
 }
 
 async fn write(client: &Client, source: &Source<'_>, kept: Kept, progress: &Progress) -> Result<Written> {
@@ -201,8 +250,8 @@ async fn note_origin(client: &Client, source: &Source<'_>) {
 
 async fn copy(source: &Source<'_>, writer: &Writer<'_>) -> Result<Written> {
     let mut written = Written::default();
-    if let Some(archived) = &source.archived {
-        written.add(archived.write(source.files, writer).await?);
+    if let Some((archived, files)) = &source.archived {
+        written.add(archived.write(*files, writer).await?);
     }
     for (number, (manifest, backup)) in source.levels.iter().enumerate().rev() {
         let parts =

@@ -5,6 +5,9 @@
 use std::time::Duration;
 
 use kv_backup::archiving::{Told, archive};
+use kv_backup::baseline::Baselines;
+use kv_backup::error::BackupError;
+use kv_backup::manifest::Manifest;
 use kv_view::human;
 
 use crate::backup::{TargetArg, failed, open_to_write};
@@ -32,21 +35,36 @@ impl Context {
     pub(crate) async fn archive(&self, args: &ArchiveArgs) -> Result<Exit, Failure> {
         let (target, only) = (open_to_write(&args.target)?, self.chosen(&args.only)?);
         let bar = Progress::endless(&self.output);
+        let baselines = Baselines::default();
         let told = |told: Told<'_>| match told {
             Told::Reached(at) => {
                 bar.set(0, format!("all that was committed up to {} is there", human::moment(at.millis())));
             }
-            Told::Begins(name, at) => self.output.note(&format!(
-                "keyspace {} is archived from {} on: moments after the next backup can be restored",
-                values::show(name.as_bytes()),
-                human::moment(at.millis())
-            )),
+            Told::Begins(name, at) => {
+                baselines.request(name, at);
+                self.output.note(&format!(
+                    "keyspace {} is archived from {} on: times after its next backup or baseline can be restored",
+                    values::show(name.as_bytes()),
+                    human::moment(at.millis())
+                ));
+            }
             Told::Gone(name) => {
+                baselines.cancel(name);
                 self.output.note(&format!("keyspace {} is gone, and archived no more", values::show(name.as_bytes())));
             }
             Told::Trouble(error) => self.output.note(&format!("not all is archived now: {error}")),
         };
+        let report = |made: Result<Manifest, BackupError>| match made {
+            Ok(baseline) => {
+                let names: Vec<_> = baseline.keyspaces.keys().map(|name| values::show(name.as_bytes())).collect();
+                let at = human::moment(baseline.timestamp().millis());
+                self.output
+                    .note(&format!("keyspace {} has a baseline, and can be restored from {at} on", names.concat()));
+            }
+            Err(error) => self.output.note(&format!("a baseline failed and will be retried: {error}")),
+        };
         tokio::select! {
+            never = baselines.run(&self.client, &target, &report) => match never {},
             ended = archive(&self.client, &target, &only, args.interval, &told) => ended.map_err(failed)?,
             // What was written is whole, and the next one goes on after it.
             _ = stop::requested(self.session) => {}

@@ -14,7 +14,7 @@ use kv_backup::listing::{self, Listed, Wanted, chain, elsewhere, find};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
-use kv_backup::restore::{self, At, restore};
+use kv_backup::restore::{self, At, Report, restore_with_report};
 use kv_backup::target::Target;
 use kv_backup::users::{Returned, Users};
 use kv_backup::verify::verify;
@@ -318,14 +318,16 @@ impl Context {
             users,
         };
         self.if_stopped(Failure::interrupted("interrupted").advise(AGAIN));
-        let done = restore(&self.client, &target, manifest, &options, &progress);
-        let restored = self.showing(&progress, "restored", done).await.map_err(|error| {
+        let done = restore_with_report(&self.client, &target, manifest, &options, &progress);
+        let report = self.showing(&progress, "restored", done).await.map_err(|error| {
             let failure = failed(error);
             if progress.has_written() { failure.advise(AGAIN) } else { failure }
         })?;
+        let Report { keyspaces: restored, warnings, recreated, .. } = report;
         let returned = match options.users.filter(|_| !args.dry_run) {
             Some(users) => {
-                let names = restored.iter().map(|one| (one.from.clone(), one.to.clone())).collect();
+                let original = restored.iter().filter(|one| !recreated.contains(&one.from));
+                let names = original.map(|one| (one.from.clone(), one.to.clone())).collect();
                 let returned = users.restore(&self.client, &names, args.overwrite).await;
                 returned.map_err(|error| failed(error).or_advise(AGAIN))?
             }
@@ -338,11 +340,15 @@ impl Context {
             "users": returned.users,
             "roles": returned.roles,
             "kept": returned.kept,
+            "warnings": warnings,
         });
         self.output.show(json, |look| {
             let would = if args.dry_run { "would be restored" } else { "is restored" };
             format!("backup {id} {would}\n\n{}{}", restored_table(&restored).render(look), statement(&returned))
         })?;
+        for warning in &warnings {
+            self.output.note(&format!("warning: {warning}"));
+        }
         Ok(Exit::Ok)
     }
 
