@@ -6,6 +6,9 @@
 
 pub mod errors;
 
+pub mod redis_copy;
+pub mod redis_rows;
+
 pub mod codec;
 pub mod keys;
 pub mod slot;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_raft::data_engine::ReadView;
 use kv_raft::replica::Replica;
@@ -119,6 +119,12 @@ impl Rows for Reader {
             }
             Ok(())
         });
+    }
+
+    fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
+        self.has_left_home.set(true);
+        let rows = stream::iter(keys).map(|key| self.ask(key)).buffered(READS_AT_ONCE);
+        self.wait(rows.map_ok(|row| row.map(|row| row.version)).try_collect())
     }
 
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {

@@ -22,7 +22,7 @@ pub use self::effects::Effects;
 use crate::args::quoted;
 use crate::fault::{Fault, Result, TOO_LONG, WRONG_TYPE, damaged};
 use crate::rows::{Edit, Rows, Sort, head_key};
-use crate::value::pages::Source;
+use crate::value::pages::{Mismatch, Source};
 use crate::value::{Collection, Kind, Value};
 
 /// As much as a row holds.
@@ -163,6 +163,7 @@ impl Db {
             Some(value) if value.kind() != kind => Err(WRONG_TYPE),
             Some(Value::String(_)) => Err(WRONG_TYPE),
             Some(Value::Collection(collection)) => {
+                collection.check_owner()?;
                 if !std::mem::replace(&mut head.is_lent, true) {
                     self.lent.push(place);
                 }
@@ -205,6 +206,9 @@ impl Db {
     pub fn rename(&mut self, from: &Bytes, to: &Bytes) -> Result<()> {
         self.kind(to)?;
         let head = self.head(from)?;
+        if let Some(Value::Collection(collection)) = &head.value {
+            collection.check_owner()?;
+        }
         let (value, expires) = (head.value.take(), head.expires);
         self.replace(from, None, None)?;
         self.replace(to, value, expires)?;
@@ -230,6 +234,11 @@ impl Db {
     pub(crate) fn version(&mut self, key: &Bytes) -> Result<Option<u64>> {
         let head = self.head(key)?;
         Ok(head.read.filter(|_| !head.is_changed))
+    }
+
+    /// The cause of the [`Fault::Torn`] that ended a job.
+    pub(crate) fn take_mismatch(&self) -> Option<Mismatch> {
+        self.source.mismatch.take()
     }
 
     /// Once a command has ended: notes the collections that it changed, and ends those that it emptied.
@@ -263,7 +272,7 @@ impl Db {
         (head.is_changed, head.is_new) = (true, false);
         for value in before.into_iter().chain(late) {
             if let Value::Collection(collection) = value
-                && collection.has_pages()
+                && collection.leaves_garbage()
             {
                 self.edits.push(Edit::put(collection.id().key(Sort::Garbage, None), Bytes::new()));
             }
@@ -290,20 +299,16 @@ impl Db {
         if let Some(row) = row.filter(|_| !is_over) {
             self.hold(row.value.len())?;
             (head.read, head.expires) = (Some(row.version), row.expires);
-            head.value = Some(self.decode(key, row.value)?);
+            head.value = Some(self.decode(key, row.value, row.version)?);
         }
         self.add(key, head)
     }
 
-    /// A head that another client has made up, or copied from another key, is the string of its bytes: it leads to nobody's pages.
-    fn decode(&self, key: &Bytes, head: Bytes) -> Result<Value> {
+    /// A row that is no valid head is the string of its bytes.
+    fn decode(&self, key: &Bytes, head: Bytes, version: u64) -> Result<Value> {
         let Ok(value) = Value::decode(head.clone(), &self.source) else { return Ok(Value::String(head)) };
-        if let Value::Collection(collection) = &value
-            && collection.has_pages()
-            && self.source.rows.get(&collection.id().key(Sort::Owner, None))?.is_none_or(|owner| owner.value != key)
-        {
-            // Or it was renamed since it was read.
-            return if self.context.is_last_try { Ok(Value::String(head)) } else { Err(Fault::Torn) };
+        if let Value::Collection(collection) = &value {
+            collection.set_origin(key, version)?;
         }
         Ok(value)
     }

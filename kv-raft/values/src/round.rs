@@ -19,12 +19,14 @@ use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Wait};
 use kv_resp::Reply;
 
 pub use self::remembered::{bundle_name, is_bundle_name};
+use crate::args::quoted;
 use crate::commands::{call, find};
 pub use crate::db::Context;
 use crate::db::Db;
 use crate::fault::{Fault, Result};
 use crate::rows::{Batch, Edit, Rows, head_key};
 use crate::spec::Effect;
+use crate::value::pages::Mismatch;
 
 /// A round takes no further job once it has touched so many keys or holds so many bytes: what is left of a batch is for its last job.
 const FULL: (usize, usize) = (BATCH_OPERATIONS_MAX / 4, BATCH_BYTES_MAX / 4);
@@ -136,6 +138,7 @@ pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &
     let bundles: &[&Bundle] = &bundles.iter().map(Borrow::borrow).collect::<Vec<_>>();
     rows.expect(&mut bundles.iter().flat_map(|bundle| &bundle.jobs).flat_map(read_keys).map(head_key));
     let mut plan = Plan { jobs_max: if context.takes_one { 1 } else { usize::MAX }, refusal: None };
+    let mut evidence = Vec::new();
     loop {
         let (taken, mut round) = match attempt(bundles, rows, context, &plan)? {
             Attempt::Ended { taken, round } => (taken, round),
@@ -144,7 +147,18 @@ pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &
                 plan = Plan { jobs_max: job.max(1), refusal: (job == 0).then_some(refusal) };
                 continue;
             }
+            Attempt::Mismatched { job: 0, mismatch } => {
+                // The error is sent only if both rows are current. If the value merely changed, the round is repeated.
+                plan = Plan { jobs_max: 1, refusal: Some(damage(&mismatch)) };
+                evidence = mismatch.conditions.into();
+                continue;
+            }
+            Attempt::Mismatched { job, .. } => {
+                plan.jobs_max = job;
+                continue;
+            }
         };
+        round.batch.conditions.append(&mut evidence);
         let unseen = round.ahead.pop().unwrap_or_default().edits;
         let own = round.batch.edits.len();
         round.batch.edits.extend(unseen);
@@ -178,6 +192,8 @@ enum Attempt {
     Ended { taken: usize, round: Round },
     /// This job has left changes behind that must not be applied.
     Spoilt { job: usize, refusal: String },
+    /// This job found a row that does not fit its head.
+    Mismatched { job: usize, mismatch: Mismatch },
 }
 
 fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Plan) -> Result<Attempt> {
@@ -202,6 +218,10 @@ fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &P
             }
             let (answer, wrote) = match plan.refusal.clone().map_or_else(|| run(&mut db, job), refused) {
                 (Ok(answer), wrote) => (answer, wrote),
+                (Err(Fault::Torn), wrote) if !(wrote && context.is_last_try) => {
+                    let mismatch = db.take_mismatch().ok_or(Fault::Torn)?;
+                    return Ok(Attempt::Mismatched { job: taken, mismatch });
+                }
                 (Err(Fault::Defer), _) => {
                     is_full = true;
                     break;
@@ -236,13 +256,22 @@ fn refused(why: String) -> (Result<Answer>, bool) {
     (Ok(Reply::error(why).into()), false)
 }
 
+/// The error for a value whose pages are missing.
+fn damage(mismatch: &Mismatch) -> String {
+    let (code, cause) = if mismatch.is_foreign { ("WRONGTYPE", " (they belong to another key)") } else { ("ERR", "") };
+    let key = quoted(&mismatch.key);
+    format!(
+        "{code} the value of key '{key}' is damaged: its pages are missing{cause}. Restore the key from a backup, or remove it with DEL"
+    )
+}
+
 fn text(fault: Fault) -> String {
     match fault {
         Fault::Abort(text) => text,
         Fault::Error(text) => text.into_owned(),
         Fault::Unreadable => "LOADING a shard that holds some of these keys does not answer".to_owned(),
         Fault::Defer | Fault::Torn => {
-            "TRYAGAIN the value changes faster than it can be read, or its pages were changed by other means than commands".to_owned()
+            "TRYAGAIN the value changes faster than it can be read, or its pages are missing".to_owned()
         }
     }
 }

@@ -1,18 +1,14 @@
-//! The rows of a database: what their keys are, and how they are read and changed.
+//! The rows of a database: how they are read and changed.
 //!
-//! A database is a hash keyspace. The head of a key lies under that key, so other clients find strings where they expect them. All other
-//! rows begin with the byte 255, which no text has, then a kind, then a hash tag that puts them into the slot that they belong to.
-//! `docs/disk-layout.md` has the table.
+//! Not here: what their keys are (kv-proto, `redis_rows`).
 
-use std::sync::LazyLock;
-
-use bytes::{BufMut as _, Bytes};
-use kv_proto::slot::{SLOTS, Slot};
+use bytes::Bytes;
+use kv_proto::redis_rows::HEADS_END;
+pub use kv_proto::redis_rows::{DATABASES, head_key, user_key};
+pub(crate) use kv_proto::redis_rows::{Sort, ValueId};
+use kv_proto::slot::Slot;
 
 use crate::fault::Result;
-
-/// Databases that SELECT takes.
-pub const DATABASES: u32 = 16;
 
 /// The keyspace of a database.
 #[must_use]
@@ -20,91 +16,26 @@ pub fn keyspace(database: u32) -> String {
     format!("redis{database}")
 }
 
-const OURS: u8 = 0xff;
-
-/// What a row is whose key is not a user's.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Sort {
-    /// The head of a key that is empty, or begins as ours do. It sorts first, so that all heads are one range.
-    Head = 0,
-    Answers = b'a' as isize,
-    Garbage = b'g' as isize,
-    Owner = b'o' as isize,
-    Page = b'p' as isize,
-    Script = b's' as isize,
-}
-
-/// Bytes of 255, the sort and the tag.
-const PREFIX_BYTES: usize = 6;
-
-/// For each slot two bytes that hash to it. CRC16 maps pairs of bytes one to one, so there are four.
-static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
-    let mut tags = vec![[0; 2]; SLOTS.into()];
-    for tag in (0..=u16::MAX).map(u16::to_be_bytes).filter(|tag| !tag.contains(&b'}')) {
-        *tags.get_mut(usize::from(Slot::of(&tag).get())).expect("there is one for each slot") = tag;
-    }
-    tags
-});
-
 /// Whether the row with this key is the text of a script.
 #[must_use]
 pub fn is_script(key: &[u8]) -> bool {
-    key.starts_with(&[OURS, Sort::Script as u8])
+    Sort::Script.matches(key)
 }
 
-impl Sort {
-    /// What all keys of this sort begin with.
-    pub(crate) fn prefix(self) -> Bytes {
-        vec![OURS, self as u8].into()
-    }
-
-    pub(crate) fn key(self, slot: Slot, rest: &[&[u8]]) -> Bytes {
-        let [first, second] = TAGS.get(usize::from(slot.get())).copied().expect("there is one for each slot");
-        let mut key = vec![OURS, self as u8, b'{', first, second, b'}'];
-        rest.iter().for_each(|part| key.put_slice(part));
-        key.into()
-    }
+#[cfg(test)]
+thread_local! {
+    /// If set, new ids count up from it. The sweep goes by the order of ids, so a seeded test must not draw them at random.
+    pub(crate) static NEXT_ID_NUMBER: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// The key of the row that is a key's head.
-#[must_use]
-pub fn head_key(key: &Bytes) -> Bytes {
-    if key.first().is_some_and(|first| *first != OURS) { key.clone() } else { Sort::Head.key(Slot::of(key), &[key]) }
-}
-
-/// The key whose head this row is; None of other rows.
-#[must_use]
-pub fn user_key(row: &Bytes) -> Option<Bytes> {
-    match row.as_ref() {
-        [OURS, 0, _, _, _, _, ..] => Some(row.slice(PREFIX_BYTES..)),
-        [OURS, ..] => None,
-        _ => Some(row.clone()),
+/// An id that no value has, in the slot of a key.
+pub(crate) fn new_value_id(key: &[u8]) -> ValueId {
+    #[cfg(test)]
+    if let Some(number) = NEXT_ID_NUMBER.get() {
+        NEXT_ID_NUMBER.set(Some(number + 1));
+        return ValueId { slot: Slot::of(key), number };
     }
-}
-
-/// Names the pages of one value for as long as it lives, also after it was renamed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ValueId {
-    pub(crate) slot: Slot,
-    pub(crate) number: u64,
-}
-
-impl ValueId {
-    /// One that nothing has, in the slot of a key.
-    pub(crate) fn new(key: &[u8]) -> Self {
-        Self { slot: Slot::of(key), number: rand::random() }
-    }
-
-    /// With a page's number, or as the prefix of all.
-    pub(crate) fn key(self, sort: Sort, page: Option<u64>) -> Bytes {
-        let page = page.map(u64::to_be_bytes);
-        sort.key(self.slot, &[&self.number.to_be_bytes(), page.as_ref().map_or(&[], |page| page)])
-    }
-
-    /// From such a key.
-    pub(crate) fn of(key: &[u8]) -> Option<Self> {
-        Some(Self { slot: Slot::of(key), number: u64::from_be_bytes(*key.get(PREFIX_BYTES..)?.first_chunk()?) })
-    }
+    ValueId { slot: Slot::of(key), number: rand::random() }
 }
 
 /// What is stored under a key.
@@ -126,7 +57,7 @@ pub type Among = (Bytes, Bytes);
 
 /// All heads.
 pub(crate) fn heads() -> Among {
-    (Bytes::new(), Bytes::from_static(&[OURS, Sort::Head as u8 + 1]))
+    (Bytes::new(), Bytes::from_static(HEADS_END))
 }
 
 /// The rows that begin so.
@@ -142,6 +73,11 @@ pub trait Rows {
 
     /// These are about to be read: where that takes a request, they can be asked for together.
     fn expect(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
+
+    /// The versions of these rows, in order; None for a row that does not exist.
+    fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
+        keys.iter().map(|key| Ok(self.get(key)?.map(|row| row.version))).collect()
+    }
 
     /// Up to so many keys, maybe none, and where the scan goes on if it does.
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)>;
@@ -193,6 +129,8 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::slot::SLOTS;
+
     use super::*;
 
     #[test]

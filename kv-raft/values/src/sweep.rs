@@ -2,14 +2,19 @@
 //! overwritten without a look, or has expired, is found by its owner row, which names the key that it belongs to.
 //!
 //! Invariants: nothing that a head leads to is deleted; it may be cut short anywhere, and run by two nodes at once.
+//!
+//! A client that copies rows one by one can bring a deleted value back under its old id, in any order of rows. So a garbage row applies
+//! only while no head uses its pages, and only to rows that were written before it. All these rows lie in one slot, so their versions
+//! are comparable.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kv_proto::redis_rows::PagedHead;
 use kv_proto::timestamp::Timestamp;
 
 use crate::fault::Result;
-use crate::rows::{Batch, Edit, Rows, Sort, ValueId, below, head_key};
+use crate::rows::{Batch, Edit, Row, Rows, Sort, ValueId, below, head_key};
 use crate::value::Value;
 use crate::value::pages::Source;
 
@@ -26,22 +31,72 @@ pub type Commit<'c> = &'c dyn Fn(Batch) -> Result<()>;
 
 /// Deletes what commands have left as garbage.
 pub fn garbage(rows: &Rc<dyn Rows>, commit: Commit<'_>) -> Result<()> {
-    let delete = |keys: Vec<Bytes>| {
-        commit(Batch { conditions: Vec::new(), edits: keys.into_iter().map(Edit::delete).collect() })
+    each(rows, Sort::Garbage.prefix(), &mut |keys| keys.into_iter().try_for_each(|key| collect(rows, key, commit)))
+}
+
+/// Deletes the pages that one garbage row names, and then that row.
+fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()> {
+    let Some((id, garbage)) = ValueId::of(&key).zip(rows.get(&key)?) else { return Ok(()) };
+    // Empty for all pages of the value.
+    let listed: Vec<u64> = garbage.value.as_chunks().0.iter().map(|page| u64::from_be_bytes(*page)).collect();
+    let owner_key = id.key(Sort::Owner, None);
+    let owner = rows.get(&owner_key)?;
+    let mut finished = vec![(key, garbage.version)];
+    if is_in_use(rows, id, owner.as_ref(), &listed)? {
+        return commit(deletion(finished));
+    }
+    // A batch may be refused, so only a pass that finds nothing to delete proves that the garbage is gone.
+    let pass = || delete_pages(rows, id, &listed, garbage.version, commit);
+    if pass()? && pass()? {
+        return Ok(());
+    }
+    let stale_owner = owner.filter(|owner| listed.is_empty() && owner.version <= garbage.version);
+    finished.extend(stale_owner.map(|owner| (owner_key, owner.version)));
+    commit(deletion(finished))
+}
+
+/// Whether the head of the owner's key uses the listed pages, or this id if none are listed.
+///
+/// The head's own links suffice: the command that freed a deeper page also rewrote or freed the page above it.
+fn is_in_use(rows: &Rc<dyn Rows>, id: ValueId, owner: Option<&Row>, listed: &[u64]) -> Result<bool> {
+    let Some(owner) = owner else { return Ok(false) };
+    let head = rows.get(&head_key(&owner.value))?.and_then(|head| PagedHead::parse(&head.value));
+    let Some(head) = head.filter(|head| head.id == id) else { return Ok(false) };
+    Ok(listed.is_empty() || head.links.iter().any(|link| listed.contains(&link.page)))
+}
+
+/// Deletes the listed pages, or all if none are listed, unless they are newer than `version_max`. Returns whether it found any.
+fn delete_pages(
+    rows: &Rc<dyn Rows>,
+    id: ValueId,
+    listed: &[u64],
+    version_max: u64,
+    commit: Commit<'_>,
+) -> Result<bool> {
+    let mut has_found = false;
+    let mut delete = |pages: Vec<Bytes>| -> Result<()> {
+        let versions = rows.versions(&pages)?;
+        let existing = pages.into_iter().zip(versions).filter_map(|(page, version)| Some((page, version?)));
+        let old: Vec<_> = existing.filter(|(_, version)| *version <= version_max).collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        has_found = true;
+        commit(deletion(old))
     };
-    each(rows, Sort::Garbage.prefix(), &mut |keys| {
-        keys.into_iter().try_for_each(|key| {
-            let Some((id, row)) = ValueId::of(&key).zip(rows.get(&key)?) else { return Ok(()) };
-            if row.value.is_empty() {
-                each(rows, id.key(Sort::Page, None), &mut |pages| delete(pages))?;
-                return delete(vec![id.key(Sort::Owner, None), key]);
-            }
-            for pages in row.value.as_chunks().0.chunks(ROWS_AT_ONCE) {
-                delete(pages.iter().map(|page| id.key(Sort::Page, Some(u64::from_be_bytes(*page)))).collect())?;
-            }
-            delete(vec![key])
-        })
-    })
+    if listed.is_empty() {
+        each(rows, id.key(Sort::Page, None), &mut delete)?;
+    }
+    for pages in listed.chunks(ROWS_AT_ONCE) {
+        delete(pages.iter().map(|page| id.key(Sort::Page, Some(*page))).collect())?;
+    }
+    Ok(has_found)
+}
+
+/// A batch that deletes rows if all of them still have these versions.
+fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
+    let edits = rows.iter().map(|(key, _)| Edit::delete(key.clone())).collect();
+    Batch { conditions: rows.into_iter().map(|(key, version)| (key, Some(version))).collect(), edits }
 }
 
 /// Makes garbage of values whose keys hold them no more.
@@ -60,12 +115,23 @@ pub fn orphans(rows: &Rc<dyn Rows>, now: u64, commit: Commit<'_>) -> Result<()> 
                 Some(Ok(Value::Collection(held))) if held.id() == id => Ok(()),
                 // A later build may know what it is.
                 Some(Err(_)) => Ok(()),
+                Some(Ok(_)) | None if has_recent_page(rows, id, now)? => Ok(()),
                 Some(Ok(_)) | None => {
                     commit(Batch { conditions, edits: vec![Edit::put(id.key(Sort::Garbage, None), "")] })
                 }
             }
         })
     })
+}
+
+/// Whether a page of the value was written within the grace period, as by a restore whose head is still to come.
+fn has_recent_page(rows: &Rc<dyn Rows>, id: ValueId, now: u64) -> Result<bool> {
+    let mut newest = 0;
+    each(rows, id.key(Sort::Page, None), &mut |pages| {
+        newest = rows.versions(&pages)?.into_iter().flatten().fold(newest, u64::max);
+        Ok(())
+    })?;
+    Ok(Timestamp(newest).millis() + GRACE_MS > now)
 }
 
 fn each(rows: &Rc<dyn Rows>, prefix: Bytes, take: &mut dyn FnMut(Vec<Bytes>) -> Result<()>) -> Result<()> {
@@ -81,3 +147,8 @@ fn each(rows: &Rc<dyn Rows>, prefix: Bytes, take: &mut dyn FnMut(Vec<Bytes>) -> 
         }
     }
 }
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;

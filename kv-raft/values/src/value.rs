@@ -11,6 +11,7 @@ mod codec;
 use std::rc::Rc;
 
 use bytes::{BufMut as _, Bytes};
+use kv_proto::redis_rows::TYPED;
 use kv_proto::slot::Slot;
 
 use self::codec::{Reader, put_bytes, put_number};
@@ -18,10 +19,7 @@ use self::pages::{Pages, Source, Writer};
 use self::table::Table;
 use self::tree::Tree;
 use crate::fault::{Result, damaged};
-use crate::rows::{Edit, Sort, ValueId};
-
-/// What a head begins with whose next byte is its kind.
-const TYPED: &[u8] = b"\xffkv\x01";
+use crate::rows::{Edit, Sort, ValueId, new_value_id};
 
 /// A batch deletes so many pages of a value by itself; more are left to the sweep.
 const DELETES_MAX: usize = 128;
@@ -138,7 +136,7 @@ impl Value {
 
 impl Collection {
     pub(crate) fn new(kind: Kind, key: &[u8], source: &Rc<Source>) -> Self {
-        let pages = Pages::new(source, ValueId::new(key));
+        let pages = Pages::new(source, new_value_id(key));
         let (main, index) = (Tree::new(&pages), Tree::new(&pages));
         Self { main, index, kind, summary: Bytes::new(), is_summary_changed: false, pages, written: (0, 0) }
     }
@@ -162,6 +160,7 @@ impl Collection {
 
     /// Another one that holds the same, for this key.
     pub(crate) fn copy(&mut self, key: &[u8], source: &Rc<Source>) -> Result<Self> {
+        self.check_owner()?;
         let mut copy = Self::new(self.kind, key, source);
         copy.summary = self.summary.clone();
         copy.main.copy_from(&mut self.main)?;
@@ -185,7 +184,22 @@ impl Collection {
 
     /// Before its first pages are written. They may go ahead of its head, and must not be those of another attempt.
     pub(crate) fn name_anew(&self, key: &[u8]) {
-        self.pages.id.set(ValueId::new(key));
+        self.pages.id.set(new_value_id(key));
+    }
+
+    /// Records the head that it was read from, and looks up whether its pages belong to that key.
+    pub(crate) fn set_origin(&self, key: &Bytes, version: u64) -> Result<()> {
+        if self.has_pages() { self.pages.set_origin(key, version) } else { Ok(()) }
+    }
+
+    /// Fails unless its owner row names the key that it was read from. Only then may its elements be used.
+    pub(crate) fn check_owner(&self) -> Result<()> {
+        self.pages.check_owner()
+    }
+
+    /// Whether it has pages that are to be deleted with it: they do not belong to another key.
+    pub(crate) fn leaves_garbage(&self) -> bool {
+        self.has_pages() && !self.pages.is_foreign()
     }
 
     /// Whether rows beside its head were ever written.

@@ -3,12 +3,14 @@
 //! A page begins with a stamp, the count of its value's writes when it was last written, and whatever points to it knows that stamp. So
 //! pages that are read at any time and from any replica are those of the head that led to them, or are found not to be.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
+
+use bytes::Bytes;
 
 use super::codec::{Reader, put_number};
 use crate::fault::{Fault, Result};
-use crate::rows::{Edit, Rows, Sort, ValueId};
+use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 
 /// What one round may read or make of elements: they are in memory together, at a few times their size.
 const HELD_BYTES_MAX: usize = 256 << 20;
@@ -17,11 +19,22 @@ const HELD_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct Source {
     pub(crate) rows: Rc<dyn Rows>,
     held: Cell<usize>,
+    /// The cause of the last [`Fault::Torn`].
+    pub(crate) mismatch: Cell<Option<Mismatch>>,
+}
+
+/// A head, and a page or owner row that does not fit it. Either the value changed between the two reads, or it is damaged.
+pub(crate) struct Mismatch {
+    pub(crate) key: Bytes,
+    /// The owner row names another key.
+    pub(crate) is_foreign: bool,
+    /// The versions of both rows. If both are current, the value is damaged.
+    pub(crate) conditions: [(Bytes, Option<u64>); 2],
 }
 
 impl Source {
     pub(crate) fn new(rows: Rc<dyn Rows>) -> Rc<Self> {
-        Rc::new(Self { rows, held: Cell::new(0) })
+        Rc::new(Self { rows, held: Cell::new(0), mismatch: Cell::new(None) })
     }
 
     /// Counts bytes that stay in memory until the round ends.
@@ -46,22 +59,77 @@ pub(super) struct Stored {
     pub(super) stamp: u64,
 }
 
+/// The head that a stored value was read from.
+struct Origin {
+    key: Bytes,
+    version: u64,
+    owner: Owner,
+}
+
+/// The key that a value's owner row names.
+#[derive(Clone, Copy)]
+enum Owner {
+    ThisKey,
+    OtherKey { version: u64 },
+    Missing,
+}
+
 /// Reads them, and remembers those that are no longer needed.
 pub(super) struct Pages {
     pub(super) source: Rc<Source>,
     pub(super) id: Cell<ValueId>,
+    origin: OnceCell<Origin>,
     freed: RefCell<Vec<u64>>,
 }
 
 impl Pages {
     pub(super) fn new(source: &Rc<Source>, id: ValueId) -> Rc<Self> {
-        Rc::new(Self { source: Rc::clone(source), id: Cell::new(id), freed: RefCell::default() })
+        Rc::new(Self {
+            source: Rc::clone(source),
+            id: Cell::new(id),
+            origin: OnceCell::new(),
+            freed: RefCell::default(),
+        })
+    }
+
+    pub(super) fn set_origin(&self, key: &Bytes, version: u64) -> Result<()> {
+        let owner = match self.source.rows.get(&self.id.get().key(Sort::Owner, None))? {
+            Some(row) if row.value == key => Owner::ThisKey,
+            Some(row) => Owner::OtherKey { version: row.version },
+            None => Owner::Missing,
+        };
+        self.origin.get_or_init(|| Origin { key: key.clone(), version, owner });
+        Ok(())
+    }
+
+    pub(super) fn check_owner(&self) -> Result<()> {
+        let version = match self.origin.get().map(|origin| origin.owner) {
+            None | Some(Owner::ThisKey) => return Ok(()),
+            Some(Owner::OtherKey { version }) => Some(version),
+            Some(Owner::Missing) => None,
+        };
+        Err(self.torn(self.id.get().key(Sort::Owner, None), version))
+    }
+
+    pub(super) fn is_foreign(&self) -> bool {
+        self.origin.get().is_some_and(|origin| matches!(origin.owner, Owner::OtherKey { .. }))
     }
 
     pub(super) fn read(&self, Stored { page, stamp }: Stored) -> Result<Reader> {
-        let row = self.source.rows.get(&self.id.get().key(Sort::Page, Some(page)))?.ok_or(Fault::Torn)?;
+        let key = self.id.get().key(Sort::Page, Some(page));
+        let Some(row) = self.source.rows.get(&key)? else { return Err(self.torn(key, None)) };
         let mut reader = Reader(row.value);
-        if reader.number()? == stamp { Ok(reader) } else { Err(Fault::Torn) }
+        if reader.number()? == stamp { Ok(reader) } else { Err(self.torn(key, Some(row.version))) }
+    }
+
+    /// Records that a row does not fit the head.
+    fn torn(&self, row: Bytes, version: Option<u64>) -> Fault {
+        self.source.mismatch.set(self.origin.get().map(|origin| Mismatch {
+            key: origin.key.clone(),
+            is_foreign: self.is_foreign(),
+            conditions: [(head_key(&origin.key), Some(origin.version)), (row, version)],
+        }));
+        Fault::Torn
     }
 
     pub(super) fn free(&self, stored: Option<Stored>) {

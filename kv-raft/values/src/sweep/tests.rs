@@ -1,0 +1,184 @@
+//! The sweep beside clients that write rows one by one, as restore did before it copied whole values; and reads of damaged values.
+
+use kv_proto::slot::Slot;
+use kv_resp::Reply;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+
+use super::*;
+use crate::memory::{Memory, job};
+use crate::round::{Bundle, Context, evaluate};
+use crate::rows::{Among, Position};
+
+const DAY_MS: u64 = 25 * 3600 * 1000;
+
+/// Enough pages that trimming most of them leaves a garbage row.
+const ELEMENTS: usize = 200;
+
+/// All rows, as a backup has them.
+pub(super) fn dump(memory: &Memory) -> Vec<Edit> {
+    let (keys, _) = memory.keys(&Among::default(), None, usize::MAX).unwrap();
+    let edit = |key: Bytes| {
+        let row = memory.get(&key).unwrap().unwrap();
+        Edit { key, value: Some(row.value), expires: row.expires }
+    };
+    keys.into_iter().map(edit).collect()
+}
+
+fn write(memory: &Memory, edits: &[Edit]) {
+    assert!(memory.commit(&Batch { conditions: Vec::new(), edits: edits.to_vec() }));
+}
+
+/// A database with the large list `a`.
+fn with_list() -> Memory {
+    let memory = Memory::default();
+    let elements: String = (0..ELEMENTS).map(|number| format!(" {number:01500}")).collect();
+    memory.run(&format!("RPUSH a{elements}"));
+    memory
+}
+
+fn length(memory: &Memory, key: &str) -> std::result::Result<usize, String> {
+    let reply = memory.run(&format!("LRANGE {key} 0 -1"));
+    if let Reply::Array(elements) = reply { Ok(elements.len()) } else { Err(format!("{reply:?}")) }
+}
+
+fn assert_nothing_leaks(memory: &Memory) {
+    memory.run("FLUSHDB");
+    memory.sweep(DAY_MS);
+    assert_eq!(memory.count(b""), 0);
+}
+
+#[test]
+fn rows_restored_in_any_order_between_sweeps_stay_whole() {
+    let mut random = StdRng::seed_from_u64(kv_tier::seed());
+    for removal in ["DEL a", "LTRIM a 0 0", "LTRIM a 1 0", "FLUSHDB", "PEXPIRE a -1", "SET a x GET", "SET a x"] {
+        for rows_between_sweeps in [7, 60, usize::MAX] {
+            let memory = with_list();
+            let mut backup = dump(&memory);
+            backup.shuffle(&mut random);
+            memory.run(removal);
+            for rows in backup.chunks(rows_between_sweeps) {
+                write(&memory, rows);
+                memory.sweep(2000);
+            }
+            memory.sweep(DAY_MS);
+            assert_eq!(length(&memory, "a"), Ok(ELEMENTS), "{removal}, {rows_between_sweeps}");
+            assert_nothing_leaks(&memory);
+        }
+    }
+}
+
+#[test]
+fn a_restore_between_the_reads_and_any_batch_of_a_sweep_stays_whole() {
+    for (removal, batch_number) in [("DEL a", 0), ("DEL a", 1), ("LTRIM a 0 0", 0), ("LTRIM a 0 0", 1)] {
+        let memory = with_list();
+        let backup = dump(&memory);
+        memory.run(removal);
+        let batches = std::cell::Cell::new(0);
+        let commit = |batch: Batch| {
+            if batches.replace(batches.get() + 1) == batch_number {
+                write(&memory, &backup);
+            }
+            memory.commit(&batch);
+            Ok(())
+        };
+        garbage(&(Rc::new(memory.clone()) as Rc<dyn Rows>), &commit).unwrap();
+        memory.sweep(DAY_MS);
+        assert_eq!(length(&memory, "a"), Ok(ELEMENTS), "{removal}, {batch_number}");
+    }
+}
+
+#[test]
+fn a_garbage_row_does_not_apply_to_a_live_head() {
+    let memory = with_list();
+    let head: Vec<Edit> = dump(&memory).into_iter().filter(|edit| edit.key == "a").collect();
+    memory.run("DEL a");
+    write(&memory, &head);
+    memory.sweep(DAY_MS);
+    assert_eq!((length(&memory, "a"), memory.count(&Sort::Garbage.prefix())), (Ok(ELEMENTS), 0));
+    assert_nothing_leaks(&memory);
+}
+
+#[test]
+fn a_value_with_a_recently_written_page_is_no_orphan() {
+    /// Shows all pages as written at the end of the first day.
+    struct RecentPages(Memory);
+
+    impl Rows for RecentPages {
+        fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+            let recent = |row: Row| if Sort::Page.matches(key) { Row { version: DAY_MS << 16, ..row } } else { row };
+            Ok(self.0.get(key)?.map(recent))
+        }
+
+        fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+            self.0.keys(among, from, most)
+        }
+    }
+
+    let memory = with_list();
+    memory.run("SET a x");
+    let rows: Rc<dyn Rows> = Rc::new(RecentPages(memory.clone()));
+    for (now, garbage_rows) in [(DAY_MS + 1, 0), (DAY_MS + GRACE_MS, 1)] {
+        let commit = |batch: Batch| {
+            memory.commit(&batch);
+            Ok(())
+        };
+        orphans(&rows, now, &commit).unwrap();
+        assert_eq!(memory.count(&Sort::Garbage.prefix()), garbage_rows);
+    }
+}
+
+#[test]
+fn a_value_with_missing_pages_says_so_and_can_be_deleted() {
+    for lost in [Sort::Page, Sort::Owner] {
+        let memory = with_list();
+        let row = dump(&memory).into_iter().rfind(|edit| lost.matches(&edit.key)).unwrap();
+        write(&memory, &[Edit::delete(row.key)]);
+        for lines in [&["LRANGE a 0 -1"][..], &["COPY a b"], &["SET c 1", "LRANGE a 0 -1"]] {
+            let reply = memory.execute(job(lines), &Context::default()).reply;
+            let expected = "ERR the value of key 'a' is damaged: its pages are missing";
+            assert!(matches!(&reply, Reply::Error(text) if text.starts_with(expected)), "{lines:?}: {reply:?}");
+        }
+        assert_eq!((memory.run("EXISTS a b c"), memory.run("DEL a")), (Reply::Integer(1), Reply::Integer(1)));
+        memory.sweep(2000);
+        assert_eq!(memory.count(b""), 0);
+    }
+}
+
+#[test]
+fn a_copied_head_cannot_take_the_pages_of_another_key() {
+    let memory = with_list();
+    write(&memory, &[Edit::put("b".into(), memory.get(&"a".into()).unwrap().unwrap().value)]);
+    for line in ["RENAME b c", "COPY b c", "LTRIM b 0 0"] {
+        assert!(matches!(memory.run(line), Reply::Error(text) if text.contains("belong to another key")), "{line}");
+    }
+    memory.run("PEXPIRE b -1");
+    memory.sweep(DAY_MS);
+    assert_eq!(length(&memory, "a"), Ok(ELEMENTS));
+}
+
+#[test]
+fn a_value_that_changes_while_it_is_read_is_not_reported_as_damaged() {
+    /// Reads heads from the first database and all other rows from the second.
+    struct Skewed(Memory, Memory);
+
+    impl Rows for Skewed {
+        fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+            if key == "a" { self.0.get(key) } else { self.1.get(key) }
+        }
+
+        fn keys(&self, _: &Among, _: Option<&(Slot, Bytes)>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+            Ok((Vec::new(), None))
+        }
+    }
+
+    let (old, new) = (Memory::default(), with_list());
+    write(&old, &dump(&new));
+    new.run("LSET a 0 changed");
+    for skewed in [Skewed(old.clone(), new.clone()), Skewed(new.clone(), old.clone())] {
+        let bundle = Bundle { jobs: vec![job(&["LINDEX a 0"])], ..Bundle::default() };
+        let round = evaluate(&[bundle], &(Rc::new(skewed) as Rc<dyn Rows>), &Context::default()).unwrap();
+        assert!(!new.commit(&round.batch), "the reply must not be confirmed");
+    }
+}
