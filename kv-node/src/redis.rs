@@ -24,6 +24,7 @@ use std::time::Duration;
 use kv_client::latest::Lane as Numbers;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
+use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Door;
 use kv_redis::node::Lane;
 use tokio::sync::Semaphore;
@@ -33,6 +34,7 @@ use tokio_util::task::TaskTracker;
 use self::queues::Queues;
 use crate::admission::Admission;
 use crate::node::NodeShared;
+use crate::panics::supervise;
 use crate::serve::Server;
 use crate::watch::Feeds;
 
@@ -91,11 +93,12 @@ impl Redis {
     /// Begins what goes on in the background, once the node serves watches.
     pub fn start(self: &Arc<Self>, feeds: Arc<Feeds>, door: Arc<Door>) {
         self.feeds.get_or_init(|| feeds);
-        self.spawn(Arc::clone(self).sweep());
-        self.spawn(Arc::clone(self).tell_expired(door));
+        self.spawn(supervise("Redis sweep", Arc::clone(self), self.stop.clone(), |redis, _| redis.sweep()));
+        let notify = move |redis: Arc<Self>, _| redis.tell_expired(Arc::clone(&door));
+        self.spawn(supervise("Redis expiry notifications", Arc::clone(self), self.stop.clone(), notify));
     }
 
-    /// Ends all work; what was not answered has an unknown outcome.
+    /// Ends all work; what was not answered has an unknown outcome. When this returns, no evaluation thread uses the runtime.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -111,7 +114,21 @@ impl Redis {
     }
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(work));
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(contain_future(Scope::Redis, work)));
+    }
+
+    /// Starts the task that empties a lane's queue. A panic drops the items that the task has taken, which leaves their outcome
+    /// unknown. The task then starts again, because no other task is started while the queue exists.
+    fn spawn_lane<F>(self: &Arc<Self>, lane: Lane, work: fn(Arc<Self>, Lane) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let redis = Arc::clone(self);
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            while contain_future(Scope::Redis, work(Arc::clone(&redis), lane)).await.is_err() {
+                tokio::task::yield_now().await;
+            }
+        }));
     }
 
     /// The failure of a job that has changed nothing; if its time ran out, with what is known here of the cause.

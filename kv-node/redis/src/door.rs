@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_proto::pb::redis::v1::{Publication, RelayRequest, RelayResponse};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +31,10 @@ impl Door {
         (port, addresses): (Port, (SocketAddr, SocketAddr)),
         caller: Arc<dyn Caller>,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(async move { connection::serve(stream, self.0.enter(port, addresses, caller)).await })
+        let node = Arc::clone(&self.0.node);
+        let connection = async move { connection::serve(stream, self.0.enter(port, addresses, caller)).await };
+        // A panic closes the connection, which is how RESP reports an unknown outcome.
+        node.contain(connection.boxed()).map(drop).boxed()
     }
 
     /// Sends messages to their subscribers on all nodes, in order, without waiting for that.

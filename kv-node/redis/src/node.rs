@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
@@ -65,6 +67,11 @@ pub trait Node: Send + Sync {
     /// Counts the bytes of a request that is being read, or of answers that are not taken, while the result lives; None if the node's
     /// budget has no room.
     fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>>;
+
+    /// Wraps a task so that a panic ends only that task. The result is false if the task panicked.
+    fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
+        task.map(|()| true).boxed()
+    }
 }
 
 /// Whoever is at the other end of a connection.

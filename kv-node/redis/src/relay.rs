@@ -78,7 +78,11 @@ impl Relay {
         let (mut queues, bytes) = (self.queues.lock(), weight(message));
         for &other in others {
             let queue = queues.entry(other).or_insert_with(|| {
-                self.tasks.spawn(Arc::clone(self).empty(other));
+                let relay = Arc::clone(self);
+                // No other task is started while the queue exists, so this one continues after a panic.
+                self.tasks.spawn(async move {
+                    while !relay.node.contain(Box::pin(Arc::clone(&relay).empty(other))).await {}
+                });
                 Queue::default()
             });
             if bytes > RELAY_BYTES_MAX || queue.bytes + bytes > QUEUE_BYTES_MAX {
@@ -140,7 +144,7 @@ impl Relay {
         if asked.is_none_or(|asked| asked.elapsed() >= REMEMBERED) {
             *asked = Some(Instant::now());
             let relay = Arc::clone(self);
-            self.tasks.spawn(async move { relay.ask_all(false).await });
+            self.tasks.spawn(self.node.contain(Box::pin(async move { drop(relay.ask_all(false).await) })));
         }
     }
 

@@ -50,7 +50,7 @@ impl Sizes {
             let begin = || {
                 let (running, ended) = watch::channel(());
                 let count = count_all(Arc::clone(node), Arc::clone(&self.known), running);
-                tasks.spawn(stop.clone().run_until_cancelled_owned(count));
+                tasks.spawn(stop.clone().run_until_cancelled_owned(node.contain(Box::pin(count))));
                 (Instant::now(), ended)
             };
             counting.get_or_insert_with(begin).clone()

@@ -129,10 +129,14 @@ impl Waits {
     async fn follow(self: Arc<Self>, key: Key) {
         let listen = async {
             loop {
-                let mut changes = self.node.changes(key.0, &key.1);
-                while changes.next().await.is_some() {
-                    self.changed(&key);
-                }
+                let (waits, watched) = (Arc::clone(&self), key.clone());
+                let watch = async move {
+                    let mut changes = waits.node.changes(watched.0, &watched.1);
+                    while changes.next().await.is_some() {
+                        waits.changed(&watched);
+                    }
+                };
+                self.node.contain(Box::pin(watch)).await;
                 sleep(PAUSE).await;
                 self.changed(&key);
             }

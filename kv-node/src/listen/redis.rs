@@ -54,6 +54,13 @@ impl RedisPorts {
         service::add(routes, &self.redis, &self.door)
     }
 
+    /// Cancels all commands without answering them, when the node fails. Must complete before the runtime shuts down.
+    pub async fn abort(&self) {
+        if tokio::time::timeout(END, self.redis.stop()).await.is_err() {
+            tracing::info!("Redis commands did not end in time");
+        }
+    }
+
     /// Begins to serve.
     pub fn start(
         &self,

@@ -24,6 +24,7 @@ use kv_proto::pb::v1::{self as pb, RequestHeader};
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::{Redis, unknown};
 use crate::access::caller::Caller;
@@ -46,6 +47,8 @@ pub(super) struct Database {
     pub(super) server: Server,
     pub(super) numbers: Arc<Numbers>,
     pub(super) stop: CancellationToken,
+    /// What [`Redis::stop`] waits for.
+    pub(super) tasks: TaskTracker,
     pub(super) name: String,
     pub(super) space: Space,
     pub(super) until: Instant,
@@ -80,7 +83,17 @@ impl Redis {
         };
         let (server, numbers, owner) =
             (self.server.clone(), Arc::clone(&self.numbers), rand::random_range(1..u64::MAX));
-        Ok(Database { server, numbers, stop: self.stop.clone(), name, space, until, conflicts: 0, owner })
+        Ok(Database {
+            server,
+            numbers,
+            stop: self.stop.clone(),
+            tasks: self.tasks.clone(),
+            name,
+            space,
+            until,
+            conflicts: 0,
+            owner,
+        })
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {

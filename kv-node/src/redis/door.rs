@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use futures::{FutureExt as _, future};
 use kv_proto::errors::ServiceError;
@@ -16,6 +17,8 @@ use kv_proto::pb::v1::watch_response::Response as Told;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, start_watch, watch_request};
 use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
+use kv_raft::panic_failpoint;
+use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Door;
 use kv_redis::node::{Facts, Lane, Node, Pending, Slots};
 use kv_values::rows::{DATABASES, head_key, keyspace};
@@ -99,6 +102,7 @@ impl Node for Behind {
     }
 
     fn submit(&self, lane: Lane, job: Job) -> Pending {
+        panic_failpoint!("redis.submit", job);
         self.redis.submit(lane, job)
     }
 
@@ -196,5 +200,9 @@ impl Node for Behind {
 
     fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>> {
         Some(Box::new(self.redis.buffers.admit(bytes as u64).ok()?))
+    }
+
+    fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
+        contain_future(Scope::Redis, task).map(|ended| ended.is_ok()).boxed()
     }
 }

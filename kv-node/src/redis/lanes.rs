@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
+use kv_raft::panics::{Scope, contain_future};
 use kv_redis::node::{Lane, Pending};
 use kv_values::round::{Answer, Bundle, may_write};
 use tokio::sync::oneshot;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use super::{PATIENCE, ROUND_MIN, Redis};
 use crate::admission::Permit;
 use crate::errors::deadline;
+use crate::panics;
 
 /// A bundle ends at so many jobs or bytes: a round takes about as much.
 const BUNDLE_MAX: (usize, usize) = (1024, 1 << 20);
@@ -53,7 +55,7 @@ impl Redis {
             let redis = Arc::clone(self);
             self.spawn(async move { drop(redis.send(lane, vec![waiting]).await) });
         } else if self.jobs.push(lane, waiting) {
-            self.spawn(Arc::clone(self).gather(lane));
+            self.spawn_lane(lane, Self::gather);
         }
         pending
     }
@@ -87,7 +89,8 @@ impl Redis {
         }
         let Some(until) = callers.last().map(|caller| caller.deadline) else { return Vec::new() };
         let bundle = Arc::new(Bundle { jobs, ..Bundle::default() });
-        let mut answers = match self.deliver(lane, Arc::clone(&bundle), until).await {
+        let delivered = contain_future(Scope::Redis, self.deliver(lane, Arc::clone(&bundle), until)).await;
+        let mut answers = match delivered.unwrap_or_else(|panicked| Err(panics::error(panicked))) {
             Ok(answers) => answers.into_iter(),
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {

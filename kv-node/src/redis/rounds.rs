@@ -16,10 +16,13 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream}
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
+use kv_proto::pb::redis::v1::Job;
+use kv_raft::panic_failpoint;
+use kv_raft::panics::{Panicked, Scope, contain};
 use kv_raft::replica::{ReadMode, Replica};
 use kv_redis::node::Lane;
 use kv_values::fault::Fault;
-use kv_values::round::{self, Answer, Bundle, Context, Round};
+use kv_values::round::{self, Answer, Bundle, Context, JobResult, Round};
 use kv_values::rows::Rows;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -66,9 +69,9 @@ impl Redis {
         }
         let (answers, answered) = oneshot::channel();
         if self.bundles.push(lane, Waiting { bundle, until, answers }) {
-            self.spawn(Arc::clone(self).lead(lane));
+            self.spawn_lane(lane, Self::lead);
         }
-        answered.await.unwrap_or_else(|_| Err(internal("the node stopped", Outcome::Unknown)))
+        answered.await.unwrap_or_else(|_| Err(internal("the round ended without an answer", Outcome::Unknown)))
     }
 
     async fn lead(self: Arc<Self>, lane: Lane) {
@@ -106,6 +109,7 @@ impl Redis {
             let home = self.home(lane, &database)?;
             match self.attempt((lane, &database), home, &bundles, context.clone()).await {
                 Ok(round) => {
+                    panic_failpoint!("redis.committed", bundles);
                     let metrics = &self.server.metrics().redis;
                     metrics.rounds.inc();
                     metrics.jobs.inc_by(round.answers.iter().flatten().flatten().count() as u64);
@@ -171,12 +175,16 @@ impl Redis {
         let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
         let evaluated = kv_raft::blocking::spawn_blocking(move || {
             let (_place, reader) = (place, Rc::new(reader));
-            let round = round::evaluate(&bundles, &(Rc::clone(&reader) as Rc<dyn Rows>), &context);
+            let round = round::evaluate_guarded(&bundles, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
             round.map(|round| (round, reader.stayed_home()))
         });
         let (mut round, stayed_home) = match evaluated.await {
             Ok(Ok(evaluated)) => evaluated,
             Ok(Err(fault)) => return Err(if fault == Fault::Torn { Miss::Conflict } else { Miss::Unread }),
+            // A panic outside of any job. After a refusal the round takes one job at a time, which finds the cause.
+            Err(error) if error.is_panic() => {
+                return Err(Miss::Failed(ServiceError::Refused { why: Panicked.to_string(), force: String::new() }));
+            }
             Err(_) => return Err(Miss::Failed(stopping())),
         };
         let holds = if !round.batch.edits.is_empty() {
@@ -196,6 +204,16 @@ impl Redis {
         };
         if holds { Ok(round) } else { Err(Miss::Conflict) }
     }
+}
+
+/// Runs one job of a round; `None` if it panicked. Only the failpoint reads the job.
+fn guard(_job: &Job, run: &mut dyn FnMut() -> JobResult) -> Option<JobResult> {
+    let mut result = None;
+    let contained = contain(Scope::Redis, || {
+        result = Some(run());
+        panic_failpoint!("redis.evaluated", _job);
+    });
+    contained.ok().and(result)
 }
 
 fn refused(error: ServiceError) -> Miss {

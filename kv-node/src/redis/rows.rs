@@ -51,6 +51,8 @@ impl Reader {
 
     /// Waits on this thread, and not beyond the end of the node.
     pub(super) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+        // A timer panics if it is polled after its runtime has shut down, so a stopping node waits for this call.
+        let _waiting = self.database.tasks.token();
         self.runtime.block_on(self.database.stop.run_until_cancelled(read)).unwrap_or(Err(Fault::Unreadable))
     }
 

@@ -38,6 +38,10 @@ const LONG: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_mil
 /// Rows that go ahead of a batch at once.
 const AHEAD_BYTES: usize = 1 << 20;
 
+/// The reply to a job that panicked.
+const PANICKED: &str =
+    "ERR internal error: a bug in the node caused a panic, and nothing was changed; see the node's log";
+
 /// Jobs that came together.
 #[derive(Clone, Debug, Default)]
 pub struct Bundle {
@@ -135,12 +139,29 @@ fn is_blind(name: &str, words: &[Bytes]) -> bool {
 
 /// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`Fault::Torn`].
 pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
+    evaluate_guarded(bundles, rows, context, &|_, run| Some(run()))
+}
+
+/// The result of a job, and whether the job changed anything.
+pub type JobResult = (Result<Answer>, bool);
+
+/// Runs one job by calling its second argument, and returns `None` if that panicked.
+pub type Guard<'a> = &'a dyn Fn(&Job, &mut dyn FnMut() -> JobResult) -> Option<JobResult>;
+
+/// [`evaluate`], with each job run through `guard`. A job that panics is answered with an error and changes nothing; the other jobs
+/// of the round are not affected.
+pub fn evaluate_guarded(
+    bundles: &[impl Borrow<Bundle>],
+    rows: &Rc<dyn Rows>,
+    context: &Context,
+    guard: Guard<'_>,
+) -> Result<Round> {
     let bundles: &[&Bundle] = &bundles.iter().map(Borrow::borrow).collect::<Vec<_>>();
     rows.expect(&mut bundles.iter().flat_map(|bundle| &bundle.jobs).flat_map(read_keys).map(head_key));
     let mut plan = Plan { jobs_max: if context.takes_one { 1 } else { usize::MAX }, refusal: None };
     let mut evidence = Vec::new();
     loop {
-        let (taken, mut round) = match attempt(bundles, rows, context, &plan)? {
+        let (taken, mut round) = match attempt(bundles, rows, context, &plan, guard)? {
             Attempt::Ended { taken, round } => (taken, round),
             Attempt::Spoilt { job, refusal } => {
                 // One that has no room behind others may have it alone.
@@ -196,7 +217,13 @@ enum Attempt {
     Mismatched { job: usize, mismatch: Mismatch },
 }
 
-fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &Plan) -> Result<Attempt> {
+fn attempt(
+    bundles: &[&Bundle],
+    rows: &Rc<dyn Rows>,
+    context: &Context,
+    plan: &Plan,
+    guard: Guard<'_>,
+) -> Result<Attempt> {
     let mut db = Db::new(Rc::clone(rows), context.clone());
     let (mut answers, mut stored, mut taken, mut is_full) = (Vec::new(), Batch::default(), 0, false);
     let (mut reply_bytes, began) = (0, Instant::now());
@@ -216,7 +243,9 @@ fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &P
             if is_full {
                 break;
             }
-            let (answer, wrote) = match plan.refusal.clone().map_or_else(|| run(&mut db, job), refused) {
+            let result = plan.refusal.clone().map(refused).or_else(|| guard(job, &mut || run(&mut db, job)));
+            let Some(result) = result else { return Ok(Attempt::Spoilt { job: taken, refusal: PANICKED.to_owned() }) };
+            let (answer, wrote) = match result {
                 (Ok(answer), wrote) => (answer, wrote),
                 (Err(Fault::Torn), wrote) if !(wrote && context.is_last_try) => {
                     let mismatch = db.take_mismatch().ok_or(Fault::Torn)?;
@@ -252,7 +281,7 @@ fn attempt(bundles: &[&Bundle], rows: &Rc<dyn Rows>, context: &Context, plan: &P
     })
 }
 
-fn refused(why: String) -> (Result<Answer>, bool) {
+fn refused(why: String) -> JobResult {
     (Ok(Reply::error(why).into()), false)
 }
 
@@ -276,8 +305,7 @@ fn text(fault: Fault) -> String {
     }
 }
 
-/// Also tells whether it changed anything.
-fn run(db: &mut Db, job: &Job) -> (Result<Answer>, bool) {
+fn run(db: &mut Db, job: &Job) -> JobResult {
     db.begin_job(job.rights.clone());
     let reply = match is_as_watched(db, job) {
         Err(fault) => {
