@@ -29,6 +29,7 @@ mod rounds;
 mod record;
 pub mod verify;
 pub mod write;
+pub mod redis_values;
 mod changes;
 mod copy;
 mod sealed;

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -14,6 +15,7 @@ pub struct Progress {
     whole: AtomicU64,
     has_written: AtomicBool,
     pace: Option<Pace>,
+    incomplete_keys: Mutex<Vec<(String, Bytes)>>,
 }
 
 #[derive(Debug)]
@@ -60,6 +62,16 @@ impl Progress {
     #[must_use]
     pub fn has_written(&self) -> bool {
         self.has_written.load(Ordering::Relaxed)
+    }
+
+    /// The Redis keys that a restore left out because the backup lacks some of their pages, each with its keyspace.
+    #[must_use]
+    pub fn incomplete_keys(&self) -> Vec<(String, Bytes)> {
+        self.incomplete_keys.lock().clone()
+    }
+
+    pub(crate) fn add_incomplete_key(&self, keyspace: &str, key: Bytes) {
+        self.incomplete_keys.lock().push((keyspace.to_owned(), key));
     }
 
     pub(crate) fn write(&self) {

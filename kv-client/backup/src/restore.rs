@@ -23,6 +23,7 @@ use crate::keyspaces::tenants;
 use crate::listing::{baselines, chain, file};
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
 use crate::progress::Progress;
+use crate::redis_values::user_keys;
 use crate::sealed::{Files, Opener, check_home};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
@@ -189,7 +190,7 @@ pub async fn restore_with_report(
     for source in &sources {
         let keyspace = client.keyspace(source.to);
         let written = if options.is_dry_run {
-            copy(source, &Writer::counting(&keyspace, progress)).await?
+            copy(source, &Writer::counting(&keyspace, progress).of_backed_up(source.from)).await?
         } else {
             write(client, source, there.kept(source.to), progress).await?
         };
@@ -227,7 +228,7 @@ async fn write(client: &Client, source: &Source<'_>, kept: Kept, progress: &Prog
         check_clock(&keyspace, source.at).await?;
     }
     note_origin(client, source).await;
-    let written = copy(source, &Writer::new(&keyspace, progress)).await?;
+    let written = copy(source, &Writer::new(&keyspace, progress).of_backed_up(source.from)).await?;
     if kept != Kept::Settings {
         let settled = client.admin().latest().update_keyspace(source.last.settings.complete(source.to)).await;
         settled.doing(|| format!("set up keyspace {} as it was", source.to))?;
@@ -261,6 +262,7 @@ async fn copy(source: &Source<'_>, writer: &Writer<'_>) -> Result<Written> {
             written.add(part);
         }
     }
+    writer.finish().await?;
     Ok(written)
 }
 
@@ -347,7 +349,7 @@ async fn check_names(
             return Err(BackupError::refused(format!("keyspace {name} orders its keys in another way"), elsewhere));
         }
         if !overwrite {
-            let first = client.keyspace(&name).scan().keys_only().limit(1).stream().try_next().await;
+            let first = user_keys(&client.keyspace(&name)).keys_only().limit(1).stream().try_next().await;
             if first.doing(|| format!("look into keyspace {name}"))?.is_some() {
                 let advice = format!("{elsewhere}, --overwrite writes over the keys that are there");
                 return Err(BackupError::refused(format!("keyspace {name} has keys already"), advice));

@@ -3,6 +3,8 @@
 //! The newest files come first: what they tell of a key is what becomes of it, and older ones are not asked. So each key is written once, as it
 //! was at the end, and whatever else is in the keyspace stays.
 //!
+//! The rows of a large Redis value are not written as they are: they replace their key together (`redis_values`).
+//!
 //! Not here: which files (restore, forward).
 
 use std::collections::HashSet;
@@ -12,6 +14,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::Keyspace;
 use kv_proto::limits::BATCH_BYTES_MAX;
+use kv_proto::redis_copy::{Row, needs_assembly};
+use kv_proto::redis_rows::database;
 use parking_lot::Mutex;
 
 use crate::bookmark::is_bookmark;
@@ -19,6 +23,7 @@ use crate::error::{Doing as _, Result};
 use crate::part::Entry;
 use crate::plan::now_ms;
 use crate::progress::Progress;
+use crate::redis_values::{Mode, ValueWriter};
 
 /// Requests that are on their way at once.
 const REQUESTS: usize = 8;
@@ -56,11 +61,13 @@ pub(crate) struct Writer<'a> {
     /// Keys whose end is known from newer files.
     known: Mutex<HashSet<Bytes>>,
     only_counts: bool,
+    /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its pages are.
+    values: Option<tokio::sync::Mutex<ValueWriter>>,
 }
 
 impl<'a> Writer<'a> {
     pub(crate) fn new(keyspace: &'a Keyspace, progress: &'a Progress) -> Self {
-        Self { keyspace, progress, known: Mutex::default(), only_counts: false }
+        Self { keyspace, progress, known: Mutex::default(), only_counts: false, values: None }
     }
 
     /// Writes nothing, and tells what it would.
@@ -68,16 +75,28 @@ impl<'a> Writer<'a> {
         Self { only_counts: true, ..Self::new(keyspace, progress) }
     }
 
+    /// Writes Redis values whole if the keyspace is a database, or was one under its name in the backup.
+    pub(crate) fn of_backed_up(self, name: &str) -> Self {
+        let mode = if self.only_counts { Mode::DryRun } else { Mode::Replace };
+        let values = database(name).or(database(self.keyspace.name()));
+        let values = values.map(|_| ValueWriter::new(self.keyspace.clone(), mode, Bytes::new()).into());
+        Self { values, ..self }
+    }
+
     /// Writes entries of which each key is there once. Older files may still tell of them, unless these are the last.
     pub(crate) async fn write(&self, entries: impl Iterator<Item = Result<Entry>>, is_last: bool) -> Result<Written> {
         let (mut result, now_ms) = (Written::default(), now_ms());
         let mut puts = Vec::new();
+        let mut parts = Vec::new();
         for entry in entries {
             let entry = entry?;
             if !self.is_new(&entry.key, is_last) || is_bookmark(&entry.key, &entry.value) {
                 continue;
             }
             match End::of(&entry, now_ms) {
+                End::Stays | End::Expires(_) if self.values.is_some() && needs_assembly(&entry.key, &entry.value) => {
+                    parts.push(entry);
+                }
                 End::Stays | End::Expires(_) => {
                     result.entries += 1;
                     if !self.only_counts {
@@ -91,7 +110,43 @@ impl<'a> Writer<'a> {
         }
         let groups = stream::iter(groups(puts)).map(|group| self.put(group));
         groups.buffer_unordered(REQUESTS).try_collect::<()>().await?;
+        result.entries += self.write_values(parts).await?;
         Ok(result)
+    }
+
+    /// Ends the restore of the keyspace, and records the Redis keys of which the backup lacks pages.
+    pub(crate) async fn finish(&self) -> Result<()> {
+        let Some(values) = &self.values else { return Ok(()) };
+        for value in values.lock().await.finish().await.doing(|| self.writing())? {
+            self.progress.add_incomplete_key(self.keyspace.name(), value.key);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of Redis values that these rows complete.
+    async fn write_values(&self, parts: Vec<Entry>) -> Result<u64> {
+        let Some(values) = &self.values else { return Ok(0) };
+        let mut written = 0;
+        for group in groups(parts) {
+            let bytes = if self.only_counts { 0 } else { group.iter().map(|entry| entry.bytes() as u64).sum() };
+            if !self.only_counts {
+                self.progress.paced(bytes).await;
+                self.progress.write();
+            }
+            let row = |entry: Entry| {
+                let expires_ms = Some(entry.expires_ms).filter(|at| *at != 0);
+                (0, Row { key: entry.key, value: entry.value, expires_ms })
+            };
+            let rows = group.into_iter().map(row).collect();
+            let completed = values.lock().await.write(rows).await.doing(|| self.writing())?;
+            self.progress.add(completed.written, bytes);
+            written += completed.written;
+        }
+        Ok(written)
+    }
+
+    fn writing(&self) -> String {
+        format!("write to keyspace {}", self.keyspace.name())
     }
 
     fn is_new(&self, key: &Bytes, is_last: bool) -> bool {
@@ -108,7 +163,7 @@ impl<'a> Writer<'a> {
             End::Expires(moment) => batch.put_expiring(entry.key, entry.value, moment),
             End::Stays | End::Expired | End::Leased | End::Deleted => batch.put(entry.key, entry.value),
         });
-        let doing = || format!("write to keyspace {}", self.keyspace.name());
+        let doing = || self.writing();
         for part in batch.spread().timeout(TIMEOUT).await.doing(doing)? {
             part.result.doing(doing)?;
         }

@@ -349,7 +349,7 @@ impl Context {
         for warning in &warnings {
             self.output.note(&format!("warning: {warning}"));
         }
-        Ok(Exit::Ok)
+        Ok(self.report_unrestored(&progress.incomplete_keys()))
     }
 
     /// Shows how far some work is until it is done.

@@ -101,6 +101,8 @@ impl Context {
             let Some(line) = next.map_err(|failure| unread(failure, &done, not_applied))? else { break };
             let operation = parse(&line, encodings).map_err(|why| unread(lines.fault(&why), &done, not_applied))?;
             let Some(operation) = operation else { continue };
+            let (key, value) = operation.row();
+            self.check_row_write(key, value).map_err(|why| unread(lines.fault(&why), &done, not_applied))?;
             group.push(lines.number, operation);
             if args.atomic {
                 within_one_batch(&group)?;

@@ -52,6 +52,14 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
+    /// The key, and the value of a put.
+    pub(crate) fn row(&self) -> (&[u8], Option<&[u8]>) {
+        match self {
+            Self::Put { key, value, .. } => (key, Some(value)),
+            Self::Delete { key } => (key, None),
+        }
+    }
+
     /// Bytes of key and value.
     pub(crate) fn len(&self) -> usize {
         match self {

@@ -24,6 +24,11 @@ use crate::local;
 use crate::output::{Look, Tone};
 use crate::progress::Progress;
 
+mod redis_values;
+
+/// How long doctor reads the values of Redis databases, unless it is to read all.
+const VALUE_CHECK_LIMIT: Duration = Duration::from_secs(5);
+
 /// Between the two looks at the shards; a replica that catches up moves within it.
 const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
 
@@ -33,13 +38,19 @@ pub(crate) struct DoctorArgs {
     /// Look once; a replica that stands still is then not told from one that catches up
     #[arg(long)]
     quick: bool,
+    /// Check all values of the Redis databases for missing pages, instead of stopping after 5 s
+    #[arg(long)]
+    all_values: bool,
 }
 
 impl Context {
     /// `doctor`.
     pub(crate) async fn doctor(&self, args: &DoctorArgs) -> Result<Exit, Failure> {
         let facts = self.facts(args.quick).await?;
-        let findings = diagnose(&facts);
+        let mut findings = diagnose(&facts);
+        let limit = if args.all_values { Duration::MAX } else { VALUE_CHECK_LIMIT };
+        findings.extend(redis_values::findings(&self.client, &facts.keyspaces, limit).await);
+        findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
         let json = json!(DiagnosisView::of(&findings));
         self.output.show(json, |look| render(&facts, &findings, look))?;

@@ -7,7 +7,9 @@
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
+use kv_backup::redis_values::release_pages;
 use kv_client::{Entry, TimeToLive};
+use kv_proto::redis_rows::database;
 use kv_view::human;
 use serde_json::{Map, Value, json};
 use tokio::io::AsyncWriteExt as _;
@@ -61,6 +63,7 @@ impl Context {
     pub(crate) async fn put(&self, args: &PutArgs) -> Result<Exit, Failure> {
         let (key, value) = (self.key(&args.key)?, args.value.read(self.global.value_encoding).await?);
         let shown = self.show_key(&key);
+        self.check_row_write(&key, Some(&value)).map_err(Failure::usage)?;
         self.check_lease(args.lifetime.lease).await?;
         let put = self.here().put(key.clone(), value);
         let put = match args.lifetime {
@@ -86,6 +89,10 @@ impl Context {
         let Some((entry, ttl)) = found else {
             return Err(Failure::no("KEY_NOT_FOUND", format!("key {shown} not found")));
         };
+        let is_piped = self.global.output.unwrap_or(Format::Value) == Format::Value && !std::io::stdout().is_terminal();
+        if args.out.is_some() || is_piped {
+            self.check_plain_value(&entry.key, &entry.value)?;
+        }
         match &args.out {
             Some(file) if file.as_os_str() == "-" => self.output.raw(&entry.value)?,
             Some(file) => self.save(file, &entry, ttl).await?,
@@ -157,10 +164,17 @@ impl Context {
     /// `del`.
     pub(crate) async fn del(&self, args: &DelArgs) -> Result<Exit, Failure> {
         let keys = args.keys.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
+        keys.iter().try_for_each(|key| self.check_row_write(key, None)).map_err(Failure::usage)?;
+        let is_database = database(&self.global.keyspace).is_some();
         let (mut lines, mut list, mut absent) = (Vec::new(), Vec::new(), 0);
         for key in keys {
             let shown = self.show_key(&key);
+            let former = if is_database { self.here().get(key.clone()).await.ok().flatten() } else { None };
             let deleted = self.write(&format!("delete {shown}"), self.here().delete(key.clone())).await?;
+            if let Some(head) = former {
+                // If this fails, as for a role that is limited to a prefix, the hourly sweep finds the pages.
+                let _ = release_pages(&self.here(), &head).await;
+            }
             let mut json = Map::new();
             values::put_json(&mut json, "key", &key);
             json.insert("existed".into(), deleted.existed.into());

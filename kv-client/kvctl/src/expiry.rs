@@ -83,6 +83,7 @@ impl Context {
 
     async fn change_expiry(&self, key: &Bytes, change: Expire, ttl_ms: Value, told: &str) -> Result<Exit, Failure> {
         let shown = self.show_key(key);
+        self.check_row_write(key, None).map_err(Failure::usage)?;
         if !self.write(&format!("change when {shown} expires"), change).await? {
             return Err(not_found(&shown));
         }

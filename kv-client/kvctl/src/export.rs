@@ -12,16 +12,19 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_backup::bookmark::is_bookmark;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::{PAGE_ENTRIES_MAX, SNAPSHOT_MS_MAX};
 use kv_proto::pb::admin::v1::ShardListing;
 use kv_proto::timestamp::Timestamp;
+use kv_view::doctor::redis_values::key_list;
 use kv_view::human;
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use self::collections::{Collections, Selection};
 use self::writer::{Formulas, Kept, Target, Writer};
 use crate::args::Promise;
 use crate::context::Context;
@@ -29,6 +32,7 @@ use crate::exit::{Exit, Explain as _, Failure};
 use crate::file_format::{self, FileFormat};
 use crate::progress::Progress;
 
+mod collections;
 mod writer;
 
 /// So much of a keyspace's data is read in a second at the very least: the snapshot is kept readable for as long as that takes, and
@@ -39,6 +43,8 @@ const SLOWEST_BYTES: u64 = 1 << 20;
 const SHORTEST: Duration = Duration::from_secs(300);
 
 const LONGEST: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
+
+const READING_PAGES: &str = "export the pages of a Redis collection, which lie outside every key prefix";
 
 /// An export holds the keyspace's data, so only its owner can read it.
 const MODE: u32 = 0o600;
@@ -94,12 +100,13 @@ impl Context {
             None => return Err(file_format::unclear(&args.file)),
             Some(format) => format,
         };
-        let scan = self.exported(args)?;
+        let (scan, selection) = self.exported(args)?;
         let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
         let (writer, place) = open(args, format)?;
         let at = if args.no_snapshot { None } else { Some(self.exported_moment().await?) };
         let consistency = at.map_or(Consistency::Linearizable, |at| Consistency::Snapshot { at });
         let scan = scan.consistency(consistency).page_size(PAGE_ENTRIES_MAX);
+        let mut collections = Collections::new(self.here(), consistency, selection);
         let is_shown = is_stream && io::stdout().is_terminal();
         let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
         let (mut cursor, mut done) = (None, Done::default());
@@ -111,12 +118,17 @@ impl Context {
             let now = human::now_ms();
             let entries = entries.into_iter().filter(|entry| !is_bookmark(&entry.key, &entry.value));
             let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
-            let kept: Vec<Kept> = entries.map(|(expires_ms, entry)| Kept::new(entry, expires_ms)).collect();
+            let mut kept: Vec<Kept> = entries.map(|(expires_ms, entry)| Kept::new(entry, expires_ms)).collect();
+            collections.sift(&mut kept);
             done.entries += kept.len() as u64;
-            done.bytes += kept.iter().map(Kept::len).sum::<u64>();
-            let mut writer = ended(writing).await.map_err(unwritten)?;
-            writing = spawn_blocking(move || writer.write(&kept).map(|()| writer));
-            progress.set(done.entries, done.text());
+            let mut next = Some(kept);
+            while let Some(rows) = next {
+                done.bytes += rows.iter().map(Kept::len).sum::<u64>();
+                let mut writer = ended(writing).await.map_err(unwritten)?;
+                writing = spawn_blocking(move || writer.write(&rows).map(|()| writer));
+                progress.set(done.entries, done.text());
+                next = collections.next_rows().await.map_err(|error| error.read(READING_PAGES))?;
+            }
             cursor = next_page;
             if cursor.is_none() {
                 break;
@@ -126,30 +138,34 @@ impl Context {
         ended(spawn_blocking(|| writer.finish())).await.map_err(unwritten)?;
         place.settle(args.overwrite)?;
         drop(progress);
+        let exit = self.report_damaged(&collections.damaged);
         if is_stream {
             self.output.note(&done.text());
-            return Ok(Exit::Ok);
+            return Ok(exit);
         }
         let file = args.file.display().to_string();
         let snapshot = at.map(|at| at.0.to_string());
         let json = json!({ "file": file, "entries": done.entries, "bytes": done.bytes, "snapshot": snapshot });
         self.output.show(json, |_| format!("{} in {file}", done.text()))?;
-        Ok(Exit::Ok)
+        Ok(exit)
     }
 
-    fn exported(&self, args: &ExportArgs) -> Result<Scan, Failure> {
-        let key = |text: &Option<String>| text.as_deref().map(|text| self.key(text)).transpose();
-        let mut scan = self.here().scan();
-        if let Some(prefix) = key(&args.prefix)? {
-            scan = scan.prefix(prefix);
+    fn report_damaged(&self, keys: &[Bytes]) -> Exit {
+        if keys.is_empty() {
+            return Exit::Ok;
         }
-        if let Some(start) = key(&args.start)? {
-            scan = scan.start(start);
-        }
-        if let Some(end) = key(&args.end)? {
-            scan = scan.end(end);
-        }
-        Ok(scan)
+        self.output.note(&format!(
+            "the pages of these Redis keys are missing, so they cannot be imported: {}",
+            key_list(keys)
+        ));
+        Exit::Problems
+    }
+
+    fn exported(&self, args: &ExportArgs) -> Result<(Scan, Selection), Failure> {
+        let key = |text: &Option<String>| text.as_deref().map_or(Ok(Bytes::new()), |text| self.key(text));
+        let selection = Selection { prefix: key(&args.prefix)?, start: key(&args.start)?, end: key(&args.end)? };
+        let scan = self.here().scan().prefix(&selection.prefix).start(&selection.start).end(&selection.end);
+        Ok((scan, selection))
     }
 
     /// Now, unless an earlier snapshot is asked for.

@@ -9,12 +9,15 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use kv_backup::redis_values::Mode;
 use kv_proto::limits::EXPIRES_MS_MAX;
+use kv_proto::redis_rows::{collection_type, database};
 use kv_view::human;
 use serde_json::json;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use self::collections::Collections;
 use self::columns::Chosen;
 use self::load::{Done, Loader};
 use self::record::{Chunk, Fault, Places, Record, Sink};
@@ -29,6 +32,7 @@ use crate::redis::is_url;
 
 // Modules: sending, then what a file is, the formats, and what they share.
 mod load;
+mod collections;
 
 mod source;
 mod json;
@@ -81,6 +85,14 @@ pub(crate) struct ImportArgs {
 }
 
 impl ImportArgs {
+    fn mode(&self) -> Mode {
+        match (self.dry_run, self.if_absent) {
+            (true, _) => Mode::DryRun,
+            (false, true) => Mode::IfAbsent,
+            (false, false) => Mode::Replace,
+        }
+    }
+
     /// Refuses what would silently mean nothing for the databases of Redis.
     fn check_typed(&self) -> Result<(), Failure> {
         let given = [
@@ -103,6 +115,8 @@ struct Seen {
     /// Of keys and values.
     bytes: u64,
     expired: u64,
+    /// The file holds Redis collections, and the keyspace is no Redis database.
+    has_stray_collections: bool,
     faults: u64,
     first_faults: Vec<String>,
     /// What the file held that has no counterpart here.
@@ -149,7 +163,10 @@ impl Context {
         {
             return Err(error.read("import"));
         }
-        let prefix = args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default();
+        let mut prefix = args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default();
+        // In a Redis database the prefix belongs before the Redis key, not before the key of each row.
+        let mut collections = database(&self.global.keyspace)
+            .map(|_| Collections::new(self.here(), args.mode(), std::mem::take(&mut prefix)));
         let places = source.places(&args.file);
         let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
         let progress = match source::length(&args.file) {
@@ -164,13 +181,23 @@ impl Context {
                 let found = found.and_then(|record| {
                     let place = record.place;
                     let wrong = |why: String| Fault { place, failure: places.fault(place, &why) };
-                    change.apply(record).map_err(wrong)
+                    let Some(record) = change.apply(record).map_err(wrong)? else {
+                        seen.expired += 1;
+                        return Ok(None);
+                    };
+                    seen.bytes += (record.key.len() + record.value.len()) as u64;
+                    let Some(collections) = &mut collections else {
+                        seen.has_stray_collections |= collection_type(&record.value).is_some();
+                        return Ok(Some(record));
+                    };
+                    let other = collections.take(record).map_err(wrong)?;
+                    loader.open_elsewhere = collections.first_open_place();
+                    Ok(other)
                 });
                 match found {
-                    Ok(None) => seen.expired += 1,
+                    Ok(None) => {}
                     Ok(Some(record)) => {
                         seen.entries += 1;
-                        seen.bytes += (record.key.len() + record.value.len()) as u64;
                         if !args.dry_run {
                             loader.add(record).await?;
                         }
@@ -178,6 +205,18 @@ impl Context {
                     Err(fault) if args.dry_run => seen.note(&fault.failure),
                     Err(Fault { place, failure }) => return Err(loader.unread(Some(place), failure).await),
                 }
+            }
+            if let Some(collections) = &mut collections {
+                let completed = match loader.meanwhile(collections.write()).await? {
+                    Ok(completed) => completed,
+                    Err(failure) => return Err(loader.unread(None, failure).await),
+                };
+                seen.entries += completed.written + completed.existed;
+                if !args.dry_run {
+                    loader.done.written += completed.written;
+                    loader.done.existed += completed.existed;
+                }
+                loader.open_elsewhere = collections.first_open_place();
             }
             progress.set(chunk.read.max(1), human::entries(seen.entries));
         }
@@ -191,10 +230,21 @@ impl Context {
             Err(failure) => return Err(loader.unread(None, failure).await),
         }
         loader.finish().await?;
+        if let Some(collections) = &mut collections {
+            let failures = collections.finish(&places).await?;
+            if args.dry_run {
+                failures.iter().for_each(|failure| seen.note(failure));
+            } else if let Some(failure) = collections::incomplete(&failures, &human::entries(loader.done.written)) {
+                return Err(failure);
+            }
+        }
         drop(progress);
         seen.left_out.iter().for_each(|what| self.output.note(&format!("not taken over: {what}")));
         if seen.left_out.iter().any(|what| what.starts_with("streams") || what.starts_with("keys of database")) {
             self.output.note("--typed brings all of a dump of Redis, with its types, for clients of Redis");
+        }
+        if seen.has_stray_collections {
+            self.output.note("the file holds Redis collections, which are usable only in a Redis database: import it with -k redis0, for example");
         }
         if args.dry_run { self.show_seen(&seen) } else { self.show_done(&seen, loader.done) }
     }

@@ -79,6 +79,9 @@ impl Context {
             values: args.values.map(Column::values),
             interval: args.interval,
         };
+        if kv_proto::redis_rows::database(name).is_some() {
+            self.output.note("only the strings of a Redis database have rows; `kvctl export` copies all its types");
+        }
         let bar = Progress::endless(&self.output);
         let (counts, trouble, follows) = (Cell::default(), RefCell::default(), Cell::default());
         let teller = Teller { context: self, bar, counts, trouble, follows };

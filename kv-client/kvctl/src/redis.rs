@@ -19,6 +19,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use kv_client::{Redis, RedisError};
+use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
 use serde_json::json;
 
 pub(crate) use self::address::is_url;
@@ -105,14 +106,37 @@ impl Context {
 
     /// Whether this is a row that tables leave out: a page of a value, or a remembered answer.
     pub(crate) fn is_inner_row(&self, key: &[u8]) -> bool {
-        self.database_for_people().is_some() && matches!(key, [0xff, b'a'..=b'z', b'{', _, _, b'}', ..])
+        self.database_for_people().is_some() && is_internal(key)
+    }
+
+    /// Refuses a write that could damage a Redis value. `value` is None for a delete or a change of expiry.
+    pub(crate) fn check_row_write(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), String> {
+        let refusal = write_refusal(&self.global.keyspace, key, value);
+        refusal.map_or(Ok(()), |why| Err(format!("key {} {why}", self.show_key(key))))
+    }
+
+    /// Names the Redis keys, each with its keyspace, of which a backup lacks pages. Returns the exit code of the restore.
+    pub(crate) fn report_unrestored(&self, keys: &[(String, Bytes)]) -> Exit {
+        for (keyspace, key) in keys {
+            let key = self.show_key(key);
+            self.output.note(&format!(
+                "Redis key {key} of keyspace {keyspace} is left out: its pages are missing. Try an earlier backup"
+            ));
+        }
+        if keys.is_empty() { Exit::Ok } else { Exit::Problems }
+    }
+
+    /// Refuses to hand the head of a collection to a program or a file as if it were the key's value.
+    pub(crate) fn check_plain_value(&self, key: &[u8], value: &[u8]) -> Result<(), Failure> {
+        let Some((database, kind)) = self.database_for_people().zip(collection_type(value)) else { return Ok(()) };
+        Err(Failure::no("WRONGTYPE", format!("key {} is a Redis {kind}, not a string", self.show_key(key)))
+            .advise(format!("`kvctl redis -n {database} show KEY` shows it, and `kvctl export --prefix KEY` saves it")))
     }
 
     /// The database that the keyspace is, unless somebody wants its rows as they are.
     fn database_for_people(&self) -> Option<u32> {
         let is_text = [self.global.key_encoding, self.global.value_encoding] == [Encoding::Utf8; 2];
-        let database = (0..DATABASES).find(|number| self.global.keyspace == format!("redis{number}"));
-        database.filter(|_| is_text && !self.output.is_json())
+        database(&self.global.keyspace).filter(|_| is_text && !self.output.is_json())
     }
 }
 

@@ -14,7 +14,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
 use kv_mirror::follower::{Follower, News};
-use kv_mirror::pair::{Found, Pair, Site, Terms};
+use kv_mirror::pair::{Found, NO_MERGED_DATABASE, Pair, Site, Terms};
 use kv_mirror::standby::{Standby, promote, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
@@ -218,7 +218,13 @@ impl Context {
                 continue;
             }
             match pair.follow(&keyspace, terms).await {
-                Ok(follower) => followers.push(follower),
+                Ok(follower) => {
+                    if terms.merges && kv_proto::redis_rows::database(&keyspace.name).is_some() {
+                        self.output
+                            .note(&format!("keyspace {} refuses other writes: {NO_MERGED_DATABASE}", keyspace.name));
+                    }
+                    followers.push(follower);
+                }
                 Err(error) if error.is_passing() => {
                     // Of several the same one is told each time.
                     waiting.get_or_insert(error);

@@ -59,6 +59,17 @@ enum Step {
     Expire(Bytes, Option<Duration>),
 }
 
+impl Step {
+    /// The key that it changes, and the value of a put.
+    fn written_row(&self) -> Option<(&[u8], Option<&[u8]>)> {
+        match self {
+            Self::Write(operation) => Some(operation.row()),
+            Self::Expire(key, _) => Some((key, None)),
+            Self::Is(..) | Self::Exists(_) | Self::Absent(_) | Self::Get(_) => None,
+        }
+    }
+}
+
 /// What a command came to.
 struct Done {
     line: u64,
@@ -107,6 +118,9 @@ impl Context {
         let mut steps = Vec::new();
         while let Some(line) = lines.next().await? {
             let step = read_step(&line, encodings).map_err(|why| lines.fault(&why))?;
+            if let Some((key, value)) = step.as_ref().and_then(Step::written_row) {
+                self.check_row_write(key, value).map_err(|why| lines.fault(&why))?;
+            }
             steps.extend(step.map(|step| (lines.number, step)));
             if steps.len() > BATCH_OPERATIONS_MAX {
                 return Err(lines.fault(&format!("a transaction has at most {BATCH_OPERATIONS_MAX} commands")));

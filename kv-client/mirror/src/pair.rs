@@ -8,14 +8,20 @@
 use futures::TryStreamExt as _;
 use kv_backup::keyspaces::tenants_of;
 use kv_backup::manifest::Settings;
+use kv_backup::redis_values::user_keys;
 use kv_backup::restore::create;
 use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::redis_rows::database;
 
 use crate::error::{Doing as _, MirrorError, Result};
 use crate::follower::Follower;
 use crate::state;
+
+/// Why [`Terms::merges`] does not apply to a Redis database.
+pub const NO_MERGED_DATABASE: &str =
+    "it is a Redis database, and writes in both clusters would mix the pages of its values";
 
 /// A cluster, and where it is, for people.
 #[derive(Clone, Debug)]
@@ -38,7 +44,7 @@ pub struct Pair {
 /// How keyspaces begin to follow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
-    /// The target takes writes of others, too.
+    /// The target takes writes of others, too, unless it is a Redis database.
     pub merges: bool,
     /// Also keyspaces that have keys of their own, which are lost.
     pub overwrites: bool,
@@ -136,7 +142,7 @@ impl Pair {
                 format!("keyspace {name} of the source follows the one of this cluster, which has to hand over first");
             return Err(MirrorError::NotYet(why));
         }
-        let role = if terms.merges { LinkRole::Merges } else { LinkRole::Follows };
+        let role = if terms.merges && database(name).is_none() { LinkRole::Merges } else { LinkRole::Follows };
         let link = self.source.link(role).await?;
         let found = keyspaces(client).await?.into_iter().find(|keyspace| keyspace.name == name);
         let tied = match found {
@@ -175,6 +181,13 @@ impl Pair {
             let advice = "if what it has is not needed, kvctl keyspace delete deletes it, and it can follow anew";
             return Err(MirrorError::refused(why, advice));
         }
+        if terms.merges && !terms.overwrites && known.role() == LinkRole::Merges && database(name).is_some() {
+            let why =
+                format!("keyspace {name} can no longer take both replicated and local writes: {NO_MERGED_DATABASE}");
+            let advice =
+                "export the keys that only this cluster has; --overwrite then makes the keyspace an exact copy";
+            return Err(MirrorError::refused(why, advice));
+        }
         if terms.overwrites || copies(target).is_some() {
             return Ok(());
         }
@@ -185,7 +198,7 @@ impl Pair {
             let why = format!("keyspace {name} was handed over, and the one of the source has not taken over yet");
             return Err(MirrorError::NotYet(why));
         }
-        let keys = self.target.client.keyspace(name).scan().keys_only().limit(2).stream();
+        let keys = user_keys(&self.target.client.keyspace(name)).keys_only().limit(2).stream();
         let keys: Vec<_> = keys.try_collect().await.doing(|| format!("look into keyspace {name}"))?;
         if keys.iter().any(|entry| entry.key != state::KEY) {
             let advice = "--overwrite has it follow all the same: what only this cluster has is lost then";

@@ -11,6 +11,7 @@ mod table;
 mod server;
 mod tls;
 mod row;
+mod strings;
 mod name;
 mod error;
 
@@ -23,6 +24,7 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _, stream};
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{Keyspace, Timestamp};
+use kv_proto::redis_rows::database;
 use tokio::time::sleep;
 
 use self::table::{Source, Table};
@@ -118,8 +120,9 @@ impl Mirror {
         };
         loop {
             let window = feed.next().await?;
-            if !window.changes.is_empty() {
-                table.change(&window.changes).await?;
+            let changes = self.mirrored(window.changes);
+            if !changes.is_empty() {
+                table.change(&changes).await?;
             }
             // What is not whole is shown with what makes it so.
             if window.is_whole {
@@ -139,7 +142,7 @@ impl Mirror {
         loop {
             tokio::select! {
                 window = feed.next() => {
-                    let changes = window?.changes;
+                    let changes = self.mirrored(window?.changes);
                     table.change(&changes).await?;
                     changed.extend(changes.into_iter().filter_map(key));
                 }
@@ -158,8 +161,19 @@ impl Mirror {
         stream::try_unfold(Some(None), |cursor| async {
             let Some(cursor) = cursor else { return Ok(None) };
             let (entries, next) = self.keyspace.scan().page_size(PAGE).page(cursor).in_full().await?;
+            let entries =
+                if self.is_database() { entries.into_iter().filter_map(strings::entry).collect() } else { entries };
             Ok(Some((entries, next.map(Some))))
         })
+    }
+
+    /// The changes that concern the table.
+    fn mirrored(&self, changes: Vec<KeyChange>) -> Vec<KeyChange> {
+        if self.is_database() { changes.into_iter().filter_map(strings::change).collect() } else { changes }
+    }
+
+    fn is_database(&self) -> bool {
+        database(self.keyspace.name()).is_some()
     }
 }
 

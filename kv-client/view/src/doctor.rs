@@ -26,6 +26,7 @@ mod disks;
 mod distance;
 mod leaders;
 mod nodes;
+pub mod redis_values;
 mod security;
 mod shards;
 mod silent;

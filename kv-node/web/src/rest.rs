@@ -13,6 +13,7 @@ mod cluster;
 mod activity;
 mod users;
 mod tenants;
+mod redis;
 mod input;
 mod route;
 mod fields;

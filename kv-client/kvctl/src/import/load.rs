@@ -97,6 +97,8 @@ pub(super) struct Loader<'a> {
     keys: BTreeMap<u64, HashSet<Bytes>>,
     /// Behind the last entry that was given.
     next: u64,
+    /// The first place of an entry that another writer has yet to write. A resumed import must not begin behind it.
+    pub(super) open_elsewhere: Option<u64>,
     /// What became of them.
     pub(super) done: Done,
 }
@@ -105,7 +107,7 @@ impl<'a> Loader<'a> {
     /// Writes to the keyspace of the command; with `if_absent` only keys that do not exist.
     pub(super) fn new(context: &'a Context, if_absent: bool) -> Self {
         let (waiting, sent, keys) = (Group::default(), FuturesUnordered::new(), BTreeMap::new());
-        Self { context, if_absent, waiting, sent, keys, next: 1, done: Done::default() }
+        Self { context, if_absent, waiting, sent, keys, next: 1, open_elsewhere: None, done: Done::default() }
     }
 
     /// Writes an entry, soon.
@@ -149,7 +151,7 @@ impl<'a> Loader<'a> {
             return before.into_iter().fold(failure, Failure::or_advise);
         }
         let place = self.waiting.first().or(place).unwrap_or(self.next);
-        stopped(failure, self.done, place)
+        self.stopped(failure, place)
     }
 
     async fn answered(&mut self) -> Result<(), Failure> {
@@ -192,7 +194,7 @@ impl<'a> Loader<'a> {
             }
         }
         self.tell();
-        worst.map_or(Ok(()), |(place, failure)| Err(stopped(failure, self.done, place)))
+        worst.map_or(Ok(()), |(place, failure)| Err(self.stopped(failure, place)))
     }
 
     fn note(&mut self, sent: Sent) -> Option<Failed> {
@@ -202,11 +204,15 @@ impl<'a> Loader<'a> {
         sent.failed
     }
 
+    fn stopped(&self, failure: Failure, place: u64) -> Failure {
+        stopped(failure, self.done, self.open_elsewhere.map_or(place, |open| open.min(place)))
+    }
+
     /// Has whoever ends the command learn what stands.
     fn tell(&self) {
         let failure = match self.keys.keys().next() {
-            Some(first) => stopped(Failure::interrupted_write("import"), self.done, *first),
-            None => stopped(Failure::interrupted("interrupted"), self.done, self.waiting.first().unwrap_or(self.next)),
+            Some(first) => self.stopped(Failure::interrupted_write("import"), *first),
+            None => self.stopped(Failure::interrupted("interrupted"), self.waiting.first().unwrap_or(self.next)),
         };
         self.context.if_stopped(failure);
     }

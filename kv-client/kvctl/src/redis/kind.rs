@@ -4,14 +4,12 @@
 
 use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::redis_rows::TYPED;
 
 use super::replies::{Words, words};
 
 /// Of a member, of a field with its value, of an entry of a stream.
 pub(super) const ELEMENT_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
-
-/// What a row begins with whose next byte is the number of a kind.
-const TYPED: &[u8] = b"\xffkv\x01";
 
 /// A type.
 #[derive(Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
+use kv_proto::redis_rows::{collection_type, database};
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::text::{shorten, show, utf8};
@@ -31,13 +32,12 @@ const CHARS_SHOWN: usize = 56;
 
 /// Whether it is a database of Redis.
 fn is_redis(keyspace: &str) -> bool {
-    keyspace.strip_prefix("redis").is_some_and(|number| number.parse::<u32>().is_ok_and(|n| n.to_string() == number))
+    database(keyspace).is_some()
 }
 
 /// The type of a collection of Redis. Its row is the head of a tree, which only the commands of Redis read and write.
 fn collection(keyspace: &str, entry: &KeyValue) -> Option<&'static str> {
-    let kind = entry.value.strip_prefix(b"\xffkv\x01").filter(|_| is_redis(keyspace))?.first()?;
-    ["hash", "list", "set", "zset", "stream"].get(usize::from(kind.checked_sub(1)?)).copied()
+    collection_type(&entry.value).filter(|_| is_redis(keyspace))
 }
 
 /// What a value looks like; the cluster knows only bytes.

@@ -10,9 +10,9 @@ use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation as Does;
 use kv_view::entries::EntryView;
 
-use super::fields;
 use super::keys::refused;
 use super::route::{Answered, Kind, Route, inputs, outputs, route};
+use super::{fields, redis};
 use crate::call::Call;
 use crate::problem::invalid;
 
@@ -146,14 +146,15 @@ fn conditions(given: Vec<Condition>) -> Answered<Vec<pb::Condition>> {
     given.into_iter().enumerate().map(one).collect()
 }
 
-fn operations(list: &str, given: Vec<Operation>) -> Answered<Vec<pb::WriteOperation>> {
+fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> Answered<Vec<pb::WriteOperation>> {
     let one = |(at, given): (usize, Operation)| {
         let name = |field| format!("{list}[{at}].{field}");
         let key = fields::needed(&name("key"), given.key, given.key_base64)?;
         let expiry =
             fields::expiry(&name(""), (given.ttl, given.ttl_ms), given.expires_ms, given.lease, given.lease_ms)?;
-        let does = match (given.op.unwrap_or(Op::Put), fields::bytes(&name("value"), given.value, given.value_base64)?)
-        {
+        let value = fields::bytes(&name("value"), given.value, given.value_base64)?;
+        redis::check_write(&name("key"), keyspace, &key, value.as_deref())?;
+        let does = match (given.op.unwrap_or(Op::Put), value) {
             (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry }),
             (Op::Expire, None) => Does::Expire(pb::ExpireOperation { key, expiry }),
             (Op::Del, None) if expiry.is_none() => Does::Delete(pb::DeleteOperation { key }),
@@ -169,7 +170,7 @@ async fn batch_write(call: Arc<Call>, input: Batch) -> Answered<Applied> {
     let batch = pb::BatchWriteRequest {
         header: None,
         conditions: conditions(input.conditions)?,
-        operations: operations("operations", input.operations)?,
+        operations: operations(&input.keyspace, "operations", input.operations)?,
     };
     let done = call.write(&input.keyspace, |header| pb::BatchWriteRequest { header, ..batch.clone() }).await?;
     if !done.succeeded {
@@ -188,8 +189,8 @@ async fn transact(call: Arc<Call>, input: Transaction) -> Answered<Decided> {
     let either = pb::TransactRequest {
         header: None,
         conditions: conditions(input.conditions)?,
-        operations: operations("operations", input.operations)?,
-        otherwise: operations("otherwise", input.otherwise)?,
+        operations: operations(&input.keyspace, "operations", input.operations)?,
+        otherwise: operations(&input.keyspace, "otherwise", input.otherwise)?,
     };
     let done = call.write(&input.keyspace, |header| pb::TransactRequest { header, ..either.clone() }).await?;
     Ok(Decided {
@@ -208,7 +209,7 @@ async fn batch_get(call: Arc<Call>, input: Keys) -> Answered<Entries> {
             Err(problem) if problem.0.reason == "CROSS_SHARD" => one_by_one(&call, &input.keyspace, keys, read).await?,
             found => found?.entries,
         };
-    Ok(Entries { entries: entries.iter().map(|entry| EntryView::of(entry, true)).collect() })
+    Ok(Entries { entries: redis::views(&input.keyspace, &entries, true) })
 }
 
 async fn one_by_one(

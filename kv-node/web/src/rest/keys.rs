@@ -17,8 +17,8 @@ use kv_view::text::show;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 
-use super::fields;
 use super::route::{Answer, Answered, Kind, Route, inputs, outputs, route};
+use super::{fields, redis};
 use crate::call::Call;
 use crate::problem::{Problem, Reason, invalid};
 
@@ -171,6 +171,7 @@ pub(crate) async fn entry(
 async fn get_key(call: Arc<Call>, input: Get) -> Answered<Tagged<Found>> {
     let (key, read) = (fields::needed("key", input.key, input.key_base64)?, fields::consistency(input.consistency)?);
     let entry = entry(&call, &input.keyspace, &key, read).await?;
+    redis::check_read(&input.keyspace, &entry)?;
     let version = entry.commit_timestamp;
     let is_known = |tag: &str| tag == "*" || tag.trim_start_matches("W/").trim_matches('"').parse() == Ok(version);
     let found = if call.header("if-none-match").is_some_and(|tags| tags.split(',').map(str::trim).any(is_known)) {
@@ -232,6 +233,7 @@ async fn put_key(call: Arc<Call>, input: Put) -> Answered<Tagged<Written>> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(Reason::TooLarge.with(format!("the value is {} bytes; at most {VALUE_BYTES_MAX}", value.len())));
     }
+    redis::check_write("key", &input.keyspace, &key, Some(&value))?;
     let expiry = fields::expiry("", (input.ttl, input.ttl_ms), input.expires_ms, input.lease, None)?;
     let version = match condition(&call, &key)? {
         Some(condition) => swap(&call, &input.keyspace, condition, Some(value), expiry).await?,
@@ -245,6 +247,7 @@ async fn put_key(call: Arc<Call>, input: Put) -> Answered<Tagged<Written>> {
 
 async fn delete_key(call: Arc<Call>, input: Delete) -> Answered<Deletions> {
     let key = fields::needed("key", input.key, input.key_base64)?;
+    redis::check_write("key", &input.keyspace, &key, None)?;
     let (existed, version) = match condition(&call, &key)? {
         Some(condition) => (
             condition.expected != Some(Expected::Exists(false)),
@@ -291,5 +294,5 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> Answered<Page> {
         ..Default::default()
     };
     let (entries, cursor) = page(&call, &input.keyspace, scan, &input.cursor).await?;
-    Ok(Page { entries: entries.iter().map(|entry| EntryView::of(entry, !input.keys_only)).collect(), cursor })
+    Ok(Page { entries: redis::views(&input.keyspace, &entries, !input.keys_only), cursor })
 }

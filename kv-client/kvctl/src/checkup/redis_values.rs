@@ -1,0 +1,35 @@
+//! The part of `doctor` that reads the values of Redis databases and looks for missing pages.
+//!
+//! Not here: how a value is checked (kv-backup), the wording of the findings (kv-view).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kv_backup::redis_values::find_damaged;
+use kv_client::Client;
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceState, LinkRole};
+use kv_proto::redis_rows::database;
+use kv_view::doctor::Finding;
+use kv_view::doctor::redis_values::ValueCheck;
+use tokio::time::timeout;
+
+/// Checks all databases at the same time, each for at most `limit`.
+pub(super) async fn findings(client: &Client, keyspaces: &[Keyspace], limit: Duration) -> Vec<Finding> {
+    // A standby gets heads before their pages while it copies. Its values are those of its primary.
+    let is_standby = |keyspace: &Keyspace| keyspace.link.as_ref().is_some_and(|link| link.role() == LinkRole::Follows);
+    let checked =
+        keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace));
+    let checks = checked.filter_map(|keyspace| Some(check(client, &keyspace.name, database(&keyspace.name)?, limit)));
+    join_all(checks).await.iter().flat_map(ValueCheck::findings).collect()
+}
+
+async fn check(client: &Client, name: &str, database: u32, limit: Duration) -> ValueCheck {
+    let mut damaged = Vec::new();
+    let ended = timeout(limit, find_damaged(&client.keyspace(name), |key| damaged.push(key))).await;
+    let unfinished = match ended {
+        Ok(Ok(())) => None,
+        Ok(Err(error)) => Some(error.to_string()),
+        Err(_) => Some(format!("the check stops after {limit:?}")),
+    };
+    ValueCheck { database, damaged, unfinished }
+}

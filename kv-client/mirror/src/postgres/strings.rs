@@ -1,0 +1,39 @@
+//! What a table holds of a Redis database: its strings. A collection is spread over rows that only the Redis commands can read, so it
+//! has no row in the table.
+
+use kv_client::latest::data::{KeyChange, KeyValue};
+use kv_proto::redis_rows::{string, user_key};
+
+/// The entry with the string that a client wrote; None for collections and internal rows.
+pub(super) fn entry(entry: KeyValue) -> Option<KeyValue> {
+    user_key(&entry.key)?;
+    Some(KeyValue { value: string(&entry.value)?, ..entry })
+}
+
+/// The change as the table gets it. A key that becomes a collection loses its row.
+pub(super) fn change(change: KeyChange) -> Option<KeyChange> {
+    if change.deleted {
+        return Some(change);
+    }
+    let written = change.entry?;
+    user_key(&written.key)?;
+    let deleted = string(&written.value).is_none();
+    Some(KeyChange { entry: if deleted { Some(written) } else { entry(written) }, deleted, ..KeyChange::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(key: &'static [u8], value: &'static [u8]) -> KeyValue {
+        KeyValue { key: key.into(), value: value.into(), ..KeyValue::default() }
+    }
+
+    #[test]
+    fn only_the_strings_of_a_database_have_rows() {
+        let put = |row| change(KeyChange { entry: Some(row), ..KeyChange::default() }).map(|change| change.deleted);
+        let (text, hash, page) = (row(b"a", b"text"), row(b"a", b"\xffkv\x01\x01"), row(b"\xffp{ab}1", b"page"));
+        assert_eq!([text.clone(), hash.clone(), page.clone()].map(entry), [Some(text.clone()), None, None]);
+        assert_eq!([text, hash, page].map(put), [Some(false), Some(true), None]);
+    }
+}

@@ -1,0 +1,72 @@
+//! Findings about the values of a Redis database. Only kvctl has these facts, since gathering them reads the data.
+
+use bytes::Bytes;
+
+use super::{Finding, Severity, finding};
+use crate::human;
+use crate::text::show;
+
+/// Keys that a finding names.
+const KEYS_SHOWN_MAX: usize = 10;
+
+/// The result of reading the values of one database.
+#[derive(Clone, Debug, Default)]
+pub struct ValueCheck {
+    /// As SELECT names it.
+    pub database: u32,
+    /// The keys whose pages are missing.
+    pub damaged: Vec<Bytes>,
+    /// Why the check ended early; None if it read all values.
+    pub unfinished: Option<String>,
+}
+
+/// Names the first keys, and counts the others.
+pub fn key_list(keys: &[Bytes]) -> String {
+    let shown: Vec<String> = keys.iter().take(KEYS_SHOWN_MAX).map(|key| show(key)).collect();
+    let more = keys.len() - shown.len();
+    shown.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
+}
+
+impl ValueCheck {
+    /// A problem if keys are damaged, and a note if some values were not checked.
+    pub fn findings(&self) -> Vec<Finding> {
+        let database = self.database;
+        let subject = format!("keyspace redis{database}");
+        let mut findings = Vec::new();
+        if !self.damaged.is_empty() {
+            let (count, keys) = (human::count(self.damaged.len(), "damaged key"), key_list(&self.damaged));
+            let what = format!("Redis database {database} has {count} whose pages are missing, so reads fail: {keys}");
+            let restore = format!("kvctl backup restore TARGET --only redis{database} --rename redis{database}=before");
+            let copy =
+                format!("kvctl -k before export - --prefix KEY | kvctl -k redis{database} import - --format jsonl");
+            findings.push(
+                finding(Severity::Critical, "redis-value-damaged", &subject, what)
+                    .help("restore a backup beside the database", restore)
+                    .help("then copy each key back", copy)
+                    .help("or delete the key", format!("kvctl redis -n {database} DEL KEY")),
+            );
+        }
+        if let Some(why) = &self.unfinished {
+            let what = format!("not all values of Redis database {database} were checked for missing pages: {why}");
+            findings.push(
+                finding(Severity::Note, "redis-values-unchecked", &subject, what)
+                    .help("check all of them, as a user who may read the whole keyspace", "kvctl doctor --all-values"),
+            );
+        }
+        findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_keys_are_a_problem_and_an_unfinished_check_is_a_note() {
+        assert_eq!(ValueCheck::default().findings(), []);
+        let damaged = (0..12).map(|number| format!("k{number}").into()).collect();
+        let findings = ValueCheck { database: 2, damaged, unfinished: Some("timeout".into()) }.findings();
+        assert_eq!((findings[0].severity, findings[1].severity), (Severity::Critical, Severity::Note));
+        assert!(findings[0].what.contains("12 damaged keys") && findings[0].what.ends_with("k9 and 2 more"));
+    }
+}
