@@ -37,9 +37,19 @@ pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
 
 /// The whole answer to `GET path`.
 pub async fn exchange(address: &str, path: &str) -> Result<Answer> {
+    send(address, "GET", path, "").await
+}
+
+/// The whole answer to a request whose body is JSON or empty.
+pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result<Answer> {
+    let content = match body.len() {
+        0 => String::new(),
+        length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
+    };
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{content}\r\n{body}");
         stream.write_all(request.as_bytes()).await?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;

@@ -56,6 +56,7 @@ mod product;
 mod readiness;
 mod recover_shard;
 mod redis;
+mod redis_values;
 mod replicate;
 mod restart;
 mod rights;

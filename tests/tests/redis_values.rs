@@ -1,0 +1,302 @@
+//! Tools treat a Redis key as one whole value, or refuse: restore, export, import, row writes, REST, doctor, replicate and mirror.
+//!
+//! Not here: their interleavings with the sweep, which takes half a minute on a node (kv-values, `sweep/model`).
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use kv_client::{Client, Entry, Reply};
+use kv_proto::redis_rows::Sort;
+use kv_tests::cluster::Cluster;
+use kv_tests::postgres::Postgres;
+use kv_tests::ran::Ran;
+use kv_tests::settings::Settings;
+use kv_tests::{http, kvctl, wait};
+use kv_tier::HANG_TIMEOUT;
+use serde_json::json;
+use tempfile::TempDir;
+
+/// Elements of a collection: enough for two levels of pages.
+const ELEMENTS: usize = 1500;
+
+/// One Redis database of a cluster, and a directory for files.
+struct Database {
+    client: Client,
+    endpoints: Vec<String>,
+    number: u32,
+    name: String,
+    directory: TempDir,
+}
+
+impl Database {
+    async fn open(cluster: &Cluster, number: u32) -> Result<Self> {
+        let (client, endpoints, directory) = (cluster.client().await?, cluster.endpoints(), tempfile::tempdir()?);
+        Ok(Self { client, endpoints, number, name: format!("redis{number}"), directory })
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.path().join(name).display().to_string()
+    }
+
+    async fn run(&self, line: &str) -> Result<Reply> {
+        let redis = self.client.redis(self.number).timeout(HANG_TIMEOUT);
+        redis.execute(line.split(' ')).await.with_context(|| format!("{line:.40}"))
+    }
+
+    /// Runs kvctl on the database's keyspace.
+    async fn kvctl(&self, line: &str, code: i32) -> Result<Ran> {
+        self.kvctl_in(&self.name, line, code).await
+    }
+
+    async fn kvctl_in(&self, keyspace: &str, line: &str, code: i32) -> Result<Ran> {
+        let arguments: Vec<&str> = ["-k", keyspace].into_iter().chain(line.split(' ')).collect();
+        kvctl::expect(&self.endpoints, &arguments, code).await
+    }
+
+    /// Creates the large collections `user:hash`, `user:list` and `user:renamed`, and some small values.
+    async fn fill(&self) -> Result<()> {
+        let pairs: String = (0..ELEMENTS).map(|number| format!(" {number} {number:0100}")).collect();
+        for command in ["HSET user:hash", "RPUSH user:list", "SADD elsewhere"] {
+            self.run(&format!("{command}{pairs}")).await?;
+        }
+        for line in ["RENAME elsewhere user:renamed", "EXPIRE user:list 7200", "HSET user:small a b", "SET other x"] {
+            self.run(line).await?;
+        }
+        Ok(())
+    }
+
+    /// The content of the collections that `fill` creates, below a prefix.
+    async fn content(&self, prefix: &str) -> Result<Vec<Reply>> {
+        let mut replies = Vec::new();
+        for line in ["HGETALL @hash", "LRANGE @list 0 -1", "SMEMBERS @renamed", "HGETALL @small"] {
+            replies.push(self.run(&line.replace('@', prefix)).await?);
+        }
+        Ok(replies)
+    }
+
+    async fn rows(&self, prefix: Bytes) -> Result<Vec<Entry>> {
+        Ok(self.client.keyspace(&self.name).scan().prefix(prefix).stream().try_collect().await?)
+    }
+}
+
+/// A line of an export file.
+fn line(entry: &Entry) -> String {
+    json!({ "key_base64": STANDARD.encode(&entry.key), "value_base64": STANDARD.encode(&entry.value) }).to_string()
+        + "\n"
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_export_and_import_copy_whole_redis_values() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
+    restores_replace_whole_values(&Database::open(&cluster, 0).await?).await.context("restore")?;
+    exports_hold_whole_values(&Database::open(&cluster, 1).await?).await.context("export")?;
+    files_of_rows_still_work(&Database::open(&cluster, 2).await?).await.context("files of earlier versions")?;
+    cluster.finish().await
+}
+
+async fn restores_replace_whole_values(db: &Database) -> Result<()> {
+    let target = db.path("backups");
+    db.kvctl("keyspace create redis0 --retention 1h", 0).await?;
+    db.fill().await?;
+    db.kvctl(&format!("backup create {target}"), 0).await?;
+    db.run("HSET user:hash 7 changed").await?;
+    db.kvctl(&format!("backup create {target} --incremental"), 0).await?;
+    let expected = db.content("user:").await?;
+
+    // The renamed hash keeps the pages that the backup has under the old name.
+    db.run("RENAME user:hash moved").await?;
+    db.run("HSET moved new field").await?;
+    db.run("LTRIM user:list 0 0").await?;
+    let moved = db.run("HGETALL moved").await?;
+    db.kvctl(&format!("backup restore {target} --overwrite"), 0).await?;
+    ensure!(db.content("user:").await? == expected, "--overwrite restored other values");
+    ensure!(db.run("HGETALL moved").await? == moved, "the restore changed a key that is not in the backup");
+    ensure!(matches!(db.run("TTL user:list").await?, Reply::Integer(1..=7200)), "the expiry is lost");
+
+    db.run("FLUSHDB").await?;
+    db.kvctl(&format!("backup restore {target}"), 0).await?;
+    ensure!(db.content("user:").await? == expected, "the restore after FLUSHDB restored other values");
+
+    // The manual's recipe for keys that were deleted or overwritten.
+    let file = db.path("lost.jsonl");
+    db.run("DEL user:hash user:renamed").await?;
+    db.run("LTRIM user:list 0 9").await?;
+    db.kvctl(&format!("backup restore {target} --rename redis0=before"), 0).await?;
+    db.kvctl_in("before", &format!("export {file} --prefix user:"), 0).await?;
+    let ran = db.kvctl(&format!("import {file} --if-absent"), 0).await?;
+    ensure!(ran.stdout.contains("2 entries written; 2 entries existed"), "{ran:?}");
+    ensure!(db.run("LLEN user:list").await? == Reply::Integer(10), "--if-absent replaced a key");
+    db.kvctl(&format!("import {file}"), 0).await?;
+    ensure!(db.content("user:").await? == expected, "the recipe brought back other values");
+    // This range holds the pages too, and SQLite refuses a key that is written twice.
+    db.kvctl_in("before", &format!("export {} --start user:", db.path("range.sqlite")), 0).await?;
+    Ok(())
+}
+
+async fn exports_hold_whole_values(db: &Database) -> Result<()> {
+    db.fill().await?;
+    let expected = db.content("user:").await?;
+    for format in ["csv", "sqlite"] {
+        let file = db.path(&format!("users.{format}"));
+        let ran = db.kvctl(&format!("export {file} --prefix user:"), 0).await?;
+        ensure!(ran.stdout.starts_with("4 entries"), "pages are counted as keys: {ran:?}");
+        db.kvctl(&format!("import {file} --prefix {format}: --dry-run"), 0).await?;
+        ensure!(db.run(&format!("EXISTS {format}:user:hash")).await? == Reply::Integer(0), "a dry run wrote");
+        db.kvctl(&format!("import {file} --prefix {format}:"), 0).await?;
+        ensure!(db.content(&format!("{format}:user:")).await? == expected, "{format} lost something");
+        db.run(&format!("LTRIM {format}:user:list 0 0")).await?;
+    }
+    ensure!(db.content("user:").await? == expected, "a copy shares pages with its original");
+    Ok(())
+}
+
+/// Earlier versions exported rows as a scan finds them.
+async fn files_of_rows_still_work(db: &Database) -> Result<()> {
+    db.fill().await?;
+    let expected = db.content("user:").await?;
+    let (all, heads) = (db.path("all.jsonl"), db.path("heads.jsonl"));
+    fs::write(&all, db.rows(Bytes::new()).await?.iter().map(line).collect::<String>())?;
+    fs::write(&heads, db.rows("user:".into()).await?.iter().map(line).collect::<String>())?;
+    db.run("HSET user:hash 7 changed").await?;
+    let changed = db.content("user:").await?;
+    let ran = db.kvctl(&format!("import {heads}"), 2).await?;
+    ensure!(ran.stderr.contains("pages of Redis key user:hash are missing"), "{ran:?}");
+    ensure!(db.content("user:").await? == changed, "a head without pages replaced a live value");
+    db.kvctl(&format!("import {heads} --dry-run"), 2).await?;
+    db.kvctl(&format!("import {all}"), 0).await?;
+    ensure!(db.content("user:").await? == expected, "a complete file brought back other values");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn row_tools_refuse_parts_of_redis_values_and_doctor_finds_missing_pages() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
+    let db = Database::open(&cluster, 0).await?;
+    db.fill().await?;
+    let expected = db.content("user:").await?;
+    kvctl_refuses_parts(&db).await.context("kvctl")?;
+    rest_refuses_parts(&db, &cluster.node(1).http_address()).await.context("REST")?;
+    ensure!(db.content("user:").await? == expected, "a refused write changed a value");
+
+    let owners = db.rows(Sort::Owner.prefix()).await?.len();
+    db.kvctl("del user:list", 0).await?;
+    let is_released =
+        !db.rows(Sort::Garbage.prefix()).await?.is_empty() || db.rows(Sort::Owner.prefix()).await?.len() < owners;
+    ensure!(is_released, "kvctl del left the pages to the hourly sweep");
+    missing_pages_are_reported(&db).await.context("missing pages")?;
+    cluster.finish().await
+}
+
+async fn kvctl_refuses_parts(db: &Database) -> Result<()> {
+    let page = db.rows(Sort::Page.prefix()).await?.pop().context("a page")?;
+    let head = db.client.keyspace(&db.name).get("user:hash").await?.context("a head")?;
+    let (page_key, head_value) = (STANDARD.encode(&page.key), STANDARD.encode(&head.value));
+    let (batch, txn) = (db.path("batch"), db.path("txn"));
+    fs::write(&batch, line(&Entry { key: "copy".into(), ..head }))?;
+    fs::write(&txn, format!("del {page_key}\n"))?;
+    for command in [
+        format!("--key-encoding base64 del {page_key}"),
+        format!("--key-encoding base64 put {page_key} x"),
+        format!("--key-encoding base64 cas {page_key} --exists --delete"),
+        format!("--key-encoding base64 expire {page_key} 1s"),
+        format!("--key-encoding base64 txn {txn}"),
+        format!("--value-encoding base64 put copy {head_value}"),
+        format!("batch {batch}"),
+    ] {
+        let ran = db.kvctl(&command, 2).await?;
+        ensure!(ran.stderr.contains("kvctl export"), "the error names no other way: {ran:?}");
+    }
+    ensure!(db.kvctl("get user:hash", 1).await?.stderr.contains("is a Redis hash"));
+    ensure!(db.kvctl("get other", 0).await?.stdout == "x");
+    Ok(())
+}
+
+async fn rest_refuses_parts(db: &Database, address: &str) -> Result<()> {
+    let page = db.rows(Sort::Page.prefix()).await?.pop().context("a page")?;
+    let head = db.client.keyspace(&db.name).get("user:hash").await?.context("a head")?;
+    let escaped: String = page.key.iter().map(|byte| format!("%{byte:02X}")).collect();
+    let deletion = json!({ "operations": [{ "op": "del", "key_base64": STANDARD.encode(&page.key) }] });
+    for (method, path, body) in [
+        ("DELETE", format!("keys/{escaped}"), String::new()),
+        ("PUT", "keys/copy".to_owned(), json!({ "value_base64": STANDARD.encode(&head.value) }).to_string()),
+        ("POST", "batch".to_owned(), deletion.to_string()),
+    ] {
+        let answer = http::send(address, method, &format!("/v1/keyspaces/redis0/{path}"), &body).await?;
+        ensure!(answer.status == 400 && answer.body.contains("kvctl export"), "{method} {path}: {answer:?}");
+    }
+    let (status, body) = http::get(address, "/v1/keyspaces/redis0/keys/user:hash").await?;
+    ensure!(status == 409 && body.contains("is a Redis hash"), "{status} {body}");
+    let (status, body) = http::get(address, "/v1/keyspaces/redis0/keys?limit=10000").await?;
+    ensure!(status == 200 && body.contains("user:hash") && !body.contains("_base64"), "{status} {body:.300}");
+    Ok(())
+}
+
+async fn missing_pages_are_reported(db: &Database) -> Result<()> {
+    let doctor = || kvctl::kvctl(&db.endpoints, &["doctor", "--quick", "--all-values"]);
+    let ran = doctor().await?;
+    ensure!(ran.stdout.contains("1 node") && !ran.stdout.contains("pages"), "{ran:?}");
+    let owners = db.rows(Sort::Owner.prefix()).await?;
+    let owner = owners.iter().find(|owner| owner.value == "user:hash").context("an owner row")?;
+    let id = kv_proto::redis_rows::ValueId::of(&owner.key).context("an id")?;
+    let page = db.rows(id.key(Sort::Page, None)).await?.pop().context("a page")?;
+    db.client.keyspace(&db.name).delete(page.key).await?;
+
+    let ran = doctor().await?;
+    ensure!(ran.code == Some(5) && ran.stdout.contains("1 damaged key") && ran.stdout.contains("user:hash"), "{ran:?}");
+    let error = format!("{:#}", db.run("HGETALL user:hash").await.err().context("a damaged hash was read")?);
+    ensure!(error.contains("'user:hash' is damaged: its pages are missing"), "{error}");
+    ensure!(db.kvctl(&format!("export {}", db.path("damaged.jsonl")), 5).await?.stderr.contains("user:hash"));
+    let target = db.path("backups");
+    db.kvctl(&format!("backup create {target}"), 0).await?;
+    db.run("FLUSHDB").await?;
+    ensure!(db.kvctl(&format!("backup restore {target}"), 5).await?.stderr.contains("user:hash"));
+    ensure!(db.run("EXISTS user:hash user:renamed other").await? == Reply::Integer(2), "the other keys are restored");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_only_its_strings() -> Result<()> {
+    let source = Cluster::start(Settings::default().nodes(1)).await?;
+    let target = Cluster::start(Settings::default().nodes(1)).await?;
+    let (primary, standby) = (Database::open(&source, 0).await?, Database::open(&target, 0).await?);
+    primary.fill().await?;
+    let expected = primary.content("user:").await?;
+    // Pages that wait for the sweep are no keys of the standby.
+    standby.fill().await?;
+    standby.run("FLUSHDB").await?;
+    let from = source.endpoints().join(",");
+    let run = ["replicate", "run", "--from", &from, "--only", "redis0", "--conflicts", "overwrite"];
+    let replicating = kvctl::start(&target.endpoints(), &run)?;
+    wait::until("the standby to have the values", HANG_TIMEOUT, || async {
+        ensure!(standby.content("user:").await? == expected, "they differ");
+        Ok(())
+    })
+    .await?;
+    let refused = standby.run("HSET user:hash 7 local").await.err().context("the standby took a write")?;
+    ensure!(format!("{refused:#}").contains("takes no writes"), "{refused:#}");
+    kvctl::stop(replicating).await?;
+
+    if let Some(postgres) = Postgres::start().await? {
+        let url = postgres.url();
+        let mirroring = kvctl::start(&source.endpoints(), &["-k", "redis0", "mirror", &url, "--interval", "100ms"])?;
+        let has_keys = async |wanted: &str| {
+            wait::until("the table to hold the strings", HANG_TIMEOUT, || async {
+                let keys = postgres.value("SELECT string_agg(key, ' ' ORDER BY key) FROM redis0").await?;
+                ensure!(keys.as_deref() == Some(wanted), "it has {:.200}", keys.unwrap_or_default());
+                Ok(())
+            })
+            .await
+        };
+        has_keys("other").await?;
+        primary.run("COPY user:hash other REPLACE").await?;
+        primary.run("SET user:list text").await?;
+        has_keys("user:list").await?;
+        kvctl::stop(mirroring).await?;
+    }
+    source.finish().await?;
+    target.finish().await
+}
