@@ -140,6 +140,11 @@ impl NodeProcess {
         Ok(Some(status?))
     }
 
+    /// Sends SIGHUP.
+    pub fn hang_up(&self) -> Result<()> {
+        self.signal(Signal::HUP)
+    }
+
     /// SIGTERM, without waiting for the end.
     pub fn ask_to_stop(&self) -> Result<()> {
         self.signal(Signal::TERM)

@@ -257,7 +257,7 @@ async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting()
     cluster.finish().await
 }
 
-/// The process ends at any panic, also of a task that nobody waits for.
+/// Any panic is logged as an error, which fails the test.
 #[tokio::test]
 async fn ports_that_somebody_only_looks_at_go_on() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1)).await?;

@@ -53,6 +53,14 @@ mod tests {
 
     use super::*;
 
+    /// Earlier builds accepted and stored such schedules.
+    #[test]
+    fn a_schedule_with_the_largest_numbers_is_not_late() {
+        let schedule =
+            BackupSchedule { first_ms: u64::MAX, every_seconds: u64::MAX, archive: true, ..Default::default() };
+        assert_eq!(wrong(&schedule, 1000), None);
+    }
+
     #[test]
     fn only_what_fails_or_is_much_too_late_is_told() {
         let wrong = |now: u64, state: BackupState| {

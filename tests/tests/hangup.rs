@@ -1,0 +1,48 @@
+//! SIGHUP reloads a node's certificates and key files.
+//!
+//! Not here: replacing the secret of a cluster under load (new_secret).
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_client::tls::secret::ClusterSecret;
+use kv_proto::pb::admin::v1::ListNodesRequest;
+use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
+use kv_tests::cluster::Cluster;
+use kv_tests::secured::Secured;
+use kv_tests::settings::Settings;
+use kv_tests::{logs, raw, wait};
+use kv_tier::HANG_TIMEOUT;
+
+#[tokio::test]
+async fn sighup_reloads_the_secret_and_keeps_it_if_the_file_is_invalid() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1).closed()).await?;
+    let file = cluster.secured().context("the cluster has no secret")?.file;
+    let node = cluster.node(1);
+    let hang_up = async |expected: &str| {
+        node.hang_up()?;
+        wait::until(expected, HANG_TIMEOUT, || async {
+            ensure!(logs::contains(&node.log(), expected)?);
+            Ok(())
+        })
+        .await
+    };
+    let connect = async |secured: &Secured| {
+        let channel = raw::channel_by(&node.address(), &secured.operator).await?;
+        AdminServiceClient::new(channel).list_nodes(ListNodesRequest::default()).await?;
+        anyhow::Ok(())
+    };
+
+    let secrets = format!("{}\n{}", ClusterSecret::generate()?.reveal(), fs::read_to_string(&file)?);
+    fs::write(&file, &secrets)?;
+    let new = Secured::of_file(&file)?;
+    hang_up("SIGHUP: certificates and key files were reloaded").await?;
+    connect(&new).await.context("the new secret is not in use")?;
+
+    fs::write(&file, "not a secret")?;
+    hang_up("SIGHUP: the reload failed").await?;
+    connect(&new).await.context("the previous secret is not in use")?;
+    fs::write(&file, &secrets)?;
+    ensure!(!cluster.node_mut(1).has_ended()?);
+    cluster.finish_storm().await
+}
