@@ -84,6 +84,12 @@ groups:
         annotations:
           summary: "more than one request in a hundred fails"
           runbook: docs/monitoring.md#kvrequestsfailing
+      - alert: KvPanic
+        expr: increase(kv_panics_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "a request or background job panicked on {{ $labels.instance }}"
+          runbook: docs/monitoring.md#kvpanic
       - alert: KvTransactionStuck
         expr: max by (cluster, shard) (kv_shard_oldest_lock_seconds * kv_shard_leader) > 60
         for: 1m

@@ -117,6 +117,15 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvRequestsFailing"}', value: 1 }]
+  - name: KvPanic
+    interval: 1m
+    input_series:
+      - { series: 'kv_panics_total{job="kv",instance="a",scope="job"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvPanic"}', value: 1 }]
   - name: KvTransactionStuck
     interval: 1m
     input_series:
