@@ -161,3 +161,25 @@ fn the_sweep_leaves_what_is_held_and_nothing_else() {
     memory.sweep(day);
     assert_eq!(memory.count(b""), 0);
 }
+
+#[test]
+fn a_job_that_asks_for_all_memory_does_not_overflow_the_size_of_its_round() {
+    let memory = Memory::default();
+    memory.run("SADD set a");
+    let replies = replies(&memory, &[bundle(&["SRANDMEMBER set -9223372036854775807", "SCARD set"])]);
+    assert!(matches!(&replies[0], Some(Reply::Error(text)) if text.contains("at once")), "{replies:?}");
+}
+
+#[test]
+fn a_job_that_panics_changes_nothing_and_spares_the_jobs_before_it() {
+    let rows: Rc<dyn Rows> = Rc::new(Memory::default());
+    let evaluate = |lines: &[&str]| {
+        let guard: Guard<'_> = &|job, run| Some(run()).filter(|_| job.commands[0].words[1] != "bug");
+        let round = evaluate_guarded(&[bundle(lines)], &rows, &Context::default(), guard).unwrap();
+        let replies: Vec<_> = round.answers.into_iter().flatten().map(|answer| Some(answer?.reply)).collect();
+        (replies, round.batch.edits)
+    };
+    let (replies, edits) = evaluate(&["INCR a", "INCR bug", "INCR b"]);
+    assert_eq!((replies, edits), (numbers([Some(1), None, None]).into(), vec![Edit::put("a".into(), "1")]));
+    assert_eq!(evaluate(&["INCR bug", "INCR b"]), (vec![Some(Reply::error(PANICKED)), None], Vec::new()));
+}

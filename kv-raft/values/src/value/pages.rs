@@ -39,7 +39,8 @@ impl Source {
 
     /// Counts bytes that stay in memory until the round ends.
     pub(crate) fn hold(&self, bytes: usize) -> Result<()> {
-        self.held.set(self.held.get().saturating_add(bytes));
+        // A client chooses `bytes`, and the round adds to the total afterwards.
+        self.held.set(self.held.get().saturating_add(bytes).min(HELD_BYTES_MAX + 1));
         if self.held.get() > HELD_BYTES_MAX {
             let most = HELD_BYTES_MAX >> 20;
             return Err(Fault::Abort(format!("ERR this takes more than {most} MiB at once: ask for it in parts")));
