@@ -37,6 +37,7 @@ mod languages;
 mod lease_ends;
 mod lease_owners;
 mod leases;
+mod lineage;
 mod local_cluster;
 mod locks;
 mod lost_quorum;

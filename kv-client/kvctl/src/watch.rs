@@ -69,6 +69,15 @@ pub(crate) fn position(text: &str) -> Result<WatchPosition, Failure> {
     })
 }
 
+/// Explains why a running watch has ended.
+fn interrupted(error: &kv_client::Error) -> Failure {
+    let failure = error.read("watch");
+    if error.service().is_some_and(|error| error.reason() == "CLUSTER_MISMATCH") {
+        return failure.advise("another cluster has replaced the watched one: start a new watch, then scan the keys");
+    }
+    failure
+}
+
 impl Context {
     /// `watch`.
     pub(crate) async fn watch(&self, args: &WatchArgs) -> Result<Exit, Failure> {
@@ -92,7 +101,7 @@ impl Context {
                     break;
                 }
             };
-            let Some(commit) = next.map_err(|error| error.read("watch"))? else { break };
+            let Some(commit) = next.map_err(|error| interrupted(&error))? else { break };
             left = left.saturating_sub(u64::try_from(commit.events.len()).unwrap_or(u64::MAX));
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
             self.show_changes((&commit.events, &commit.previous), args.keys_only, ("position", position.into()))?;

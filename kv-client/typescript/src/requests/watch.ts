@@ -225,7 +225,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
                     return;
                 }
                 troubles.note(address, failure);
-                answers.push(failure instanceof Told ? failure : core.pool.get(address).mismatch());
+                answers.push(this.#answerOf(address, failure));
                 if (failure instanceof Told && isFinal(failure)) {
                     throw failure.toError({ ...UNSENT, attempts });
                 }
@@ -236,6 +236,11 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
             }
             await this.#pause(deadline.within(pauseMs));
         }
+    }
+
+    /** Undefined for a silent node. A node of another cluster is not asked every time, but its last answer counts. */
+    #answerOf(address: string, failure: Failure): Told | undefined {
+        return failure instanceof Told ? failure : this.#scope.core.pool.get(address).mismatch();
     }
 
     async #ask(address: string, until: number): Promise<Failure | undefined> {
