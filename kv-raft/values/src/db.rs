@@ -14,6 +14,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kv_proto::ids::LeaseId;
 use kv_proto::limits::{EXPIRES_MS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::redis::v1::Rights;
 use kv_proto::pb::v1::UserRange;
@@ -325,8 +326,15 @@ impl Db {
         self.rights.as_ref().is_none_or(|rights| allows(&rights.read, key))
     }
 
+    /// Redis commands do not check who owns a lease, so its key needs the permission to write all keys.
     pub(crate) fn may_write(&self, key: &[u8]) -> bool {
-        self.rights.as_ref().is_none_or(|rights| allows(&rights.write, key))
+        let Some(rights) = &self.rights else { return true };
+        if LeaseId::of_key(key).is_some() { self.may_write_all() } else { allows(&rights.write, key) }
+    }
+
+    fn may_write_all(&self) -> bool {
+        let is_all = |range: &UserRange| range.start.is_empty() && range.end.is_empty();
+        self.rights.as_ref().is_none_or(|rights| rights.write.iter().any(is_all))
     }
 
     fn begin_write(&mut self) -> Result<()> {

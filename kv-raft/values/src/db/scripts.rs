@@ -58,8 +58,7 @@ impl Db {
     /// Ends the job of a caller who may not write every key.
     pub fn permit_all(&mut self) -> Result<()> {
         self.begin_write()?;
-        let is_all = |range: &kv_proto::pb::v1::UserRange| range.start.is_empty() && range.end.is_empty();
-        if self.rights.as_ref().is_none_or(|rights| rights.write.iter().any(is_all)) {
+        if self.may_write_all() {
             return Ok(());
         }
         Err(Fault::Abort("NOPERM this user has no permissions to write all keys of this database".to_owned()))

@@ -80,6 +80,20 @@ fn a_job_that_touches_what_it_may_not_leaves_nothing_and_costs_others_nothing() 
 }
 
 #[test]
+fn only_a_user_that_may_write_all_keys_deletes_a_lease() {
+    let memory = Memory::default();
+    let delete = |start: &'static str, end: &'static str, key: &str| {
+        memory.run(&format!("SET {key} x"));
+        let ranges = vec![UserRange { start: start.into(), end: end.into() }];
+        let rights = Some(Rights { read: ranges.clone(), write: ranges });
+        let jobs = vec![Job { rights, ..job(&[&format!("DEL {key}")]) }];
+        replies(&memory, &[Bundle { jobs, ..bundle(&[]) }]) == numbers([Some(1)])
+    };
+    assert!(delete("lease:", "lease;", "lease:notes") && delete("", "", "lease:00000000000000a7"));
+    assert!(!delete("lease:", "lease;", "lease:00000000000000a7"));
+}
+
+#[test]
 fn a_watch_waits_for_the_version_of_what_its_round_wrote_and_a_transaction_goes_by_it() {
     let memory = Memory::default();
     assert_eq!(replies(&memory, &[bundle(&["INCR a", "WATCH a", "INCR a"])]), numbers([Some(1), None, None]));
