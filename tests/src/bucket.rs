@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -41,6 +41,7 @@ pub struct Bucket {
 struct Store {
     objects: Mutex<BTreeMap<String, Bytes>>,
     asked: AtomicUsize,
+    fails_after_conditional_writes: AtomicBool,
 }
 
 impl Bucket {
@@ -65,6 +66,11 @@ impl Bucket {
             ("AWS_ACCESS_KEY_ID", "somebody".to_owned()),
             ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
         ]
+    }
+
+    /// From now on a conditional write stores its object and then reports an internal error.
+    pub fn fail_after_conditional_writes(&self) {
+        self.store.fails_after_conditional_writes.store(true, Ordering::Relaxed);
     }
 
     /// Names of all objects.
@@ -131,6 +137,9 @@ async fn answer(
         }
         Method::PUT => {
             objects.insert(name, body);
+            if headers.contains_key("if-none-match") && store.fails_after_conditional_writes.load(Ordering::Relaxed) {
+                return refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError");
+            }
             [("etag", "\"1\"")].into_response()
         }
         Method::POST if query.contains_key("delete") => {

@@ -4,6 +4,7 @@
 
 mod advertised;
 mod backup;
+mod backup_targets;
 mod bad_days;
 mod bad_disks;
 mod bad_input;
@@ -54,6 +55,7 @@ mod panics;
 mod past;
 mod phantoms;
 mod plain_clients;
+mod point_in_time;
 mod power_cut;
 mod privacy;
 mod product;

@@ -1,0 +1,203 @@
+//! Point-in-time restore while keyspaces are created, deleted, stalled and merged, and expiry times that survive every copy.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use kv_client::{Client, Keyspace};
+use kv_tests::cluster::Cluster;
+use kv_tests::files::files_below;
+use kv_tests::settings::Settings;
+use kv_tests::{kvctl, wait};
+use kv_tier::HANG_TIMEOUT;
+use serde_json::Value;
+use tokio::process::Child;
+
+/// Before each dry run, which starts a process and reads the whole target.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A cluster of one node and a backup target.
+struct Site {
+    cluster: Cluster,
+    client: Client,
+    target: String,
+    _directory: tempfile::TempDir,
+}
+
+/// The result of a restore: the number of keys and the timestamp of each keyspace.
+#[derive(Debug)]
+struct Restored {
+    keys: BTreeMap<String, u64>,
+    timestamps: Vec<String>,
+    warnings: String,
+}
+
+impl Site {
+    async fn start() -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+        let target = directory.path().join("backups").display().to_string();
+        Ok(Self { client: cluster.client().await?, cluster, target, _directory: directory })
+    }
+
+    async fn run(&self, arguments: &[&str]) -> Result<String> {
+        Ok(kvctl::expect(&self.cluster.endpoints(), arguments, 0).await?.stdout)
+    }
+
+    async fn create(&self, name: &str, shards: &str) -> Result<Keyspace> {
+        self.run(&["keyspace", "create", name, "--retention", "1h", "--shards", shards]).await?;
+        Ok(self.client.keyspace(name))
+    }
+
+    fn archive(&self, options: &[&str]) -> Result<Child> {
+        let arguments = [&["backup", "archive", &self.target, "--interval", "300ms"], options].concat();
+        kvctl::start(&self.cluster.endpoints(), &arguments)
+    }
+
+    async fn restore(&self, target: &str, options: &[&str]) -> Result<Restored> {
+        let output = self.run(&[&["-o", "json", "backup", "restore", target], options].concat()).await?;
+        let output: Value = serde_json::from_str(&output)?;
+        let keyspaces = output.get("keyspaces").and_then(Value::as_array).context("keyspaces")?;
+        let keys = |one: &Value| Some((one["from"].as_str()?.to_owned(), one["entries"].as_u64()?));
+        let archived = keyspaces.iter().filter(|one| one["from"] != "default");
+        Ok(Restored {
+            keys: archived.clone().filter_map(keys).collect(),
+            timestamps: archived.map(|one| one["timestamp"].to_string()).collect(),
+            warnings: output.get("warnings").map(Value::to_string).unwrap_or_default(),
+        })
+    }
+
+    /// Waits until the latest state has these numbers of keys, besides the default keyspace, and satisfies `check`.
+    async fn await_latest(&self, keys: &[(&str, u64)], check: impl Fn(&Restored) -> bool) -> Result<Restored> {
+        let keys: BTreeMap<_, _> = keys.iter().map(|(name, keys)| ((*name).to_owned(), *keys)).collect();
+        wait::until(&format!("the archive to hold {keys:?}"), HANG_TIMEOUT, || async {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let restored = self.restore(&self.target, &["--at", "latest", "--dry-run", "--overwrite"]).await?;
+            ensure!(restored.keys == keys && check(&restored), "{restored:?}");
+            Ok(restored)
+        })
+        .await
+    }
+}
+
+async fn put(keyspace: &Keyspace, keys: std::ops::Range<u32>) -> Result<()> {
+    for key in keys {
+        keyspace.put(format!("k{key}"), "value").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_recreated_new_and_stalled_keyspaces_hold_no_other_back() -> Result<()> {
+    let site = Site::start().await?;
+    let orders = site.create("orders", "1").await?;
+    put(&site.create("scratch", "1").await?, 0..1).await?;
+    put(&site.create("again", "1").await?, 0..7).await?;
+    site.run(&["backup", "create", &site.target]).await?;
+    let mut archive = site.archive(&[])?;
+    put(&orders, 0..1).await?;
+    let is_one_time = |restored: &Restored| restored.timestamps.windows(2).all(|pair| pair.first() == pair.last());
+    site.await_latest(&[("again", 7), ("orders", 1), ("scratch", 1)], is_one_time).await?;
+
+    for name in ["scratch", "again"] {
+        site.run(&["keyspace", "delete", name, "--yes"]).await?;
+    }
+    put(&site.create("fresh", "1").await?, 0..3).await?;
+    wait::until("the name to be free", HANG_TIMEOUT, || site.create("again", "1")).await?;
+    put(&site.cluster.client().await?.keyspace("again"), 10..12).await?;
+    put(&orders, 1..4).await?;
+    let latest = site.await_latest(&[("again", 2), ("fresh", 3), ("orders", 4)], |_| true).await?;
+    ensure!(latest.warnings.contains("keyspace scratch was deleted"), "{latest:?}");
+    let listed = site.run(&["backup", "list", &site.target]).await?;
+    ensure!(listed.matches("done").count() == 1, "baselines are listed: {listed}");
+
+    // From here on the archives of `again` and `fresh` are stalled.
+    archive.kill().await?;
+    let mut archive = site.archive(&["--only", "orders"])?;
+    put(&orders, 4..6).await?;
+    let latest = site.await_latest(&[("again", 2), ("fresh", 3), ("orders", 6)], |_| true).await?;
+    ensure!(latest.warnings.contains("keyspace fresh is restored only up to"), "{latest:?}");
+    archive.kill().await?;
+
+    let other = Site::start().await?;
+    let late = ["backup", "restore", &site.target, "--only", "orders,fresh", "--at", "0s"];
+    let refused = kvctl::expect(&other.cluster.endpoints(), &late, 1).await?.stderr;
+    let last = refused.split_whitespace().find_map(|word| word.strip_suffix("Z:")).context(refused.clone())?;
+    other.restore(&site.target, &["--only", "orders,fresh", "--at", &format!("{last}Z"), "--dry-run"]).await?;
+    ensure!(other.restore(&site.target, &["--at", "latest"]).await?.keys == latest.keys);
+    let again = other.client.keyspace("again").batch_get(["k0", "k10"]).await?;
+    ensure!(matches!(again.as_slice(), [None, Some(_)]), "{again:?}");
+    other.restore(&site.target, &["--at", "latest", "--only", "scratch"]).await?;
+    ensure!(other.client.keyspace("scratch").get("k0").await?.is_some(), "a deleted keyspace comes back by name");
+    site.cluster.finish().await?;
+    other.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_around_a_merge_that_the_archiver_missed_are_restored() -> Result<()> {
+    let mut site = Site::start().await?;
+    let orders = site.create("orders", "2").await?;
+    site.run(&["backup", "create", &site.target]).await?;
+    let mut archive = site.archive(&[])?;
+    put(&orders, 0..5).await?;
+    site.await_latest(&[("orders", 5)], |_| true).await?;
+    archive.kill().await?;
+
+    put(&orders, 5..20).await?;
+    orders.delete("k0").await?;
+    let mut admin = site.cluster.admin().await?;
+    let shard = *admin.shard_ids("orders").await?.first().context("a shard")?;
+    admin.join(shard).await?;
+    site.cluster.node_mut(1).kill().await?;
+    site.cluster.restart(1).await?;
+
+    let _archive = site.archive(&[])?;
+    site.await_latest(&[("orders", 19)], |_| true).await?;
+    put(&orders, 20..22).await?;
+    site.await_latest(&[("orders", 21)], |restored| restored.warnings == "[]").await?;
+    // The next backup replaces the baseline.
+    site.run(&["backup", "create", &site.target]).await?;
+    site.run(&["backup", "prune", &site.target, "--keep", "0s"]).await?;
+    let baselines = Path::new(&site.target).join("baselines");
+    ensure!(!baselines.exists() || files_below(&baselines)?.is_empty(), "the baseline is not pruned");
+    site.await_latest(&[("orders", 21)], |_| true).await?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expiry_time_is_the_same_after_restore_import_and_replication() -> Result<()> {
+    let (site, standby) = tokio::try_join!(Site::start(), Site::start())?;
+    let expires_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())? + 86_400_000;
+    let source = site.create("source", "1").await?;
+    let write = async |key: &str| {
+        // A large value takes long enough to read that a time computed from its TTL is late.
+        source.put(key, vec![b'v'; 500_000]).expires_at(UNIX_EPOCH + Duration::from_millis(expires_ms)).await
+    };
+    let check = async |copy: Keyspace, keys: &[&str]| {
+        let entries = copy.batch_get(keys.iter().copied()).in_full().await?;
+        let times: Vec<_> = entries.iter().map(|entry| entry.as_ref().map(|entry| entry.expires_ms)).collect();
+        ensure!(times.iter().all(|time| *time == Some(expires_ms)), "{}: {times:?}, not {expires_ms}", copy.name());
+        Ok(())
+    };
+    write("early").await?;
+    site.run(&["backup", "create", &site.target]).await?;
+    let _archive = site.archive(&[])?;
+    let from = site.cluster.endpoints().join(",");
+    let replicate = ["replicate", "run", "--from", &from, "--only", "source", "--interval", "300ms"];
+    let _replication = kvctl::start(&standby.cluster.endpoints(), &replicate)?;
+    wait::until("the first copy", HANG_TIMEOUT, || check(standby.client.keyspace("source"), &["early"])).await?;
+    write("late").await?;
+    wait::until("the replicated write", HANG_TIMEOUT, || check(standby.client.keyspace("source"), &["late"])).await?;
+
+    site.await_latest(&[("source", 2)], |_| true).await?;
+    site.restore(&site.target, &["--at", "latest", "--only", "source", "--rename", "source=restored"]).await?;
+    check(site.client.keyspace("restored"), &["early", "late"]).await?;
+
+    let file = format!("{}.jsonl", site.target);
+    site.run(&["-k", "source", "export", &file]).await?;
+    site.run(&["import", &file]).await?;
+    check(site.client.keyspace("default"), &["early", "late"]).await?;
+    site.cluster.finish().await?;
+    standby.cluster.finish().await
+}
