@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use kv_client::{Admin, Keyspace, Timestamp, WatchPosition};
+use kv_client::{Admin, Keyspace, Outcome, ServiceError, Timestamp, WatchPosition};
 use tokio::time::{Instant, timeout_at};
 
 use crate::cipher::DataKey;
@@ -220,6 +220,7 @@ impl Archive {
     /// What changes from now on will be there.
     async fn begin(&self, key: Option<&DataKey>, told: &impl Fn(News)) -> Result<Last> {
         let position = self.keyspace.watch().keys_only().await.doing(|| self.doing())?.position();
+        self.check_not_recreated().await.doing(|| self.doing())?;
         let reached = self.now().await?;
         let record = Record { continuous_since: reached.0, ..self.record.clone() };
         record.write(&self.target, (&self.ids.0, self.ids.1)).await?;
@@ -227,6 +228,15 @@ impl Archive {
         self.close(writer, (reached, 0), reached, &position).await?;
         told(News::Gap(reached));
         Ok(Last { reached, position })
+    }
+
+    /// A new keyspace of the same name also refuses the archive's position, but its changes belong in another directory.
+    async fn check_not_recreated(&self) -> kv_client::Result<()> {
+        if self.keyspace.routes().await?.keyspace().0 == self.ids.1 {
+            return Ok(());
+        }
+        let error = ServiceError::KeyspaceNotFound { name: self.keyspace.name().to_owned() };
+        Err(kv_client::Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 })
     }
 
     /// Up to where all is there.
