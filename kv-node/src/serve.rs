@@ -15,6 +15,7 @@ mod lease_access;
 mod leases;
 mod policy;
 mod record;
+mod routes;
 mod transact;
 
 use std::ops::ControlFlow;
@@ -25,25 +26,23 @@ use futures::future::BoxFuture;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::key_range::KeyRange;
-use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse, ParticipateRequest, RequestHeader, TransactionState};
+use kv_proto::pb::v1::{ParticipateRequest, RequestHeader, TransactionState};
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
 use self::ending::{Coordinator, is_inquiry};
 pub use self::policy::Use;
-use crate::access::caller::{Caller, Reach, Standing};
+use crate::access::caller::{Caller, Standing};
 use crate::admission::Permit;
 use crate::catalog::{CatalogView, LeaderRecord, ShardInfo};
-use crate::controller::run::now_ms;
 use crate::errors;
 use crate::metrics::EdgeMetrics;
 use crate::node::NodeShared;
 use crate::requests::lease_access::LeaseCheck;
-use crate::requests::validate::{self, GrpcTimeout};
+use crate::requests::validate::GrpcTimeout;
 use crate::requests::{self, Keys, local};
 use crate::router::{RoutePlan, Space};
 use crate::tenants::sealer::Sealer;
@@ -460,31 +459,6 @@ impl Server {
         if let Some(node) = hinted.filter(|node| node.0 != 0 && *node != asked) {
             self.shared.leaders.learn(shard.id(), LeaderRecord { term: 0, node });
         }
-    }
-
-    /// The shards of a keyspace with their leaders.
-    pub fn list_routes(
-        &self,
-        caller: &Caller,
-        request: &ListRoutesRequest,
-        grpc: GrpcTimeout,
-    ) -> Result<ListRoutesResponse, ServiceError> {
-        validate::list_routes(request, self.shared.cluster_id(), grpc)?;
-        let view = self.shared.view.load();
-        let standing = caller.standing(view.access(), now_ms)?;
-        let space = self.shared.situation(&view).space(validate::header_of(&request.header))?;
-        let shards = view.shards_of(space.id);
-        let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
-        let may = |verb| standing.may_touch(verb, (space.id.0, &keyspace), &Reach::Some);
-        may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied))?;
-        Ok(ListRoutesResponse {
-            cluster_id: self.shared.cluster_id().to_owned(),
-            catalog_version: view.version(),
-            keyspace,
-            keyspace_id: space.id.0,
-            hashed: space.layout == kv_proto::keys::Layout::Hash,
-            shards: shards.iter().map(|shard| view.route(shard, &self.shared.leaders)).collect(),
-        })
     }
 }
 

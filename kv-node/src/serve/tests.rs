@@ -8,6 +8,7 @@ use super::*;
 use crate::catalog::Leaders;
 use crate::requests::scan::cursor;
 use crate::requests::scan::ranges::Bounds;
+use crate::requests::validate;
 use crate::router::Situation;
 
 /// Two keyspaces in key order: `ours`, and `theirs`, which is split at a key that tells something.

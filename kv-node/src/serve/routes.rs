@@ -1,0 +1,37 @@
+//! Lists the shards of a keyspace for clients that route requests themselves.
+
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse};
+
+use super::Server;
+use crate::access::caller::{Caller, Reach};
+use crate::controller::run::now_ms;
+use crate::requests::validate::{self, GrpcTimeout};
+
+impl Server {
+    /// The shards of a keyspace with their leaders.
+    pub fn list_routes(
+        &self,
+        caller: &Caller,
+        request: &ListRoutesRequest,
+        grpc: GrpcTimeout,
+    ) -> Result<ListRoutesResponse, ServiceError> {
+        validate::list_routes(request, self.shared.cluster_id(), grpc)?;
+        let view = self.shared.view.load();
+        let standing = caller.standing(view.access(), now_ms)?;
+        let space = self.shared.situation(&view).space(validate::header_of(&request.header))?;
+        let shards = view.shards_of(space.id);
+        let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
+        let may = |verb| standing.may_touch(verb, (space.id.0, &keyspace), &Reach::Some);
+        may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied))?;
+        Ok(ListRoutesResponse {
+            cluster_id: self.shared.cluster_id().to_owned(),
+            catalog_version: view.version(),
+            keyspace,
+            keyspace_id: space.id.0,
+            hashed: space.layout == kv_proto::keys::Layout::Hash,
+            shards: shards.iter().map(|shard| view.route(shard, &self.shared.leaders)).collect(),
+        })
+    }
+}
