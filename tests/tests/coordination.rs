@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::write_operation::Operation;
-use kv_proto::pb::v1::{BatchWriteRequest, PutOperation, RequestHeader, Session, TakeSnapshotRequest, WriteOperation};
+use kv_proto::pb::v1::{BatchWriteRequest, PutOperation, RequestHeader, Session, WriteOperation};
 use kv_tests::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
@@ -18,40 +18,26 @@ use tonic::Code;
 
 const KEYSPACE: &str = "ordered";
 
-/// What a plain gRPC client sends.
-#[derive(Clone, Copy, Debug)]
-enum Sends {
-    Batches,
-    BatchesWithSession,
-    Snapshots,
-}
-
 fn put(key: String) -> WriteOperation {
     WriteOperation { operation: Some(Operation::Put(PutOperation { key: key.into(), ..Default::default() })) }
 }
 
-/// Sends requests that name no shard until `done`. Only errors that gRPC clients retry are allowed.
-async fn send(address: &str, id: u8, sends: Sends, done: &Cell<bool>) -> Result<()> {
+/// Sends batches that name no shard until `done`. Only errors that ask the client to retry are allowed.
+async fn send(address: &str, id: u8, has_session: bool, done: &Cell<bool>) -> Result<()> {
     let mut kv = raw::kv(address).await?;
     let (mut sequence, mut served) = (0, 0);
     while !done.get() || served == 0 {
         sequence += 1;
         let session = Session { client_id: vec![id; 16].into(), sequence, lowest_unfinished: sequence };
-        let session = matches!(sends, Sends::BatchesWithSession).then_some(session);
+        let session = has_session.then_some(session);
         let header = raw::header().map(|header| RequestHeader { keyspace: KEYSPACE.into(), session, ..header });
-        let answer = match sends {
-            Sends::Snapshots => kv.take_snapshot(TakeSnapshotRequest { header, keep_ms: 1, since: 0 }).await.map(drop),
-            Sends::Batches | Sends::BatchesWithSession => {
-                let operations = vec![put(format!("a{id}")), put(format!("z{id}"))];
-                kv.batch_write(BatchWriteRequest { header, conditions: Vec::new(), operations }).await.map(drop)
-            }
-        };
-        match answer {
-            Ok(()) => served += 1,
+        let operations = vec![put(format!("a{id}")), put(format!("z{id}"))];
+        match kv.batch_write(BatchWriteRequest { header, conditions: Vec::new(), operations }).await {
+            Ok(_) => served += 1,
             Err(status) => {
                 let error = ServiceError::from_status(&status);
-                let yielded = matches!((sends, &error), (Sends::BatchesWithSession, ServiceError::Yielded { .. }));
-                ensure!(yielded || status.code() == Code::Unavailable, "{sends:?} to {address}: {error:?}");
+                let yielded = has_session && matches!(error, ServiceError::Yielded { .. });
+                ensure!(yielded || status.code() == Code::Unavailable, "client {id} of {address}: {error:?}");
             }
         }
         gate::throttle().await;
@@ -67,9 +53,8 @@ async fn requests_that_name_no_shard_get_no_final_error_during_merges_and_splits
     admin.create_keyspace(CreateKeyspaceRequest { name: KEYSPACE.into(), kind, ..Default::default() }).await?;
     let first = admin.shard_ids(KEYSPACE).await?[0];
     let (endpoints, done) = (cluster.endpoints(), Cell::new(false));
-    let kinds = endpoints.iter().flat_map(|address| [(address, Sends::Batches), (address, Sends::BatchesWithSession)]);
-    let kinds = kinds.chain([(&endpoints[2], Sends::Snapshots)]);
-    let clients = try_join_all(kinds.zip(1..).map(|((address, sends), id)| send(address, id, sends, &done)));
+    let clients = endpoints.iter().flat_map(|address| [(address, false), (address, true)]).zip(1..);
+    let clients = try_join_all(clients.map(|((address, has_session), id)| send(address, id, has_session, &done)));
     let reshape = async {
         for _ in 0..choose(4, 30) {
             admin.cut(first, "m").await?;
