@@ -151,9 +151,11 @@ impl Archive {
         let mut after = from.reached;
         // A segment must end after all changes of earlier segments, since a restore looks back by one segment only.
         let mut floor = self.now().await?;
+        // The newest change so far, and how far the archive is complete. Changes beyond that are written but not yet restorable.
+        let mut newest = Timestamp(0);
+        let mut reached = after;
         loop {
             let (mut writer, mut number) = (PartWriter::named(&self.name((after, 1)), key), 1);
-            let mut newest = floor;
             let mut closing = None;
             loop {
                 let until = Instant::now() + LOOK;
@@ -174,7 +176,7 @@ impl Archive {
                 }
                 let is_idle = writer.is_empty() && number == 1;
                 if closing.is_none() {
-                    let round = rounds.borrow_mut().poll_open(self.ids.1, !is_idle, Instant::now());
+                    let round = rounds.borrow_mut().poll_open(self.ids.1, !is_idle || newest > reached, Instant::now());
                     let Some(round) = round else { continue };
                     closing = Some((round, self.now().await?));
                 }
@@ -192,6 +194,7 @@ impl Archive {
                     self.close(writer, (after, number), at, &watch.position()).await?;
                     after = at;
                 }
+                reached = at;
                 floor = newest.max(at);
                 told(News::Reached(at));
                 break;

@@ -3,17 +3,15 @@
 //! Archived changes are restored on top of a backup. A keyspace that was created after the last backup has none, and neither
 //! has one whose archive has a gap. A baseline fills in until the next backup. It is an ordinary backup below
 //! `TARGET/baselines`, so that lists, incremental backups and a restore without `--at` do not see it.
-//!
-//! Not here: a schedule, which makes its next backup early instead (kv-node, backups).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
+use futures::future::{LocalBoxFuture, OptionFuture};
 use kv_client::{Client, Timestamp};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::create::{Options, create};
@@ -28,10 +26,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Makes the baselines that are requested.
 #[derive(Debug, Default)]
-pub struct Baselines {
+pub struct Baselines<'t> {
     /// By keyspace: the timestamp from which it needs a backup.
     pending: RefCell<BTreeMap<String, Timestamp>>,
     requested: Notify,
+    bytes_per_second: Option<u64>,
+    turn: Option<&'t Mutex<()>>,
 }
 
 /// What a keyspace needs whose archive is continuous since a timestamp.
@@ -54,7 +54,13 @@ fn need(backups: &[Backup], name: &str, since: Timestamp) -> Need {
     }
 }
 
-impl Baselines {
+impl<'t> Baselines<'t> {
+    /// Baselines that copy at a limited rate, and hold the lock `turn` while they do.
+    #[must_use]
+    pub fn limited(bytes_per_second: Option<u64>, turn: &'t Mutex<()>) -> Self {
+        Self { bytes_per_second, turn: Some(turn), ..Self::default() }
+    }
+
     /// Asks for a baseline of a keyspace, unless a backup at or after `since` contains it. Call it for every
     /// [`Told::Begins`](crate::archiving::Told::Begins).
     pub fn request(&self, keyspace: &str, since: Timestamp) {
@@ -89,6 +95,7 @@ impl Baselines {
         if pending.is_empty() {
             return Ok(());
         }
+        let _turn = OptionFuture::from(self.turn.map(Mutex::lock)).await;
         let backups = of_cluster(target, client.cluster_id().unwrap_or_default()).await?;
         for (name, since) in pending {
             let is_settled = match need(&backups, &name, since) {
@@ -97,7 +104,8 @@ impl Baselines {
                 Need::Baseline => {
                     let options =
                         Options { keyspaces: vec![name.clone()], whole_or_nothing: true, ..Options::default() };
-                    let made = create(client, &baselines(target), &options, &Progress::new(None)).await;
+                    let made =
+                        create(client, &baselines(target), &options, &Progress::new(self.bytes_per_second)).await;
                     let is_made = made.is_ok();
                     report(made);
                     is_made

@@ -15,6 +15,7 @@ use futures::FutureExt as _;
 use futures::future::{join, pending};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_backup::archiving::{Told, archive};
+use kv_backup::baseline::Baselines;
 use kv_backup::create::{Options, create};
 use kv_backup::error::{BackupError, Result};
 use kv_backup::listing::{self, Listed, Wanted};
@@ -95,7 +96,7 @@ struct Worker {
 struct Archived {
     /// It goes on, or cannot now.
     has_begun: Cell<bool>,
-    /// Since when changes are known of all keyspaces: only a backup of after that is of use for later moments.
+    /// When a baseline last failed. A backup that begins later takes its place.
     gap_ms: Cell<u64>,
 }
 
@@ -251,16 +252,27 @@ impl Worker {
     /// For ever: what fails is tried again.
     async fn archive(&self, schedule: &BackupSchedule, archived: &Archived) {
         let reached_ms = Cell::new(0);
+        let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.turn);
+        let report = |made: Result<Manifest>| match made {
+            Ok(baseline) => tracing::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done"),
+            Err(error) => {
+                tracing::warn!(schedule = schedule.name, %error, "a baseline failed, so the next backup is due now");
+                archived.gap_ms.set(now_ms());
+            }
+        };
         let told = |told: Told<'_>| match told {
             Told::Reached(at) => {
                 reached_ms.set(at.millis());
                 archived.has_begun.set(true);
             }
             Told::Begins(keyspace, at) => {
-                archived.gap_ms.set(now_ms());
+                baselines.request(keyspace, at);
                 tracing::info!(schedule = schedule.name, keyspace, from = at.millis(), "changes are archived");
             }
-            Told::Gone(keyspace) => tracing::info!(keyspace, "a keyspace is gone, and archived no more"),
+            Told::Gone(keyspace) => {
+                baselines.cancel(keyspace);
+                tracing::info!(keyspace, "a keyspace is gone, and archived no more");
+            }
             Told::Trouble(error) => {
                 tracing::warn!(schedule = schedule.name, %error, "not all is archived now");
                 archived.has_begun.set(true);
@@ -270,7 +282,10 @@ impl Worker {
             loop {
                 let ended = contained(async {
                     let target = self.open(schedule).await?;
-                    archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told).await
+                    tokio::select! {
+                        ended = archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told) => ended,
+                        never = baselines.run(&self.client, &target, &report) => match never {},
+                    }
                 })
                 .await;
                 reached_ms.set(0);
