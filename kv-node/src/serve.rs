@@ -172,9 +172,7 @@ impl Server {
             Err(error) => return ControlFlow::Break(self.ended(&request, arrived, Err(error.into()))),
         };
         panic_failpoint!("request.admitted", call.request);
-        if !requests::is_write(&call.request)
-            || call.lease_check.as_ref().is_some_and(|check| !check.attachments.is_empty())
-        {
+        if !requests::is_write(&call.request) || call.lease_check.as_ref().is_some_and(|check| check.needs_owners()) {
             return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
         }
         let (here, keys) = match self.step(&call.request, &[], true) {

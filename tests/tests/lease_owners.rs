@@ -66,11 +66,10 @@ async fn listed(keyspace: &Keyspace) -> Result<Vec<LeaseId>> {
     Ok(leases)
 }
 
-/// Tries every kind of write on a lease that is not the caller's. `prefix` is one that the caller may write.
+/// Tries every kind of write that would end a lease that is not the caller's. `prefix` is one that the caller may write.
 async fn cannot_change(caller: &Keyspace, prefix: &str, lease: LeaseId) -> Result<()> {
     let key = lease.key();
     ensure!(is_denied(caller.revoke_lease(lease).await));
-    ensure!(is_denied(caller.renew_lease(lease).await));
     ensure!(is_denied(caller.expire(&key, Duration::from_millis(1)).await));
     ensure!(is_denied(caller.put(&key, "mine").await));
     ensure!(is_denied(caller.compare_and_set(&key).expect_absent().set("mine").await));
@@ -94,6 +93,7 @@ async fn leases_are_private(web: &Keyspace, billing: &Keyspace, operator: &Keysp
     ensure!(operator.renew_lease(foreign).await? == Some(HOUR));
 
     cannot_change(web, "web/", foreign).await?;
+    ensure!(is_denied(web.renew_lease(foreign).await));
     ensure!(is_denied(web.get(foreign.key()).await));
     ensure!(is_denied(web.batch_get([foreign.key()]).await));
     ensure!(is_denied(web.batch().require_absent(foreign.key()).put("web/probe", "x").await));
@@ -178,7 +178,7 @@ async fn a_role_on_a_prefix_has_leases_locks_and_consumers_that_no_other_role_ca
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grant_on_all_lease_keys_reaches_own_and_unowned_leases_only() -> Result<()> {
+async fn a_grant_on_all_lease_keys_ends_no_lease_with_keys_that_its_user_may_not_write() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let request = CreateKeyspaceRequest { name: KEYSPACE.into(), shards: 2, replicas: 1, ..Default::default() };
     cluster.admin().await?.create_keyspace(request).await?;
@@ -204,6 +204,19 @@ async fn a_grant_on_all_lease_keys_reaches_own_and_unowned_leases_only() -> Resu
     ensure!(listed(&web).await?.len() == 3, "the grant to read all leases is gone");
     ensure!(web.renew_lease(unowned).await?.is_some() && billing.revoke_lease(unowned).await?);
     web.put("lease:notes", "an ordinary key").await?;
+
+    // A sidecar keeps the leases of other users alive, and a second user of an application shares its leases.
+    let sidecar = application(&cluster, "sidecar", &["lease:"]).await?;
+    ensure!(sidecar.renew_lease(of_billing).await?.is_some() && sidecar.renew_lease(of_operator).await?.is_some());
+    ensure!(is_denied(sidecar.revoke_lease(of_billing).await));
+    let second = application(&cluster, "second", &["web/", "lease:"]).await?;
+    let shared = [web.lease(HOUR).grant().await?, web.lease(HOUR).grant().await?];
+    second.put("web/session", "x").lease(shared[0]).await?;
+    ensure!(second.renew_lease(shared[0]).await?.is_some() && second.revoke_lease(shared[0]).await?);
+    let across_shards = || (0..16).fold(second.batch(), |batch, number| batch.put(format!("web/{number}"), "x"));
+    ensure!(is_denied(across_shards().delete(shared[1].key()).delete(of_billing.key()).await));
+    ensure!(across_shards().delete(shared[1].key()).await?.applied() && web.renew_lease(shared[1]).await?.is_none());
+
     ensure!(billing.renew_lease(of_billing).await?.is_some() && everything.revoke_lease(of_billing).await?);
     cluster.finish().await
 }

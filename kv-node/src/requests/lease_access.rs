@@ -3,13 +3,14 @@
 //! | the caller's grants on `lease:ID` | reads | writes |
 //! |---|---|---|
 //! | none, but it may write some key of the keyspace | its own leases | its own leases, and only as leases |
-//! | a prefix that includes the key | all | its own leases, and those without an owner |
+//! | a prefix that includes the key | all | renews all; ends those that have no owner, or whose owner may write no more than the caller |
 //! | the whole keyspace | all | all |
 //!
 //! Grants are checked here, by the node that the client asked. Owners are stored with the leases, so a write carries a
 //! [`LeaseCaller`] that becomes conditions of its command, and a read leaves a [`LeaseCheck`] for its response.
 //!
-//! Invariants: the owner is checked atomically with a write; a user cannot supply its own [`LeaseCaller`].
+//! Invariants: a user cannot supply its own [`LeaseCaller`]; the owner is checked atomically with a write, unless a grant lets the
+//! caller act for the owner that was read just before.
 //!
 //! Not here: the reads that a [`LeaseCheck`] needs (serve, lease_access); locks and consumer groups (access, caller).
 
@@ -53,9 +54,47 @@ pub struct LeaseCheck {
     pub is_listing: bool,
     /// The keys that the request attaches to each lease which the caller has no grant to read.
     pub attachments: BTreeMap<LeaseId, Vec<Bytes>>,
+    /// The leases that the request may end by a grant, which depends on their owners.
+    revocations: BTreeSet<LeaseId>,
 }
 
 impl LeaseCheck {
+    /// Whether owners have to be read before the request is served.
+    #[must_use]
+    pub fn needs_owners(&self) -> bool {
+        !self.attachments.is_empty() || !self.revocations.is_empty()
+    }
+
+    /// The leases whose owners [`LeaseCheck::check_owners`] needs.
+    #[must_use]
+    pub fn leases(&self) -> BTreeSet<LeaseId> {
+        self.attachments.keys().chain(&self.revocations).copied().collect()
+    }
+
+    /// Checks the request's attachments, and drops its conditions on the owners of leases that the caller may end like its own.
+    /// `owners` omits leases that do not exist.
+    pub fn check_owners(
+        &self,
+        request: &mut Request,
+        owners: &BTreeMap<LeaseId, u64>,
+        access: &Access,
+    ) -> Result<(), ServiceError> {
+        for lease in self.attachments.keys() {
+            self.check_attachment(*lease, owners.get(lease).copied(), access)?;
+        }
+        if let Some(caller) = &mut header_mut(request).lease_caller {
+            let owner_of = |lease: &u64| access.user(*owners.get(&LeaseId(*lease))?);
+            caller.own_or_unowned.retain(|lease| !owner_of(lease).is_some_and(|owner| self.writes_all_keys_of(owner)));
+        }
+        Ok(())
+    }
+
+    /// Whether the caller may write every key that `owner` can attach to a lease.
+    fn writes_all_keys_of(&self, owner: &Principal) -> bool {
+        let is_allowed = |range| self.principal.rights.allow_range(Verb::Write, self.keyspace_id, range);
+        owner.rights.ranges(Verb::Write, self.keyspace_id).iter().all(is_allowed)
+    }
+
     fn standing(&self) -> Standing {
         Standing::Bound(Arc::clone(&self.principal))
     }
@@ -76,7 +115,7 @@ impl LeaseCheck {
     }
 
     /// Refuses to attach keys to a lease whose owner could then delete keys that it may not write.
-    pub fn check_attachment(&self, lease: LeaseId, owner: Option<u64>, access: &Access) -> Result<(), ServiceError> {
+    fn check_attachment(&self, lease: LeaseId, owner: Option<u64>, access: &Access) -> Result<(), ServiceError> {
         let owner = owner.unwrap_or(NO_OWNER);
         let mut keys = self.attachments.get(&lease).into_iter().flatten();
         let writes_keys =
@@ -122,8 +161,16 @@ pub fn permit_user(
     for write in key_writes(request) {
         grants.permit_content(&write, &mut needs)?;
     }
-    let Needs { own, own_or_unowned, is_listing, attachments } = needs;
+    let Needs { own, mut own_or_unowned, is_listing, attachments } = needs;
     let needs_owner = !own.is_empty() || !own_or_unowned.is_empty();
+    if only_renews(request) {
+        // The state machine does not let one user shorten the lease of another, so a renewal deletes no key.
+        own_or_unowned.clear();
+    }
+    let mut revocations: BTreeSet<LeaseId> = own_or_unowned.iter().copied().map(LeaseId).collect();
+    for lease in created_leases(request) {
+        revocations.remove(&lease);
+    }
     if is_write(request) {
         if needs_owner || (creates_lease(request) && check_level().is_ok()) {
             header_mut(request).lease_caller = Some(Box::new(LeaseCaller {
@@ -145,6 +192,7 @@ pub fn permit_user(
             keyspace_id,
             is_listing,
             attachments,
+            revocations,
         })
     }))
 }
@@ -226,8 +274,8 @@ impl Grants<'_> {
                 let what = format!("write the key of lease {lease} without lease_ms");
                 return Err(ServiceError::PermissionDenied { who: self.standing.name(), what });
             }
-            if write.value_bytes > LEASE_VALUE_BYTES_MAX {
-                let why = format!("is {} bytes; at most {LEASE_VALUE_BYTES_MAX} for a lease", write.value_bytes);
+            if let Some(bytes) = write.value_bytes.filter(|bytes| *bytes > LEASE_VALUE_BYTES_MAX) {
+                let why = format!("is {bytes} bytes; at most {LEASE_VALUE_BYTES_MAX} for a lease");
                 return Err(ServiceError::invalid("value", why));
             }
         }
@@ -243,19 +291,20 @@ impl Grants<'_> {
 /// A put, or a change of a key's expiry.
 struct KeyWrite<'r> {
     key: &'r Bytes,
-    value_bytes: usize,
+    /// None for a change of the expiry.
+    value_bytes: Option<usize>,
     when: Option<&'r When>,
 }
 
 impl<'r> KeyWrite<'r> {
-    fn new(key: &'r Bytes, value_bytes: usize, expiry: Option<&'r WireExpiry>) -> Self {
+    fn new(key: &'r Bytes, value_bytes: Option<usize>, expiry: Option<&'r WireExpiry>) -> Self {
         Self { key, value_bytes, when: expiry.and_then(|expiry| expiry.when.as_ref()) }
     }
 
     fn of(operation: &'r WriteOperation) -> Option<Self> {
         match operation.operation.as_ref()? {
-            WireOperation::Put(put) => Some(Self::new(&put.key, put.value.len(), put.expiry.as_ref())),
-            WireOperation::Expire(expire) => Some(Self::new(&expire.key, 0, expire.expiry.as_ref())),
+            WireOperation::Put(put) => Some(Self::new(&put.key, Some(put.value.len()), put.expiry.as_ref())),
+            WireOperation::Expire(expire) => Some(Self::new(&expire.key, None, expire.expiry.as_ref())),
             WireOperation::Delete(_) => None,
         }
     }
@@ -267,11 +316,11 @@ impl<'r> KeyWrite<'r> {
 
 fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
     let (single, branches): (_, [&[WriteOperation]; 2]) = match request {
-        Request::Put(put) => (Some(KeyWrite::new(&put.key, put.value.len(), put.expiry.as_ref())), [&[], &[]]),
+        Request::Put(put) => (Some(KeyWrite::new(&put.key, Some(put.value.len()), put.expiry.as_ref())), [&[], &[]]),
         Request::CompareAndSet(cas) => {
             let write = cas.condition.as_ref().zip(cas.new_value.as_ref());
             (
-                write.map(|(condition, value)| KeyWrite::new(&condition.key, value.len(), cas.expiry.as_ref())),
+                write.map(|(condition, value)| KeyWrite::new(&condition.key, Some(value.len()), cas.expiry.as_ref())),
                 [&[], &[]],
             )
         }
@@ -288,9 +337,21 @@ fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
     single.into_iter().chain(branches.into_iter().flatten().filter_map(KeyWrite::of))
 }
 
-/// Whether a request writes the key of a lease with `lease_ms`.
+/// The leases whose key a request puts with `lease_ms`.
+fn created_leases(request: &Request) -> impl Iterator<Item = LeaseId> {
+    let puts = key_writes(request).filter(|write| write.is_lease() && write.value_bytes.is_some());
+    puts.filter_map(|put| LeaseId::of_key(put.key))
+}
+
 fn creates_lease(request: &Request) -> bool {
-    key_writes(request).any(|write| write.is_lease() && LeaseId::of_key(write.key).is_some())
+    created_leases(request).next().is_some()
+}
+
+/// Whether all operations of a request are renewals.
+fn only_renews(request: &Request) -> bool {
+    let is_renewal = |write: KeyWrite<'_>| write.is_lease() && write.value_bytes.is_none();
+    let Request::BatchWrite(batch) = request else { return false };
+    batch.operations.iter().all(|operation| KeyWrite::of(operation).is_some_and(is_renewal))
 }
 
 /// Adds to a command what its [`LeaseCaller`] demands: conditions on the owners of leases, and the owner of new ones. The conditions

@@ -4,6 +4,9 @@
 //!
 //! Not here: the rules (requests, lease_access); deleting the keys of ended leases (leases).
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
 use futures::future::try_join_all;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, NodeId};
@@ -79,12 +82,12 @@ impl Server {
         if let Request::Scan(scan) = request {
             return self.list(check, scan, deadline).await;
         }
-        let attached: Vec<LeaseId> = check.attachments.keys().copied().collect();
-        for leases in attached.chunks(CONCURRENT_READS) {
-            let checks: Vec<_> = leases.iter().map(|lease| self.check_attachment(check, *lease, deadline)).collect();
-            try_join_all(checks).await?;
+        let mut request = Cow::Borrowed(request);
+        if check.needs_owners() {
+            let owners = self.owners(check, deadline).await?;
+            check.check_owners(request.to_mut(), &owners, self.shared.view.load().access())?;
         }
-        let response = self.placed(request, deadline, tried).await?;
+        let response = self.placed(&request, deadline, tried).await?;
         if let Response::Get(get) = &response {
             check.check_entries(get.entry.as_slice())?;
         } else if let Response::BatchGet(batch) = &response {
@@ -93,17 +96,24 @@ impl Server {
         Ok(response)
     }
 
-    async fn check_attachment(
-        &self,
-        check: &LeaseCheck,
-        lease: LeaseId,
-        deadline: Instant,
-    ) -> Result<(), ServiceError> {
-        let header = RequestHeader { keyspace: check.keyspace.clone(), ..RequestHeader::default() };
+    /// Reads the owners of the leases that a check depends on.
+    async fn owners(&self, check: &LeaseCheck, deadline: Instant) -> Result<BTreeMap<LeaseId, u64>, ServiceError> {
+        let leases: Vec<LeaseId> = check.leases().into_iter().collect();
+        let mut owners = BTreeMap::new();
+        for leases in leases.chunks(CONCURRENT_READS) {
+            let reads: Vec<_> = leases.iter().map(|lease| self.owner(&check.keyspace, *lease, deadline)).collect();
+            let found = try_join_all(reads).await?;
+            owners.extend(leases.iter().zip(found).filter_map(|(lease, owner)| Some((*lease, owner?))));
+        }
+        Ok(owners)
+    }
+
+    /// None if there is no such lease.
+    async fn owner(&self, keyspace: &str, lease: LeaseId, deadline: Instant) -> Result<Option<u64>, ServiceError> {
+        let header = RequestHeader { keyspace: keyspace.to_owned(), ..RequestHeader::default() };
         let request = Request::Get(GetRequest { header: Some(header), key: lease.key(), read: None });
         let Response::Get(found) = self.placed(&request, deadline, Vec::new()).await? else { return Err(mismatched()) };
-        let owner = found.entry.and_then(|entry| entry.lease_owner);
-        check.check_attachment(lease, owner, self.shared.view.load().access())
+        Ok(found.entry.and_then(|entry| entry.lease_owner))
     }
 
     /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which may be

@@ -332,8 +332,10 @@ impl<'a, V: View> Changes<'a, '_, V> {
             None => self.view.version(key)?.map(|version| Cow::Owned(version.value.into_owned())),
         };
         let Some(value) = value else { return Ok(()) };
-        if let (Ends::Lease { owner, .. }, Ends::Lease { until, .. }) = (found.ends, ends) {
-            // A renewal never changes the owner.
+        if let (Ends::Lease { until: before, owner }, Ends::Lease { until, owner: user }) = (found.ends, ends) {
+            // A renewal never changes the owner, and one user cannot use it to end the lease of another.
+            let is_foreign = owner != NO_OWNER && user != NO_OWNER && user != owner;
+            let until = if is_foreign { until.max(before) } else { until };
             let stamp = Stamp { ends: Ends::Lease { until, owner }, ..found };
             self.touch(key, Some(stamp));
             self.edits.push(Edit::Renew { key, value, stamp });

@@ -1,14 +1,19 @@
 use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::access::v1::{Grant, Role, SecurityMode, User};
-use kv_proto::pb::v1::{DeleteRequest, GetRequest, PutRequest, RequestHeader, ScanRequest};
+use kv_proto::pb::v1::{
+    BatchWriteRequest, DeleteOperation, DeleteRequest, ExpireOperation, GetRequest, PutRequest, RequestHeader,
+    ScanRequest,
+};
 
 use super::*;
+use crate::access::caller::Caller;
+use crate::access::credentials::Shown;
 use crate::requests::header;
 
 const SPACE: u32 = 3;
 const LEASE: LeaseId = LeaseId(0xa7);
 
-/// Users 1 to 6, each with a role of its name.
+/// Users 1 to 7, each with a role of its name.
 fn access() -> Access {
     let both = [Verb::Read, Verb::Write];
     let roles = [
@@ -18,6 +23,7 @@ fn access() -> Access {
         ("all", &both, &[""]),
         ("reader", &[Verb::Read], &["web/"]),
         ("web2", &both, &["web/"]),
+        ("janitor", &both, &["legacy/", "web/", "lease:"]),
     ];
     let (mut users, mut records) = (Vec::new(), Vec::new());
     for ((name, verbs, prefixes), id) in roles.into_iter().zip(1..) {
@@ -73,6 +79,59 @@ fn grants_decide_whose_leases_a_write_may_touch() {
     assert_eq!(required("all", grant()), Some((4, vec![], vec![])));
     assert_eq!(required("legacy", put("lease:notes", 1, None)), None);
     assert!(permit("reader", grant()).is_err() && permit("web", put("lease:notes", 1, None)).is_err());
+}
+
+#[test]
+fn a_grant_renews_any_lease_but_not_together_with_other_operations() {
+    let expire = |when| {
+        WireOperation::Expire(ExpireOperation { key: LEASE.key(), expiry: Some(WireExpiry { when: Some(when) }) })
+    };
+    let required = |user, operations: Vec<WireOperation>| {
+        let operations =
+            operations.into_iter().map(|operation| WriteOperation { operation: Some(operation) }).collect();
+        let request = Request::BatchWrite(BatchWriteRequest { header: None, conditions: vec![], operations });
+        permit(user, request).unwrap().0.map(|caller| (caller.user, caller.own, caller.own_or_unowned))
+    };
+    let renewal = || expire(When::LeaseMs(1000));
+    assert_eq!(required("legacy", vec![renewal()]), Some((3, vec![], vec![])));
+    assert_eq!(required("web", vec![renewal()]), Some((1, vec![LEASE.0], vec![])));
+    assert_eq!(required("all", vec![renewal()]), None);
+    for other in [expire(When::AfterMs(1)), WireOperation::Delete(DeleteOperation { key: LEASE.key() })] {
+        assert_eq!(required("legacy", vec![renewal(), other]), Some((3, vec![], vec![LEASE.0])));
+    }
+}
+
+#[test]
+fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
+    let access = access();
+    let is_unconditional = |user, owner| {
+        let standing = Standing::Bound(Arc::clone(access.user_by_name(user).unwrap()));
+        let mut request = revoke();
+        let check = permit_user(&mut request, &standing, (SPACE, "x"), &|| Ok(())).unwrap().unwrap();
+        check.check_owners(&mut request, &BTreeMap::from([(LEASE, owner)]), &access).unwrap();
+        let caller = header(&request).lease_caller.as_ref().unwrap();
+        caller.own.is_empty() && caller.own_or_unowned.is_empty()
+    };
+    assert!([1, 3, 6].into_iter().all(|owner| is_unconditional("janitor", owner)));
+    assert!([2, 4, 99, OPERATOR].into_iter().all(|owner| !is_unconditional("janitor", owner)));
+    assert!(!is_unconditional("legacy", 7) && !is_unconditional("web", 6));
+    let needs_owners = |user, request| permit(user, request).unwrap().1.unwrap().needs_owners();
+    assert!(needs_owners("legacy", revoke()) && !needs_owners("legacy", grant()) && !needs_owners("web", revoke()));
+}
+
+#[test]
+fn a_jwt_or_certificate_owns_leases_as_its_user_or_with_roles_as_its_subject() {
+    let owner = |name: &str, roles: &[&str]| {
+        let roles = roles.iter().map(|role| (*role).to_owned()).collect();
+        let caller = Caller::User(Shown::Named { name: name.to_owned(), roles, expires_ms: 0 });
+        let mut request = grant();
+        permit_user(&mut request, &caller.standing(&access(), || 0).unwrap(), (SPACE, "x"), &|| Ok(())).unwrap();
+        header(&request).lease_caller.as_ref().unwrap().user
+    };
+    assert_eq!(owner("web", &[]), 1);
+    assert_eq!(owner("pod-1", &["web"]), owner("pod-1", &["web", "billing"]));
+    let owners = [NO_OWNER, OPERATOR, 1, owner("web", &["web"]), owner("pod-1", &["web"]), owner("pod-2", &["web"])];
+    assert_eq!(BTreeSet::from(owners).len(), owners.len());
 }
 
 #[test]
