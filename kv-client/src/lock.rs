@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::LOCK_PREFIX;
 use kv_proto::timestamp::Timestamp;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -33,9 +34,6 @@ const TTL: Duration = Duration::from_secs(10);
 
 /// Before another look, if one failed.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// What claims' keys begin with. The braces put all claims of a lock into one shard of a hash keyspace.
-const PREFIX: &str = "lock:{";
 
 /// Claims a lock: awaited it waits for its turn. Dropping the future withdraws the claim in the background.
 ///
@@ -62,7 +60,8 @@ pub struct LockRequest {
 impl LockRequest {
     pub(crate) fn new(scope: &Arc<Scope>, name: impl Into<String>) -> Self {
         let name = name.into();
-        let common = format!("{PREFIX}{name}}}");
+        // The braces put all claims of a lock into one shard of a hash keyspace.
+        let common = format!("{LOCK_PREFIX}{name}}}");
         Self::below(scope, name, common)
     }
 

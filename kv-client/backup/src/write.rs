@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::Keyspace;
+use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX};
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
 use kv_proto::redis_rows::database;
@@ -24,6 +25,9 @@ use crate::part::Entry;
 use crate::plan::now_ms;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};
+
+/// The hexadecimal digits that end the key of a lock claim.
+const CLAIM_ID_DIGITS: usize = 16;
 
 /// Requests that are on their way at once.
 const REQUESTS: usize = 8;
@@ -187,11 +191,23 @@ impl End {
         match entry {
             Entry { deleted: true, .. } => Self::Deleted,
             Entry { lease_id: 1.., .. } => Self::Leased,
+            Entry { expires_ms: 0, .. } if is_lock_claim(entry) => Self::Leased,
             Entry { expires_ms: 0, .. } => Self::Stays,
             Entry { expires_ms, .. } if *expires_ms <= now_ms => Self::Expired,
             Entry { expires_ms, .. } => Self::Expires(UNIX_EPOCH + Duration::from_millis(*expires_ms)),
         }
     }
+}
+
+/// Whether an entry has the key and value of a claim of a lock or of a consumer's member (docs/clients.md).
+///
+/// Older builds backed up claims as keys without an expiry. Restored like that, a claim would hold its lock for ever.
+fn is_lock_claim(entry: &Entry) -> bool {
+    let is_reserved = [LOCK_PREFIX, CONSUMER_PREFIX].iter().any(|prefix| entry.key.starts_with(prefix.as_bytes()));
+    let is_id = |digits: &[u8]| digits.len() == CLAIM_ID_DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
+    is_reserved
+        && entry.key.rsplit(|byte| *byte == b':').next().is_some_and(is_id)
+        && ["exclusive ", "shared ", "among:"].iter().any(|mode| entry.value.starts_with(mode.as_bytes()))
 }
 
 /// Cuts entries into requests.
@@ -223,6 +239,29 @@ mod tests {
         assert_eq!(end(Entry { expires_ms: 1000, ..Entry::default() }), End::Expired);
         assert_eq!(end(Entry { lease_id: 7, expires_ms: 1500, ..Entry::default() }), End::Leased);
         assert_eq!(end(Entry { deleted: true, ..Entry::default() }), End::Deleted);
+    }
+
+    #[test]
+    fn a_lock_claim_in_an_older_backup_does_not_come_back() {
+        let end = |key: &'static str, value: &'static str| {
+            End::of(&Entry { key: key.into(), value: value.into(), ..Entry::default() }, 1000)
+        };
+        for (key, value) in [
+            ("lock:{nightly}:00000000000000a7", "exclusive worker 7"),
+            ("lock:{a:b}:00000000000000a7", "among:3 "),
+            ("consumer:{mails}:members:00000000000000a7", "shared worker 7"),
+            ("consumer:{mails}:reader:3:00000000000000a7", "exclusive worker 7"),
+        ] {
+            assert_eq!(end(key, value), End::Leased, "{key}");
+        }
+        for (key, value) in [
+            ("lock:{door}:00000000000000a7", "open"),
+            ("lock:{door}:7", "shared by all"),
+            ("offer:00000000000000a7", "exclusive deal"),
+            ("consumer:{mails}", "8 order/"),
+        ] {
+            assert_eq!(end(key, value), End::Stays, "{key}");
+        }
     }
 
     #[test]

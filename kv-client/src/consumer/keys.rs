@@ -6,10 +6,9 @@
 //! Not here: the keys below these that say who its members are (lock).
 
 use bytes::Bytes;
+use kv_proto::ids::CONSUMER_PREFIX;
 
 use crate::error::{Error, Result};
-
-const PREFIX: &str = "consumer:{";
 
 /// The keys of one consumer.
 #[derive(Clone, Debug)]
@@ -23,7 +22,7 @@ impl Keys {
                 "the name of a consumer is not empty and holds no braces: {name:?} is none"
             )));
         }
-        Ok(Self(format!("{PREFIX}{name}}}")))
+        Ok(Self(format!("{CONSUMER_PREFIX}{name}}}")))
     }
 
     /// What it follows. All others begin so.
@@ -49,17 +48,17 @@ impl Keys {
 
 /// Whether a key is of some consumer. None is told of those: each acknowledgement would be a change to acknowledge.
 pub(super) fn is_of_a_consumer(key: &[u8]) -> bool {
-    key.starts_with(PREFIX.as_bytes())
+    key.starts_with(CONSUMER_PREFIX.as_bytes())
 }
 
 /// What keys of consumers begin with.
 pub(super) fn all() -> &'static str {
-    PREFIX
+    CONSUMER_PREFIX
 }
 
 /// The name of the consumer that the key defines, if it defines one.
 pub(super) fn defined(key: &[u8]) -> Option<&str> {
-    let name = std::str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.strip_suffix('}')?;
+    let name = std::str::from_utf8(key).ok()?.strip_prefix(CONSUMER_PREFIX)?.strip_suffix('}')?;
     (!name.contains('}')).then_some(name)
 }
 
