@@ -23,7 +23,7 @@ fn put(key: String) -> WriteOperation {
 }
 
 /// Sends batches that name no shard until `done`. Only errors that ask the client to retry are allowed.
-async fn send(address: &str, id: u8, has_session: bool, done: &Cell<bool>) -> Result<()> {
+async fn send(address: &str, id: u8, has_session: bool, pause: &Cell<Duration>, done: &Cell<bool>) -> Result<()> {
     let mut kv = raw::kv(address).await?;
     let (mut sequence, mut served) = (0, 0);
     while !done.get() || served == 0 {
@@ -40,7 +40,7 @@ async fn send(address: &str, id: u8, has_session: bool, done: &Cell<bool>) -> Re
                 ensure!(yielded || status.code() == Code::Unavailable, "client {id} of {address}: {error:?}");
             }
         }
-        gate::throttle().await;
+        tokio::time::sleep(pause.get()).await;
     }
     Ok(())
 }
@@ -52,13 +52,21 @@ async fn requests_that_name_no_shard_get_no_final_error_during_merges_and_splits
     let kind = KeyspaceKind::Range.into();
     admin.create_keyspace(CreateKeyspaceRequest { name: KEYSPACE.into(), kind, ..Default::default() }).await?;
     let first = admin.shard_ids(KEYSPACE).await?[0];
-    let (endpoints, done) = (cluster.endpoints(), Cell::new(false));
+    let endpoints = cluster.endpoints();
+    let pause = Cell::new(gate::pace());
+    let done = Cell::new(false);
     let clients = endpoints.iter().flat_map(|address| [(address, false), (address, true)]).zip(1..);
-    let clients = try_join_all(clients.map(|((address, has_session), id)| send(address, id, has_session, &done)));
+    let clients =
+        try_join_all(clients.map(|((address, has_session), id)| send(address, id, has_session, &pause, &done)));
     let reshape = async {
         for _ in 0..choose(4, 30) {
             admin.cut(first, "m").await?;
-            admin.join(first).await?;
+            // A merge needs a gap between transactions, which a slow machine offers only under a lighter load.
+            while let Err(error) = admin.join(first).await {
+                let is_busy = error.to_string().contains("transactions over several shards");
+                ensure!(is_busy && pause.get() < HANG_TIMEOUT, "{error:#}");
+                pause.set((pause.get() * 4).max(Duration::from_millis(100)));
+            }
         }
         done.set(true);
         anyhow::Ok(())

@@ -32,7 +32,7 @@ async fn await_usage(client: &Client, what: &str, is_expected: fn(u64) -> bool) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_expiring_revoking_and_dropping_a_keyspace_free_the_quota() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).line("flush_interval = \"500ms\"")).await?;
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     for name in TENANTS {
         let tenant =
@@ -52,10 +52,15 @@ async fn deleting_expiring_revoking_and_dropping_a_keyspace_free_the_quota() -> 
     for keyspace in [&deleted, &expired, &dropped] {
         KEYS.iter().fold(keyspace.batch(), |batch, key| batch.put(*key, value.clone())).await?;
     }
+    // Stopping flushes, and only flushed data counts.
+    cluster.node_mut(1).stop().await?;
+    cluster.restart(1).await?;
     await_usage(&client, "all tenants to be at their quota", |used| used >= QUOTA_BYTES).await?;
     let refusal = deleted.put("small", "x").timeout(Duration::from_secs(5)).await.err().context("a write passed")?;
     ensure!(refusal.to_string().contains("space of tenant"), "{refusal}");
 
+    // RocksDB compacts by itself if a table consists mostly of deletions, which these other keys prevent.
+    (0..100).fold(client.batch(), |batch, number| batch.put(format!("other/{number}"), "x")).await?;
     for key in KEYS {
         deleted.delete(key).await?;
         expired.expire(key, Duration::from_millis(1)).await?;
