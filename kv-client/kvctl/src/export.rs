@@ -116,7 +116,9 @@ impl Context {
             let page = scan.clone().page(cursor.take()).in_full().await;
             let (entries, next_page) = page.map_err(|error| error.read("export"))?;
             let now = human::now_ms();
-            let entries = entries.into_iter().filter(|entry| !is_bookmark(&entry.key, &entry.value));
+            // The copy of a lease or a lock claim would block other clients, and no client would renew or release it.
+            let entries = entries.into_iter().filter(|entry| entry.lease_owner.is_none());
+            let entries = entries.filter(|entry| !is_bookmark(&entry.key, &entry.value));
             let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
             let mut kept: Vec<Kept> = entries.map(|(expires_ms, entry)| Kept::new(entry, expires_ms)).collect();
             collections.sift(&mut kept);
