@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kv_proto::errors::Outcome;
 use kv_proto::ids::LeaseId;
+use kv_proto::limits::ENTRY_OVERHEAD_BYTES;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation as Write;
@@ -284,7 +285,10 @@ impl SpreadBatch {
         let mut done = vec![];
         while !waiting.is_empty() {
             let routes = scope.known_routes(deadline).await?;
-            let shards = by_shard(&routes, std::mem::take(&mut waiting), |(_, write)| (write.key(), write.bytes()));
+            // In an encrypted keyspace each value grows before the limit of a request is checked.
+            let shards = by_shard(&routes, std::mem::take(&mut waiting), |(_, write)| {
+                (write.key(), write.bytes() + ENTRY_OVERHEAD_BYTES)
+            });
             let writes = shards.into_iter().map(|parts| write_in_order(scope, parts, deadline));
             let mut writes = stream::iter(writes).buffer_unordered(FAN_OUT_MAX);
             while let Some((written, left)) = writes.next().await {

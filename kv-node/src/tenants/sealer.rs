@@ -10,10 +10,14 @@
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
 use bytes::{BufMut as _, Bytes, BytesMut};
+use kv_proto::limits::ENTRY_OVERHEAD_BYTES;
 use kv_raft::command::seal_mark;
 
 /// By so much a sealed value is longer.
 pub const SEAL_BYTES: usize = 20;
+
+const _: () =
+    assert!(SEAL_BYTES <= ENTRY_OVERHEAD_BYTES, "code that fills a batch leaves this much room for each value");
 
 const ID_BYTES: usize = 4;
 const NONCE_BYTES: usize = 12;

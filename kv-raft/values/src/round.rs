@@ -183,7 +183,7 @@ pub fn evaluate_guarded(
         let unseen = round.ahead.pop().unwrap_or_default().edits;
         let own = round.batch.edits.len();
         round.batch.edits.extend(unseen);
-        if round.batch.fits() || round.batch.edits.is_empty() {
+        if round.batch.fits_encrypted() || round.batch.edits.is_empty() {
             return Ok(round);
         }
         if taken > 1 {

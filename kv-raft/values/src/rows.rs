@@ -120,10 +120,19 @@ pub struct Batch {
 impl Batch {
     /// Whether one request holds it.
     pub(crate) fn fits(&self) -> bool {
+        self.fits_with(0)
+    }
+
+    /// Whether one request holds it in an encrypted database too, where each value grows.
+    pub(crate) fn fits_encrypted(&self) -> bool {
+        self.fits_with(self.edits.len() * kv_proto::limits::ENTRY_OVERHEAD_BYTES)
+    }
+
+    fn fits_with(&self, extra_bytes: usize) -> bool {
         use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
         let conditions: usize = self.conditions.iter().map(|(key, _)| key.len()).sum();
         self.conditions.len().max(self.edits.len()) <= BATCH_OPERATIONS_MAX
-            && conditions + self.edits.iter().map(Edit::bytes).sum::<usize>() <= BATCH_BYTES_MAX
+            && extra_bytes + conditions + self.edits.iter().map(Edit::bytes).sum::<usize>() <= BATCH_BYTES_MAX
     }
 }
 

@@ -159,6 +159,21 @@ fn pages_that_go_ahead_of_a_batch_that_fails_touch_no_value() {
 }
 
 #[test]
+fn a_new_value_that_would_just_fill_a_batch_leaves_room_for_encryption() {
+    const GROWTH_BYTES: usize = 20;
+    let rows: Rc<dyn Rows> = Rc::new(Memory::default());
+    let mut goes_ahead = Vec::new();
+    for elements in (3900..4200).step_by(20) {
+        let push = format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(elements));
+        let round = evaluate(&[bundle(&[&push])], &rows, &Context::default()).unwrap();
+        let bytes: usize = round.batch.edits.iter().map(|edit| edit.bytes() + GROWTH_BYTES).sum();
+        assert!(bytes <= BATCH_BYTES_MAX, "{elements} elements take {bytes} bytes");
+        goes_ahead.push(!round.ahead.is_empty());
+    }
+    assert!(goes_ahead.contains(&true) && goes_ahead.contains(&false), "the sizes miss the limit: {goes_ahead:?}");
+}
+
+#[test]
 fn the_sweep_leaves_what_is_held_and_nothing_else() {
     let (memory, day) = (Memory::default(), 25 * 3600 * 1000);
     ["deleted", "overwritten", "expired", "renamed"].into_iter().for_each(|key| large_list(&memory, key));
