@@ -12,7 +12,8 @@ use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
-use kv_proto::pb::v1::{Condition, Expiry, KeyValue, WriteOperation};
+use kv_proto::pb::v1::{Condition, Expiry, KeyValue, PutOperation, WriteOperation};
+use kv_proto::redis_rows::{Sort, ValueId, database};
 
 use crate::errors::internal;
 use crate::tenants::sealer::{SEAL_BYTES, Sealer};
@@ -152,11 +153,19 @@ pub fn limit_age(request: &mut Request, max_ms: u64, now_ms: u64) -> Result<(), 
     Ok(())
 }
 
-/// Whether a write may leave more than there was.
+/// Whether a put is the row that has the sweep delete the pages of a Redis value, and then the row itself.
+fn frees_pages(put: &PutOperation, keyspace: &str) -> bool {
+    put.value.is_empty()
+        && Sort::Garbage.matches(&put.key)
+        && ValueId::of(&put.key).is_some_and(|id| id.key(Sort::Garbage, None) == put.key)
+        && database(keyspace).is_some()
+}
+
+/// Whether a write to this keyspace may leave more than there was.
 #[must_use]
-pub fn adds(request: &Request) -> bool {
+pub fn adds(request: &Request, keyspace: &str) -> bool {
     let puts = |operations: &[WriteOperation]| {
-        operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Put(_))))
+        operations.iter().any(|one| matches!(&one.operation, Some(Operation::Put(put)) if !frees_pages(put, keyspace)))
     };
     match request {
         Request::Put(_) => true,
@@ -193,4 +202,27 @@ pub fn keys(request: &Request) -> Vec<&[u8]> {
 fn named<'r>(conditions: &'r [Condition], operations: &'r [WriteOperation]) -> Vec<&'r [u8]> {
     let conditions = conditions.iter().map(|condition| condition.key.as_ref());
     conditions.chain(operations.iter().map(|operation| operation.key().as_ref())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::v1::BatchWriteRequest;
+    use kv_proto::slot::Slot;
+
+    use super::*;
+
+    #[test]
+    fn only_an_exact_garbage_row_of_a_redis_database_passes_a_space_quota() {
+        let put_adds = |key: &Bytes, value: &'static str, keyspace| {
+            let put = PutOperation { key: key.clone(), value: value.into(), expiry: None };
+            let operations = vec![WriteOperation { operation: Some(Operation::Put(put)) }];
+            adds(&Request::BatchWrite(BatchWriteRequest { operations, ..Default::default() }), keyspace)
+        };
+        let id = ValueId { slot: Slot::of(b"a"), number: 7 };
+        let garbage = id.key(Sort::Garbage, None);
+        assert!(!put_adds(&garbage, "", "redis0"));
+        assert!(put_adds(&garbage, "data", "redis0") && put_adds(&garbage, "", "default"));
+        assert!(put_adds(&[&garbage[..], b"more data than an id"].concat().into(), "", "redis0"));
+        assert!(put_adds(&id.key(Sort::Owner, None), "", "redis0"));
+    }
 }

@@ -54,8 +54,7 @@ impl Server {
         let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
         let is_write = requests::is_write(request);
-        // A node writes for callers of Redis, whose commands were judged: one that deletes may have to note something, too.
-        let adds = is_write && *caller != Caller::Node && sealed::adds(request);
+        let adds = is_write && sealed::adds(request, &policy.keyspace);
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
         let keys = || sealed::keys(request);
         self.account(caller, view, policy, &Use { does, is_write, adds, keys: &keys })?;
@@ -76,7 +75,8 @@ impl Server {
         policy: &Policy,
         used: &Use<'_>,
     ) -> Result<(), ServiceError> {
-        let spent = self.spend(policy, used);
+        // A node's own requests sweep a Redis database, or serve a command that was counted when it arrived.
+        let spent = if *caller == Caller::Node { Ok(()) } else { self.spend(policy, used) };
         self.record(caller, view, (policy, &spent), used);
         spent
     }
