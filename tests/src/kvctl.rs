@@ -10,7 +10,8 @@ use crate::node::binary;
 use crate::ran::Ran;
 use crate::secured;
 
-fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {
+/// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds `arguments`.
+pub fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary("kvctl")?);
     command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").stdin(Stdio::null()).kill_on_drop(true);
     for variable in

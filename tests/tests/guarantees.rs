@@ -7,21 +7,26 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
-/// The tests and checkers that a row can name.
+/// The tests and checkers that a row of a page can name.
 #[derive(Debug, Default)]
-struct Tests {
+pub(crate) struct Tests {
     gate: BTreeSet<String>,
     long_tier: BTreeSet<String>,
 }
 
 impl Tests {
-    fn of_workspace() -> Result<Self> {
+    pub(crate) fn of_workspace() -> Result<Self> {
         let mut tests = Self::default();
         for directory in ["kv-proto", "kv-net", "kv-raft", "kv-node", "kv-client", "tests"] {
             for file in files_below(&workspace().join(directory))? {
                 if file.extension().is_some_and(|kind| kind == "rs") {
                     tests.add(&fs::read_to_string(&file)?);
                 }
+            }
+        }
+        for file in files_below(&workspace().join("tests"))? {
+            if file.extension().is_some_and(|kind| kind == "py") {
+                tests.add_python(&fs::read_to_string(&file)?);
             }
         }
         // The checkers judge the gate's storms and simulations.
@@ -32,7 +37,7 @@ impl Tests {
     }
 
     /// Adds the functions of a source file that have a test attribute.
-    fn add(&mut self, source: &str) {
+    pub(crate) fn add(&mut self, source: &str) {
         let mut is_test = false;
         let mut is_ignored = false;
         for line in source.lines().map(str::trim) {
@@ -47,7 +52,15 @@ impl Tests {
         }
     }
 
-    fn check(&self, row: &str) -> Result<()> {
+    /// Adds the test methods of a Python file. Classes inherit the mark of the long tier, so one mark counts for the whole file.
+    fn add_python(&mut self, source: &str) {
+        let tier = if source.contains("@long_tier") { &mut self.long_tier } else { &mut self.gate };
+        let names = source.lines().filter_map(|line| line.trim().strip_prefix("def ")?.split('(').next());
+        tier.extend(names.filter(|name| name.starts_with("test_")).map(str::to_owned));
+    }
+
+    /// Fails unless all tests in the last cell of a table row exist, and the gate runs one of them.
+    pub(crate) fn check(&self, row: &str) -> Result<()> {
         let cell = row.trim_end_matches(" |").rsplit(" | ").next().context("a row has columns")?;
         let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
         for name in &names {
@@ -83,4 +96,13 @@ fn a_promise_that_rests_on_the_long_tier_or_on_a_helper_is_refused() {
     {
         assert!(tests.check(row).is_err(), "{row}");
     }
+}
+
+#[test]
+fn python_tests_count_for_the_gate_only_in_files_without_long_tests() {
+    let mut tests = Tests::default();
+    tests.add_python("class A:\n    def helper(self):\n    def test_fast(self):");
+    tests.add_python("@long_tier(\"slow\")\nclass A:\nclass B(A):\n    def test_slow(self):");
+    assert!(tests.check("| promise | `test_slow`, `test_fast` |").is_ok());
+    assert!(tests.check("| promise | `test_slow` |").is_err() && tests.check("| promise | `helper` |").is_err());
 }

@@ -13,6 +13,7 @@ mod catch_up;
 mod clock_steps;
 mod clocks;
 mod closing;
+mod combinations;
 mod command_line;
 mod consumers;
 mod coordination;

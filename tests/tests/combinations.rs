@@ -1,0 +1,15 @@
+//! Features that are used together. docs/testing/combinations.md names the test of each pair.
+//!
+//! Each test serves several pairs with one cluster, and reports all of its scenarios that fail.
+
+mod page;
+
+mod copies;
+mod encryption;
+mod lifetimes;
+mod quotas;
+mod replication;
+mod resharding;
+mod roles;
+
+mod site;
