@@ -20,7 +20,7 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::LOCK_PREFIX;
 use kv_proto::timestamp::Timestamp;
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 pub(crate) use self::claims::read as read_claims;
 pub use self::claims::{LockClaim, LockMode};
@@ -101,7 +101,7 @@ impl LockRequest {
     /// # Errors
     /// If the cluster cannot be asked.
     pub async fn within(self, most: Duration) -> Result<Option<Lock>> {
-        self.unless(sleep_until(Instant::now() + most)).await
+        self.unless(sleep(most)).await
     }
 
     /// Waits until the claim is given up; None if others held the lock until then.

@@ -16,6 +16,7 @@ pub mod positions;
 pub mod key_range;
 
 pub mod address;
+pub mod duration;
 pub mod glob;
 pub mod limits;
 pub mod words;

@@ -26,7 +26,7 @@ pub(crate) struct ArchiveArgs {
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
     /// How often changes are written: so much may be lost if the cluster is
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = kv_proto::duration::parse_timer)]
     interval: Duration,
 }
 

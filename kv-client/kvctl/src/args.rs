@@ -407,7 +407,7 @@ pub(crate) enum Command {
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let timeout = kv_proto::duration::parse(text)?;
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
         return Err(format!("must be more than 0 and at most {}", humantime::format_duration(TIMEOUT_MAX)));
     }
@@ -419,12 +419,12 @@ fn parse_promise(text: &str) -> Result<Promise, String> {
         None if text == "linearizable" => Ok(Promise::Linearizable),
         None if text == "lease" => Ok(Promise::Lease),
         None if text == "stale" => Ok(Promise::Stale(None)),
-        Some(("stale", age)) => match humantime::parse_duration(age) {
+        Some(("stale", age)) => match kv_proto::duration::parse(age) {
             Ok(age) if age.is_zero() => {
                 Err("a state of age 0 is linearizable; stale alone means however old".to_owned())
             }
             Ok(age) => Ok(Promise::Stale(Some(age))),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error),
         },
         Some(("snapshot", "now")) => Ok(Promise::Now),
         Some(("snapshot", timestamp)) => {
@@ -447,6 +447,21 @@ mod tests {
     #[test]
     fn the_definition_contradicts_itself_nowhere() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn no_option_panics_on_a_duration_that_overflows() {
+        fn check(command: &clap::Command) {
+            for option in command.get_arguments().filter(|option| option.get_action().takes_values()) {
+                let value = clap::Arg::new("value").value_parser(option.get_value_parser().clone());
+                let words = ["kvctl", "18446744073709551615s 1000ms"];
+                let parsed = clap::Command::new("kvctl").arg(value).try_get_matches_from(words);
+                let is_duration = option.get_value_names().unwrap_or_default().iter().any(|name| name == "DURATION");
+                assert!(parsed.is_err() || !is_duration, "{} of {}", option.get_id(), command.get_name());
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
     }
 
     #[test]

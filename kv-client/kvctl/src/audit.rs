@@ -21,7 +21,7 @@ pub(crate) enum AuditCommand {
         #[arg(default_value = "", hide_default_value = true)]
         text: String,
         /// Only what happened since so long ago
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
         since: Option<Duration>,
         /// Only what touched this key, in --key-encoding
         #[arg(long, value_name = "KEY")]

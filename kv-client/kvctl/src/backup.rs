@@ -53,7 +53,7 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         target: TargetArg,
         /// Every moment since then can still be restored; the latest backup stays
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
         keep: Duration,
     },
     /// Have the cluster make backups by itself
@@ -180,7 +180,7 @@ fn moment(text: &str) -> Result<At, String> {
 }
 
 fn time(text: &str, now: SystemTime) -> Option<SystemTime> {
-    if let Ok(ago) = humantime::parse_duration(text.trim_end_matches(" ago")) {
+    if let Ok(ago) = kv_proto::duration::parse(text.trim_end_matches(" ago")) {
         return now.checked_sub(ago);
     }
     // An offset stands at the end, as in +01:00.

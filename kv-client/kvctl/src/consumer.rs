@@ -72,13 +72,13 @@ pub(crate) struct ReadArgs {
     #[arg(long, short = 'n', value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// End once nothing has changed for so long
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     idle: Option<Duration>,
     /// Who this is, for those who look; default: this machine and process
     #[arg(long, value_name = "OWNER")]
     owner: Option<String>,
     /// After so long without a sign of life others get its changes; at least 1s
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = kv_proto::duration::parse)]
     lease: Duration,
     /// What runs for each change, one after the other: KV_CHANGE is put or delete, KV_KEY the key in --key-encoding, KV_VERSION its version, and standard
     /// input the value. If it fails, this ends with its exit code, and the change comes again

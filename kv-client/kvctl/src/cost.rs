@@ -26,7 +26,7 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     cost: bool,
     /// Measure processor time over this long instead of since start
-    #[arg(long, value_name = "DURATION", requires = "cost", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", requires = "cost", value_parser = kv_proto::duration::parse)]
     interval: Option<Duration>,
 }
 

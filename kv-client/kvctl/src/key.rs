@@ -30,7 +30,7 @@ pub(crate) enum KeyCommand {
         #[arg(long, default_value = "", hide_default_value = true)]
         note: String,
         /// How long it is valid; without this until it is deleted
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
         expires: Option<Duration>,
         /// Write the key to a new file that only you can read
         #[arg(long, value_name = "FILE")]

@@ -63,7 +63,7 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
     audit: Option<Audited>,
     /// Keys that are written from now on cease to exist so long after it, at the latest; 0s: never by themselves
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     max_age: Option<Duration>,
     /// Whether the cluster cuts its shards by itself: auto or off
     #[arg(long, value_name = "MODE", hide_possible_values = true)]
@@ -72,7 +72,7 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "SIZE")]
     split_size: Option<ByteSize>,
     /// How long overwritten versions are kept, for snapshot reads and for watches that were away; 0s: not at all
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     retention: Option<Duration>,
     /// Zones that its leaders should be in; '' means anywhere
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
@@ -136,7 +136,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "KEY", requires = "range")]
     split: Vec<String>,
     /// How long overwritten versions are kept, for snapshot reads and for watches that were away
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     retention: Duration,
     /// Whose it is, for good: the tenant's limits hold for it, and its values are sealed if the tenant's are
     #[arg(long, value_name = "TENANT")]
@@ -145,7 +145,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
     audit: Option<Audited>,
     /// Keys cease to exist so long after they were written, at the latest; 0s: never by themselves
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     max_age: Duration,
     /// Return before the keyspace is ready
     #[arg(long)]

@@ -39,7 +39,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     if text.contains('M') {
         return Err("M could be minutes or months: write 1m or 30d".to_owned());
     }
-    let ttl = if text.starts_with('-') { Ok(Duration::ZERO) } else { humantime::parse_duration(text) };
+    let ttl = if text.starts_with('-') { Ok(Duration::ZERO) } else { kv_proto::duration::parse(text) };
     let ttl = ttl.map_err(|_| format!("write it {EXAMPLES}"))?;
     if ttl.is_zero() {
         return Err(format!("a time to live is positive, {EXAMPLES}"));

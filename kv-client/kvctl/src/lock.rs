@@ -31,7 +31,7 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     among: Option<u32>,
     /// Wait for so long at most
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     wait: Option<Duration>,
     #[command(flatten)]
     held: HeldArgs,

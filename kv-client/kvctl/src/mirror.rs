@@ -34,7 +34,7 @@ pub(crate) struct MirrorArgs {
     #[arg(long = "as", value_name = "TYPE", hide_possible_values = true)]
     values: Option<Column>,
     /// How often the table is brought up to date
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = kv_proto::duration::parse_timer)]
     interval: Duration,
 }
 

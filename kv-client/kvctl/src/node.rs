@@ -67,7 +67,7 @@ pub(crate) enum NodeCommand {
     /// Make a token by which one new node joins that does not know the cluster's secret
     Token {
         /// How long it lets a node in, at most a week
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = kv_proto::duration::parse)]
         valid: Duration,
     },
     /// Remove a drained node from the cluster

@@ -68,7 +68,7 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     keyspaces: OnlyArgs,
     /// How often changes are brought: so much may be lost if the other cluster is
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = kv_proto::duration::parse_timer)]
     interval: Duration,
     /// What becomes of writes to a keyspace that follows: refuse them, or take them and overwrite what the other cluster changes later
     #[arg(long, value_name = "POLICY", hide_possible_values = true, default_value = "refuse")]

@@ -45,16 +45,16 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     target: TargetArg,
     /// How often, such as 1h or 1d
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = kv_proto::duration::parse)]
     every: Duration,
     /// The first at this time of the day, in UTC, such as 02:30; without it now
     #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
     at: Option<Duration>,
     /// Copy everything only so often, and what changed in between; of keyspaces without retention everything each time
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     full_every: Option<Duration>,
     /// Delete what is only needed to restore older moments; without it everything stays
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     keep: Option<Duration>,
     /// Copy every change of keyspaces with retention as well, as it comes, so that any moment can be restored
     #[arg(long)]

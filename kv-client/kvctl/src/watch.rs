@@ -38,7 +38,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, short = 'n', value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// End once nothing has changed for so long
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
     idle: Option<Duration>,
     /// Leave the values out
     #[arg(long)]

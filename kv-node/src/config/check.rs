@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kv_proto::address::{HTTP_PORT, PORT};
+use kv_proto::duration::TIMER_MAX;
 use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
 
 use super::layers::Fault;
@@ -10,9 +11,6 @@ use super::{Config, Memory};
 
 /// More than any machine has cores: a slip of the pen.
 const WORKER_THREADS_MAX: u32 = 1024;
-
-/// Timers add and multiply their settings, which cannot overflow below this.
-const TIMER_MAX: Duration = Duration::from_secs(10_000 * 366 * 24 * 3600);
 
 /// Where collectors take OTLP over gRPC.
 const OTLP_PORT: u16 = 4317;

@@ -67,7 +67,7 @@ pub(super) mod duration {
     use super::Duration;
 
     pub(in super::super) fn parse(text: &str) -> Result<Duration, String> {
-        humantime::parse_duration(text.trim()).map_err(|_| format!("{text:?} is not a duration as in 100ms or 2s"))
+        kv_proto::duration::parse(text.trim()).map_err(|_| format!("{text:?} is not a duration as in 100ms or 2s"))
     }
 
     pub(in super::super) fn show(value: &Duration) -> String {

@@ -40,10 +40,10 @@ pub(crate) struct BenchArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
     /// How long to measure
-    #[arg(long, short, default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, short, default_value = "10s", value_parser = kv_proto::duration::parse_timer)]
     duration: Duration,
     /// How long to run before measuring
-    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "2s", value_parser = kv_proto::duration::parse_timer)]
     warm_up: Duration,
     /// Different keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]

@@ -40,7 +40,7 @@ pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Problem> {
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
         return Err(invalid(name, "has the unit M, which may mean two things: write m for minutes, or months"));
     }
-    humantime::parse_duration(text.trim())
+    kv_proto::duration::parse(text.trim())
         .map_err(|_| invalid(name, "is not a duration with a unit, as in 500ms, 30s or 2h"))
 }
 
