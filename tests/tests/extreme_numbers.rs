@@ -4,8 +4,16 @@
 
 mod schema;
 
-use anyhow::{Context as _, Result, ensure};
-use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::stream;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::admin::v1::settings_service_client::SettingsServiceClient;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, Setting, UpdateSettingsRequest};
+use kv_proto::pb::v1::{
+    ParticipateRequest, PipelineCall, PipelineRequest, RequestHeader, Session, TransactionStep, pipeline_call,
+    pipeline_reply,
+};
+use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
 use kv_tests::{http, kvctl, logs, raw, wait};
@@ -76,6 +84,39 @@ async fn no_numeric_field_of_grpc_or_rest_causes_a_panic() -> Result<()> {
     cluster.finish_storm().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn extreme_durations_and_commit_timestamps_are_refused_or_served() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let address = cluster.node(1).address();
+    let set = vec![Setting { name: "slow_request".into(), value: format!("{}s 1000ms", u64::MAX) }];
+    let update = UpdateSettingsRequest { set, reset: Vec::new() };
+    let mut settings = SettingsServiceClient::new(raw::channel(&address).await?);
+    let error = raw::refusal(settings.update_settings(patient(update)).await)?;
+    ensure!(matches!(error, ServiceError::Invalid { .. }), "{error:?}");
+
+    let longest = format!("{}s", u64::MAX);
+    let ran = kvctl::kvctl(&cluster.endpoints(), &["lock", "name", "--wait", &longest, "--", "echo", "held"]).await?;
+    ensure!(ran.stdout.contains("held"), "{}", ran.stderr);
+
+    // After a commit at the last timestamp, all versions of a shard would be equal.
+    let session = Session { client_id: vec![1; 16].into(), sequence: 1, lowest_unfinished: 0 };
+    let finish = ParticipateRequest {
+        header: raw::header().map(|header| RequestHeader { shard_id: 2, session: Some(session), ..header }),
+        step: TransactionStep::Finish.into(),
+        commit_timestamp: u64::MAX,
+        ..Default::default()
+    };
+    let calls = vec![PipelineCall { id: 1, request: Some(pipeline_call::Request::Participate(finish)) }];
+    let mut replies = raw::kv(&address).await?.pipeline(stream::iter([PipelineRequest { calls }])).await?.into_inner();
+    let reply = timeout(HANG_TIMEOUT, replies.message()).await??.and_then(|mut message| message.replies.pop());
+    let Some(pipeline_reply::Response::Failure(failure)) = reply.and_then(|reply| reply.response) else {
+        bail!("the commit timestamp was accepted");
+    };
+    let error = ServiceError::from_failure(failure);
+    ensure!(error.to_string().contains("commit_timestamp"), "{error}");
+    cluster.finish_storm().await
+}
+
 /// Sends each number in each numeric field of each method that is for clients.
 async fn grpc_fields(cluster: &Cluster) -> Result<()> {
     let schema = Schema::load()?;
@@ -124,7 +165,14 @@ async fn snapshot(cluster: &Cluster, is_needed: bool) -> Result<u64> {
 /// Sends numbers and durations in each parameter of the routes that read, or that write keys.
 async fn rest_parameters(cluster: &Cluster) -> Result<()> {
     let address = cluster.node(1).http_address();
-    let values = ["-9223372036854775808", "2147483647", "18446744073709551615", "18446744073709551615s", "1e308"];
+    let values = [
+        "-9223372036854775808",
+        "2147483647",
+        "18446744073709551615",
+        "18446744073709551615s",
+        "18446744073709551615s1000ms",
+        "1e308",
+    ];
     for line in include_str!("../../kv-node/web/routes.txt").lines() {
         let words: Vec<&str> = line.split([' ', '(', ')', ',']).filter(|word| !word.is_empty()).collect();
         let [method, path, _, parameters @ ..] = &words[..] else { continue };

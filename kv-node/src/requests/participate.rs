@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::{SCHEDULES, TRANSACTIONS};
-use kv_proto::limits::{KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX};
+use kv_proto::limits::{EXPIRES_MS_MAX, KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, ResponseHeader, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
@@ -54,6 +54,10 @@ impl Kind for ParticipateRequest {
         let longest = SNAPSHOT_MS_MAX + 2 * u64::from(TIMEOUT_MS_MAX);
         if self.keep_ms > longest {
             faults.add("keep_ms", format!("is {}; at most {longest}", self.keep_ms));
+        }
+        // A shard's later commits must find higher timestamps. The node's clock is no limit: a decided commit must be applied.
+        if Timestamp(self.commit_timestamp).millis() > EXPIRES_MS_MAX {
+            faults.add("commit_timestamp", "is after the year 9999");
         }
         faults.count("operations", self.operations.len() + self.otherwise.len());
         faults.count("conditions", self.conditions.len());
