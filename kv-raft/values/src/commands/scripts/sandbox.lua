@@ -75,7 +75,7 @@ function world.load(reader, name)
   return compile(concat(pieces), name or "=(load)")
 end
 
--- Catching errors.
+-- Catching errors. Each one goes to `explain`, where mlua raises a Rust panic again, so that no script can catch it.
 
 local function caught(is_ok, ...)
   if is_ok then return true, ... end

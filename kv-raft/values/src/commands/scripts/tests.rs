@@ -1,11 +1,17 @@
 //! What a comparison with Redis does not show: that scripts are kept apart, and within bounds.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+
+use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job, Rights};
 use kv_resp::Reply;
 
 use super::sha1;
+use crate::fault::Result;
 use crate::memory::Memory;
-use crate::round::Context;
+use crate::round::{Bundle, Context, Guard, evaluate_guarded};
+use crate::rows::{Among, Position, Row, Rows};
 
 fn eval_as(memory: &Memory, rights: Option<Rights>, script: &str) -> Reply {
     let words = ["EVAL", script, "0"].map(|word| word.to_owned().into()).to_vec();
@@ -194,4 +200,45 @@ fn a_script_that_is_compiled_is_known_only_where_it_is_stored() {
 fn numbers_are_passed_with_as_few_digits_as_mean_them() {
     let echoed = eval("local t = {0.1, 1e17, 1e30, -3} for i = 1, #t do t[i] = redis.call('ECHO', t[i]) end return t");
     assert_eq!(echoed, Reply::array(["0.1", "100000000000000000", "1e+30", "-3"]));
+}
+
+/// Empty rows, in which reading the key `bug` panics.
+struct PanickingRows;
+
+impl Rows for PanickingRows {
+    fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+        assert_ne!(key, "bug", "expected");
+        Ok(None)
+    }
+
+    fn keys(&self, _: &Among, _: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+        Ok((Vec::new(), None))
+    }
+}
+
+/// A command that panicked may be half applied, so the script must not go on to commit it.
+#[test]
+fn a_script_cannot_catch_a_panic_and_leaves_nothing_behind() {
+    let rows: Rc<dyn Rows> = Rc::new(PanickingRows);
+    let guard: Guard<'_> = &|_, run| catch_unwind(AssertUnwindSafe(run)).ok();
+    for caught in [
+        "redis.pcall('GET', 'bug')",
+        "pcall(get)",
+        "pcall(pcall, get)",
+        "xpcall(get, function() end)",
+        "xpcall(error, get)",
+        "coroutine.resume(coroutine.create(get))",
+        "pcall(coroutine.wrap(get))",
+        "pcall(load, get)",
+    ] {
+        let script = format!("local function get() redis.call('GET', 'bug') end redis.call('SET', 'a', 1) {caught}");
+        let words = ["EVAL", script.as_str(), "0"].map(|word| word.to_owned().into()).to_vec();
+        let jobs = vec![Job { commands: vec![Command { words }], ..Job::default() }];
+        let bundles = [Bundle { jobs, ..Bundle::default() }];
+        let round = evaluate_guarded(&bundles, &rows, &Context::default(), guard).unwrap();
+        assert!(round.batch.edits.is_empty(), "{caught}");
+        let reply = &round.answers[0][0].as_ref().unwrap().reply;
+        assert!(matches!(reply, Reply::Error(text) if text.contains("panic")), "{caught}: {reply:?}");
+        assert_eq!(eval("return 1"), Reply::Integer(1), "after {caught}");
+    }
 }
