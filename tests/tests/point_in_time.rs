@@ -198,6 +198,11 @@ async fn an_expiry_time_is_the_same_after_restore_import_and_replication() -> Re
     site.run(&["-k", "source", "export", &file]).await?;
     site.run(&["import", &file]).await?;
     check(site.client.keyspace("default"), &["early", "late"]).await?;
+    for command in ["batch", "txn"] {
+        site.run(&["del", "early"]).await?;
+        site.run(&[command, &file]).await?;
+        check(site.client.keyspace("default"), &["early", "late"]).await.context(command)?;
+    }
     site.cluster.finish().await?;
     standby.cluster.finish().await
 }

@@ -16,6 +16,7 @@ use serde_json::json;
 use crate::batch_format::{Encodings, Operation, parse};
 use crate::context::Context;
 use crate::exit::{Exit, Explain as _, Failure};
+use crate::lifetime::Expiry;
 use crate::lines::Lines;
 use crate::progress::Progress;
 
@@ -69,8 +70,11 @@ impl Group {
 
     fn batch(&self, batch: Batch) -> Batch {
         self.operations.iter().fold(batch, |batch, (_, operation)| match operation {
-            Operation::Put { key, value, ttl: None } => batch.put(key.clone(), value.clone()),
-            Operation::Put { key, value, ttl: Some(ttl) } => batch.put_for(key.clone(), value.clone(), *ttl),
+            Operation::Put { key, value, expiry } => match *expiry {
+                None => batch.put(key.clone(), value.clone()),
+                Some(Expiry::After(ttl)) => batch.put_for(key.clone(), value.clone(), ttl),
+                Some(Expiry::At(time)) => batch.put_expiring(key.clone(), value.clone(), time),
+            },
             Operation::Delete { key } => batch.delete(key.clone()),
         })
     }

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Map, Value};
 
-use crate::lifetime::{self, parse_ttl};
+use crate::lifetime::{self, Expiry, parse_ttl};
 use crate::values::{self, Encoding};
 use crate::words;
 
@@ -41,8 +41,8 @@ pub(crate) enum Operation {
         key: Bytes,
         /// What.
         value: Bytes,
-        /// After which the key ceases to exist.
-        ttl: Option<Duration>,
+        /// When the key expires.
+        expiry: Option<Expiry>,
     },
     /// Delete a key.
     Delete {
@@ -146,7 +146,11 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
                 [option] => Some(read_ttl(option.strip_prefix(b"--ttl=").ok_or(PUT)?)?),
                 _ => return Err(PUT.to_owned()),
             };
-            Ok(Operation::Put { key: encodings.key(key)?, value: encodings.value(value)?, ttl })
+            Ok(Operation::Put {
+                key: encodings.key(key)?,
+                value: encodings.value(value)?,
+                expiry: ttl.map(Expiry::After),
+            })
         }
         [b"del", key] => Ok(Operation::Delete { key: encodings.key(key)? }),
         [b"put", ..] => Err(PUT.to_owned()),
@@ -169,7 +173,7 @@ fn parse_json(line: &str) -> Result<Operation, String> {
         return if has_value { Err("del takes only a key".to_owned()) } else { Ok(Operation::Delete { key }) };
     }
     let (key, value) = take_entry(&object)?;
-    Ok(Operation::Put { key, value, ttl: lifetime::take_json(&object)? })
+    Ok(Operation::Put { key, value, expiry: lifetime::take_json(&object)? })
 }
 
 /// The object on a line.
@@ -216,13 +220,13 @@ mod tests {
     }
 
     fn put(key: &'static [u8], value: &'static [u8]) -> Operation {
-        Operation::Put { key: Bytes::from_static(key), value: Bytes::from_static(value), ttl: None }
+        Operation::Put { key: Bytes::from_static(key), value: Bytes::from_static(value), expiry: None }
     }
 
     #[test]
     fn a_write_may_have_a_time_to_live() {
         let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
-        let brief = Operation::Put { key, value, ttl: Some(Duration::from_secs(90)) };
+        let brief = Operation::Put { key, value, expiry: Some(Expiry::After(Duration::from_secs(90))) };
         for line in ["put a b --ttl '1m 30s'", "put a b --ttl=90s", r#"{"key":"a","value":"b","ttl_ms":90000}"#] {
             assert_eq!(read(line), Ok(Some(brief.clone())), "{line}");
         }

@@ -4,10 +4,10 @@
 //!
 //! Not here: the commands that change it (expiry).
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kv_client::{LeaseId, TimeToLive};
-use kv_proto::limits::TTL_MS_MAX;
+use kv_proto::limits::{EXPIRES_MS_MAX, TTL_MS_MAX};
 use kv_view::human;
 use serde_json::{Map, Value};
 
@@ -18,6 +18,25 @@ use crate::values;
 const EXAMPLES: &str = "as in 10s, 5m or 1h 30m";
 
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
+
+/// When the key of a line in a file expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    /// After a TTL, which begins with the write.
+    After(Duration),
+    /// At an absolute time.
+    At(SystemTime),
+}
+
+impl Expiry {
+    /// The remaining TTL of a key that is written now.
+    pub(crate) fn ttl(self) -> Duration {
+        match self {
+            Self::After(ttl) => ttl,
+            Self::At(time) => time.duration_since(SystemTime::now()).unwrap_or_default(),
+        }
+    }
+}
 
 /// When a key that is written ceases to exist by itself.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -83,13 +102,16 @@ pub(crate) fn put_json(object: &mut Map<String, Value>, ttl: TimeToLive) {
 }
 
 /// The inverse of [`put_json`]; null is as good as nothing. A file that was exported says the moment instead.
-pub(crate) fn take_json(object: &Map<String, Value>) -> Result<Option<Duration>, String> {
+pub(crate) fn take_json(object: &Map<String, Value>) -> Result<Option<Expiry>, String> {
     let now = human::now_ms();
-    let left = |end: u64| match end.saturating_sub(now) {
+    let is_absolute = object.get(EXPIRES_MS).is_some_and(|given| !given.is_null());
+    let expiry = |end: u64| match end.saturating_sub(now) {
         0 => Err(format!("{EXPIRES_MS} has passed: leave the line out, as kvctl import does")),
-        left => Ok(Duration::from_millis(left)),
+        _ if end > EXPIRES_MS_MAX => Err(format!("{EXPIRES_MS} is after the year 9999: leave it out")),
+        _ if is_absolute => Ok(Expiry::At(UNIX_EPOCH + Duration::from_millis(end))),
+        left => Ok(Expiry::After(Duration::from_millis(left))),
     };
-    take_end(object, now)?.map(left).transpose()
+    take_end(object, now)?.map(expiry).transpose()
 }
 
 /// When an entry ends that is read now, in milliseconds since 1970; that may have passed.
@@ -166,8 +188,9 @@ mod tests {
     #[test]
     fn a_moment_that_has_passed_is_no_time_to_live() {
         let object = |end: u64| [(EXPIRES_MS.to_owned(), end.into())].into_iter().collect::<Map<String, Value>>();
-        let left = take_json(&object(human::now_ms() + 60_000)).unwrap().unwrap();
-        assert!(left > Duration::from_secs(50) && left <= Duration::from_secs(60), "{left:?}");
+        let end = human::now_ms() + 86_400_000;
+        assert_eq!(take_json(&object(end)), Ok(Some(Expiry::At(UNIX_EPOCH + Duration::from_millis(end)))));
+        assert!(take_json(&object(u64::MAX)).unwrap_err().contains("after the year 9999"));
         assert!(take_json(&object(1)).unwrap_err().contains("has passed"));
         assert_eq!(take_end(&object(1), 7), Ok(Some(1)));
         assert_eq!([" 7.0", "7", ""].map(read_end), [Ok(Some(7)), Ok(Some(7)), Ok(None)]);
@@ -179,7 +202,7 @@ mod tests {
         for ttl in [None, Some(Duration::from_millis(1)), Some(TTL_MAX)] {
             let mut object = Map::new();
             put_json(&mut object, ttl.map_or(TimeToLive::Forever, TimeToLive::Left));
-            assert_eq!(take_json(&object), Ok(ttl));
+            assert_eq!(take_json(&object), Ok(ttl.map(Expiry::After)));
         }
         for wrong in [0.into(), (-1).into(), 1.5.into(), "10s".into(), (TTL_MS_MAX + 1).into()] {
             let object: Map<String, Value> = [("ttl_ms".to_owned(), wrong)].into_iter().collect();

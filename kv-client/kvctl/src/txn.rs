@@ -18,6 +18,7 @@ use crate::batch_format::{Encodings, Operation, parse, read_ttl};
 use crate::context::Context;
 use crate::data::entry_json;
 use crate::exit::{Exit, Explain as _, Failure};
+use crate::lifetime::Expiry;
 use crate::lines::Lines;
 use crate::output::Grid;
 use crate::values::{self, Encoding};
@@ -185,8 +186,10 @@ impl Context {
             Step::Get(name) => {
                 (format!("get {}", key(name)), found.as_ref().map_or_else(not_found, |value| self.brief(value)))
             }
-            Step::Write(Operation::Put { key: name, value, ttl }) => {
-                let expires = ttl.map_or_else(String::new, |ttl| format!(", expires in {}", human::left(ttl)));
+            Step::Write(Operation::Put { key: name, value, expiry }) => {
+                let expires = expiry
+                    .map(Expiry::ttl)
+                    .map_or_else(String::new, |ttl| format!(", expires in {}", human::left(ttl)));
                 (format!("put {} {}", key(name), self.brief(value)), format!("written{expires}"))
             }
             Step::Write(Operation::Delete { key: name }) => {
@@ -230,12 +233,15 @@ async fn run(transaction: Transaction, steps: Arc<Vec<(u64, Step)>>, encoding: E
             return Err(Stop::Unmet(Box::new(Unmet { line: *line, key: key.clone(), current: found, expected })));
         }
         match (step, value) {
-            (Step::Write(Operation::Put { key, value, ttl: None }), _) | (Step::Expire(key, None), Some(value)) => {
+            (Step::Write(Operation::Put { key, value, expiry: None }), _) | (Step::Expire(key, None), Some(value)) => {
                 transaction.put(key, value);
             }
-            (Step::Write(Operation::Put { key, value, ttl: Some(ttl) }), _)
+            (Step::Write(Operation::Put { key, value, expiry: Some(Expiry::After(ttl)) }), _)
             | (Step::Expire(key, Some(ttl)), Some(value)) => {
                 transaction.put_for(key, value, *ttl);
+            }
+            (Step::Write(Operation::Put { key, value, expiry: Some(Expiry::At(time)) }), _) => {
+                transaction.put_expiring(key, value, *time);
             }
             (Step::Write(Operation::Delete { key }), _) => transaction.delete(key),
             (Step::Is(..) | Step::Exists(_) | Step::Absent(_) | Step::Get(_) | Step::Expire(..), _) => {}

@@ -13,7 +13,7 @@ mod scan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
@@ -30,7 +30,7 @@ use self::scan::Range;
 pub use self::scan::TransactionScan;
 use super::batch::{self, BatchResult, Spans};
 use super::batch_get::{self, BatchGet, Read};
-use super::expiry::after;
+use super::expiry::{after, at};
 use super::get::Get;
 use super::snapshot::TakeSnapshot;
 use crate::data::{Consistency, Data, Entry};
@@ -218,6 +218,11 @@ impl Transaction {
     /// The same, of a key that ceases to exist so long after the commit.
     pub fn put_for(&self, key: impl Into<Data>, value: impl Into<Data>, ttl: Duration) {
         self.state.lock().writes.insert(key.into().0, Some((value.into().0, Some(after(ttl)))));
+    }
+
+    /// Writes a key that expires at an absolute time, if the transaction commits.
+    pub fn put_expiring(&self, key: impl Into<Data>, value: impl Into<Data>, time: SystemTime) {
+        self.state.lock().writes.insert(key.into().0, Some((value.into().0, Some(at(time)))));
     }
 
     /// Deletes a key, if the transaction commits.

@@ -76,8 +76,8 @@ fn entry(line: &str, place: u64, chosen: &Chosen, encodings: Encodings) -> Resul
     }
     Ok(match batch_format::parse(line, encodings)? {
         None => None,
-        Some(Operation::Put { key, value, ttl }) => {
-            let expires_ms = ttl.map(|ttl| human::now_ms().saturating_add(lifetime::millis(ttl)));
+        Some(Operation::Put { key, value, expiry }) => {
+            let expires_ms = expiry.map(|expiry| human::now_ms().saturating_add(lifetime::millis(expiry.ttl())));
             Some(Record { place, key, value, expires_ms })
         }
         Some(Operation::Delete { .. }) => return Err(batch_format::DELETES.to_owned()),
