@@ -124,3 +124,47 @@ async fn a_schedule_that_fails_says_why_and_doctor_tells() -> Result<()> {
     ensure!(told.contains("backups-late") && told.contains("is a file, not a folder"), "{told}");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_others() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let settings = Settings::default().nodes(1).shards(1).line(format!("backup_folder = {:?}", dir.path()));
+    // Work that is under way during the deletion fails once.
+    let mut cluster = Cluster::start(settings.expect("a backup failed").expect("not all is archived now")).await?;
+    let endpoints = cluster.endpoints();
+    let target = dir.path().join("named").display().to_string();
+    for name in ["orders", "scratch"] {
+        kvctl::expect(&endpoints, &["keyspace", "create", name, "--retention", "1h", "--shards", "1"], 0).await?;
+    }
+    kvctl::expect(&endpoints, &["backup", "create", &target, "--only", "orders,scratch"], 0).await?;
+    let schedule = BackupSchedule {
+        name: "named".to_owned(),
+        target: target.clone(),
+        keyspaces: vec!["orders".to_owned(), "scratch".to_owned()],
+        every_seconds: 3600,
+        archive: true,
+        ..BackupSchedule::default()
+    };
+    let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+    cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
+    // The first backup waits for the archive's first segments, so the deletion and the restart come before it.
+    kvctl::expect(&endpoints, &["keyspace", "delete", "scratch", "--yes"], 0).await?;
+    cluster.node_mut(1).kill().await?;
+    cluster.restart(1).await?;
+    cluster.client().await?.keyspace("orders").put("a", "1").await?;
+    wait::until("a backup and the archive", PATIENCE, || async {
+        let state = state(&cluster, "named").await?;
+        ensure!(!state.done_id.is_empty() && state.archived_ms > 0, "{state:?}");
+        Ok(())
+    })
+    .await?;
+    wait::until("the finding", PATIENCE, || async {
+        let findings = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
+        ensure!(findings.contains("skips keyspace scratch"), "{findings}");
+        Ok(())
+    })
+    .await?;
+    let mistyped = kvctl::expect(&endpoints, &["backup", "archive", &target, "--only", "orders,scrach"], 1).await?;
+    ensure!(mistyped.stderr.contains("no keyspace \"scrach\""), "{}", mistyped.stderr);
+    cluster.finish().await
+}

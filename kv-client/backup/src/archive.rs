@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cipher::DataKey;
 use crate::copy::kept;
 use crate::error::{BackupError, Doing as _, Result};
-use crate::listing::{Backup, of_cluster};
+use crate::newest::NewestBackups;
 use crate::part::{Entry, PartWriter};
 use crate::plan::{from_text, now_ms};
 use crate::record::{ARCHIVE, Record};
@@ -115,19 +115,26 @@ impl Archive {
     ///
     /// # Errors
     /// If the cluster or the target fails. Called again it goes on where it was, as long as the cluster knows what changed since.
-    pub(crate) async fn follow(&self, rounds: &RefCell<Rounds>, told: impl Fn(News)) -> Result<()> {
+    pub(crate) async fn follow(
+        &self,
+        rounds: &RefCell<Rounds>,
+        backups: &NewestBackups,
+        told: impl Fn(News),
+    ) -> Result<()> {
         let key = draw_for(&Admin::of(&self.keyspace).latest(), self.ids.1).await?;
-        let mut backups = of_cluster(&self.target, &self.ids.0).await?;
-        backups.retain(|backup| backup.keyspace_id(self.keyspace.name()) == Some(self.ids.1));
+        let newest = backups.read(&self.target, (&self.ids.0, self.ids.1)).await?;
         let continuous_since = self.continuous_since().await?;
         let last = self.last().await?;
         // The previous archiver may have stopped before the backup that it asked for was made.
         if let Some(last) = &last
-            && backups.last().is_none_or(|backup| backup.manifest.at < continuous_since)
+            && newest.at.is_none_or(|at| at.0 < continuous_since)
         {
             told(News::Gap(last.reached));
         }
-        let mut known = [last, self.backed_up(&backups)].into_iter().flatten();
+        let backed_up = newest.position.and_then(|(reached, position)| {
+            Some(Last { reached, position: WatchPosition::from_bytes(from_text(&position)?)? })
+        });
+        let mut known = [last, backed_up].into_iter().flatten();
         loop {
             let from = match known.next() {
                 Some(last) => last,
@@ -251,15 +258,6 @@ impl Archive {
             }
         }
         Ok(None)
-    }
-
-    /// The moment of the last backup, if that noted what comes after it.
-    fn backed_up(&self, backups: &[Backup]) -> Option<Last> {
-        backups.iter().rev().find_map(|Backup { manifest, .. }| {
-            let position = manifest.keyspaces.get(self.keyspace.name())?.position.as_deref()?;
-            let position = WatchPosition::from_bytes(from_text(position)?)?;
-            Some(Last { reached: manifest.timestamp(), position })
-        })
     }
 
     fn name(&self, (after, number): (Timestamp, usize)) -> String {

@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep};
 use crate::archive::{Archive, News};
 use crate::error::{BackupError, Doing as _, Result};
 use crate::keyspaces::{self, serves};
+use crate::listing::of_cluster;
+use crate::newest::NewestBackups;
 use crate::record::Record;
 use crate::rounds::{IDLE_INTERVAL, Rounds};
 use crate::target::Target;
@@ -51,7 +53,8 @@ pub enum Told<'a> {
 /// Copies changes of these keyspaces, or of all that have retention, every so often and for ever.
 ///
 /// # Errors
-/// If the target fails, or a keyspace that is named is not there or keeps no history.
+/// If the target fails, or a named keyspace does not exist or has no retention. A named keyspace that was deleted after it was
+/// backed up or archived is skipped, as long as another one remains.
 pub fn archive<'a>(
     client: &'a Client,
     target: &'a Target,
@@ -62,7 +65,8 @@ pub fn archive<'a>(
     // Compiled here once, and not again by whoever awaits it.
     Box::pin(async move {
         let rounds = RefCell::new(Rounds::new(interval, Instant::now()));
-        Archiver { client, target, only, interval, told, rounds, followed: RefCell::default() }.run().await
+        let backups = NewestBackups::default();
+        Archiver { client, target, only, interval, told, rounds, backups, followed: RefCell::default() }.run().await
     })
 }
 
@@ -73,6 +77,7 @@ struct Archiver<'a> {
     interval: Duration,
     told: &'a dyn Fn(Told<'_>),
     rounds: RefCell<Rounds>,
+    backups: NewestBackups,
     /// By keyspace ID.
     followed: RefCell<BTreeMap<u32, Followed>>,
 }
@@ -90,10 +95,10 @@ struct Followed {
 impl Archiver<'_> {
     async fn run(&self) -> Result<()> {
         let mut catalog = self.catalog().await?;
-        check(&catalog, self.only)?;
         let cluster_id = catalog.cluster_id.clone();
         // Includes keyspaces that were deleted while no archiver ran.
         let mut existing = Record::read_all(self.target, &cluster_id).await?;
+        check(&catalog, &self.named_without_deleted(&catalog, &existing).await?)?;
         existing.retain(|_, record| record.deleted_by.is_none());
         let mut tasks = FuturesUnordered::new();
         loop {
@@ -126,6 +131,25 @@ impl Archiver<'_> {
                 }
             };
         }
+    }
+
+    /// Returns the named keyspaces without those that the target shows to have existed once, and reports these as deleted.
+    async fn named_without_deleted(&self, catalog: &Catalog, records: &BTreeMap<u32, Record>) -> Result<Vec<String>> {
+        let exists = |name: &String| catalog.keyspaces.iter().any(|one| one.name == *name && serves(one));
+        if self.only.iter().all(exists) || !self.only.iter().any(exists) {
+            return Ok(self.only.to_vec());
+        }
+        let backups = of_cluster(self.target, &catalog.cluster_id).await?;
+        let existed = |name: &String| {
+            records.values().any(|record| record.name == *name)
+                || backups.iter().any(|backup| backup.keyspace_id(name).is_some())
+        };
+        let (deleted, others): (Vec<String>, Vec<String>) =
+            self.only.iter().cloned().partition(|name| !exists(name) && existed(name));
+        for name in &deleted {
+            (self.told)(Told::Gone(name));
+        }
+        Ok(others)
     }
 
     async fn catalog(&self) -> Result<Catalog> {
@@ -179,7 +203,7 @@ impl Archiver<'_> {
             News::Gap(at) => (self.told)(Told::Begins(&name, at)),
         };
         loop {
-            match archive.follow(&self.rounds, news).await {
+            match archive.follow(&self.rounds, &self.backups, news).await {
                 Err(BackupError::Cluster { error, .. })
                     if error.service().is_none_or(|error| error.reason() == "KEYSPACE_NOT_FOUND") =>
                 {

@@ -25,6 +25,7 @@ mod forward;
 pub mod prune;
 pub mod archiving;
 mod archive;
+mod newest;
 mod rounds;
 mod record;
 pub mod verify;

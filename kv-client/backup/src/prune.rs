@@ -2,7 +2,7 @@
 //!
 //! Invariants: of each cluster the latest backup stays, and whatever a backup that stays completes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::LocalBoxFuture;
 use kv_client::Timestamp;
@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::listing::{Listed, baselines, delete, finished, list, plan};
 use crate::manifest::Manifest;
 use crate::plan::{id as name_at, now_ms};
-use crate::record::ARCHIVE;
+use crate::record::{ARCHIVE, Record};
 use crate::target::{File, Target};
 
 /// Whoever makes a backup may have another clock, and goes on while the cluster is away for a while.
@@ -47,6 +47,44 @@ fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String>
         }
     }
     done.iter().map(|manifest| &manifest.id).filter(|id| !needed.contains(id.as_str())).cloned().collect()
+}
+
+/// Returns the timestamp from which the archives of keyspaces that exist at `from` are needed. `kept` are the backups that stay.
+///
+/// A backup of named keyspaces stays forever if it is the last that contains a deleted one. It must not hold the other archives.
+fn archive_start(kept: &[&Manifest], bases: &[String], records: &BTreeMap<u32, Record>, from: Timestamp) -> Timestamp {
+    let names = |is_deleted: bool| -> BTreeSet<&String> {
+        let records = records.values().filter(|record| record.is_deleted_by(from) == is_deleted);
+        records.map(|record| &record.name).collect()
+    };
+    let (deleted, existing) = (names(true), names(false));
+    let mut reduced: Vec<Manifest> = kept.iter().copied().cloned().collect();
+    for manifest in &mut reduced {
+        manifest.keyspaces.retain(|name, _| !deleted.contains(name) || existing.contains(name));
+    }
+    let unneeded = surplus(&reduced.iter().collect::<Vec<_>>(), bases, from);
+    let oldest = reduced.iter().find(|manifest| manifest.has_all || !unneeded.contains(&manifest.id));
+    oldest.map(Manifest::timestamp).unwrap_or_default()
+}
+
+/// Deletes the archived changes of a cluster that none of its `kept` backups needs, and returns the number of their files.
+async fn prune_archive(target: &Target, kept: &[&Manifest], bases: &[String], from: Timestamp) -> Result<usize> {
+    let Some(oldest) = kept.first() else { return Ok(0) };
+    let records = Record::read_all(target, &oldest.cluster_id).await?;
+    let start = archive_start(kept, bases, &records, from);
+    let files = target.files(&format!("{ARCHIVE}/{}", oldest.cluster_id)).await?;
+    let keyspace_id = |file: &File| file.name.split('/').nth(2)?.parse::<u32>().ok();
+    let mut deleted = 0;
+    for keyspace in files.chunk_by(|one, other| keyspace_id(one) == keyspace_id(other)) {
+        let record = keyspace.first().and_then(keyspace_id).and_then(|id| records.get(&id));
+        let start = if record.is_some_and(|record| record.is_deleted_by(from)) { oldest.timestamp() } else { start };
+        let start = needed_from(keyspace.iter().map(|file| file.name.as_str()), start);
+        for file in keyspace.iter().filter(|file| begins_after(&file.name).is_some_and(|begin| begin < start)) {
+            target.delete(&file.name).await?;
+            deleted += 1;
+        }
+    }
+    Ok(deleted)
 }
 
 /// Whether a later backup or baseline replaces a baseline for all times from `from` on.
@@ -117,21 +155,10 @@ async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Prune
         delete(target, id).await?;
     }
     pruned.files += prune_baselines(target, &done, from).await?;
-    let files = target.files(ARCHIVE).await?;
-    let folder = |file: &File| file.name.rsplit_once('/').map(|(folder, _)| folder.to_owned());
-    for keyspace in files.chunk_by(|one, other| folder(one) == folder(other)) {
-        let cluster = keyspace.first().and_then(|file| file.name.split('/').nth(1));
-        if of.is_some() && cluster != of {
-            continue;
-        }
-        let is_own =
-            |manifest: &&Manifest| cluster == Some(&manifest.cluster_id) && !pruned.backups.contains(&manifest.id);
-        let oldest = done.iter().find(is_own).map(Manifest::timestamp);
-        let from = needed_from(keyspace.iter().map(|file| file.name.as_str()), oldest.unwrap_or_default());
-        for file in keyspace.iter().filter(|file| begins_after(&file.name).is_some_and(|begin| begin < from)) {
-            target.delete(&file.name).await?;
-            pruned.files += 1;
-        }
+    for cluster in clusters {
+        let is_kept = |manifest: &&Manifest| manifest.cluster_id == cluster && !pruned.backups.contains(&manifest.id);
+        let kept: Vec<&Manifest> = done.iter().filter(is_kept).collect();
+        pruned.files += prune_archive(target, &kept, &bases, from).await?;
     }
     Ok(pruned)
 }
@@ -170,6 +197,24 @@ mod tests {
         assert_eq!([5, 15, 25, 45, 55].map(pruned), ["", "", "a", "a", "abcd"]);
         assert_eq!(surplus(&all, &["d".to_owned()], Timestamp(55)), ["a"], "another one is being made on top of it");
         assert_eq!(surplus(&[], &[], Timestamp(9)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn the_last_backup_of_a_deleted_keyspace_does_not_hold_the_other_archives() {
+        let only = |id, at, names: &[&str]| Manifest { has_all: false, ..backup(id, at, None, names) };
+        let (first, later) = (only("a", 10, &["k", "gone"]), only("b", 30, &["k"]));
+        let mut records = BTreeMap::from([(2, Record::new("k", 1)), (3, Record::new("gone", 1))]);
+        let start =
+            |first, records: &BTreeMap<u32, Record>| archive_start(&[first, &later], &[], records, Timestamp(40)).0;
+        assert_eq!(start(&first, &records), 10);
+        records.insert(3, Record { deleted_by: Some(41), ..Record::new("gone", 1) });
+        assert_eq!(start(&first, &records), 10, "it was deleted within the time to keep");
+        records.insert(3, Record { deleted_by: Some(20), ..Record::new("gone", 1) });
+        assert_eq!(start(&first, &records), 30);
+        let full = backup("a", 10, None, &["k", "gone"]);
+        assert_eq!(start(&full, &records), 10, "a restore of all keyspaces starts from it");
+        records.insert(4, Record::new("gone", 25));
+        assert_eq!(start(&first, &records), 10, "the new keyspace of that name may have an older baseline");
     }
 
     #[test]

@@ -42,8 +42,9 @@ impl Record {
         Self { format: FORMAT, name: name.to_owned(), catalog_version, ..Self::default() }
     }
 
-    pub(crate) fn deleted_by(&self) -> Option<Timestamp> {
-        self.deleted_by.map(Timestamp)
+    /// Whether the keyspace is known to have been deleted at or before a timestamp.
+    pub(crate) fn is_deleted_by(&self, limit: Timestamp) -> bool {
+        self.deleted_by.is_some_and(|deleted| deleted <= limit.0)
     }
 
     pub(crate) async fn read(target: &Target, keyspace: (&str, u32)) -> Result<Option<Self>> {

@@ -221,7 +221,7 @@ impl Inventory {
     }
 
     fn is_deleted(&self, id: u32, limit: Timestamp) -> bool {
-        self.records.get(&id).and_then(Record::deleted_by).is_some_and(|deleted| deleted <= limit)
+        self.records.get(&id).is_some_and(|record| record.is_deleted_by(limit))
     }
 
     /// Warns of keyspaces whose changes were archived after the backup, but which no backup contains.

@@ -155,7 +155,8 @@ impl<'a> Writer<'a> {
 
     fn is_new(&self, key: &Bytes, is_last: bool) -> bool {
         let mut known = self.known.lock();
-        if is_last { !known.contains(key) } else { known.insert(key.clone()) }
+        // The entry's own key would keep its whole block in memory until the end of the restore.
+        if is_last { !known.contains(key) } else { known.insert(Bytes::copy_from_slice(key)) }
     }
 
     async fn put(&self, group: Vec<Entry>) -> Result<()> {

@@ -18,6 +18,7 @@ use kv_backup::archiving::{Told, archive};
 use kv_backup::baseline::Baselines;
 use kv_backup::create::{Options, create};
 use kv_backup::error::{BackupError, Result};
+use kv_backup::keyspaces::serving;
 use kv_backup::listing::{self, Listed, Wanted};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
@@ -210,7 +211,7 @@ impl Worker {
             }
         }
         let options = Options {
-            keyspaces: schedule.keyspaces.clone(),
+            keyspaces: self.remaining_keyspaces(schedule).await?,
             is_incremental,
             users: schedule.users,
             whole_or_nothing: true,
@@ -218,6 +219,14 @@ impl Worker {
         };
         let progress = Progress::new(Some(schedule.bytes_per_second).filter(|limit| *limit > 0));
         create(&self.client, &target, &options, &progress).await
+    }
+
+    /// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that the backup fails.
+    async fn remaining_keyspaces(&self, schedule: &BackupSchedule) -> Result<Vec<String>> {
+        let existing: BTreeSet<String> = serving(&self.client).await?.into_iter().map(|one| one.name).collect();
+        let (remaining, deleted): (Vec<String>, Vec<String>) =
+            schedule.keyspaces.iter().cloned().partition(|name| existing.contains(name));
+        Ok(if remaining.is_empty() { deleted } else { remaining })
     }
 
     /// The target, if it is the one that was written to before.
@@ -252,7 +261,6 @@ impl Worker {
     /// For ever: what fails is tried again.
     async fn archive(&self, schedule: &BackupSchedule, archived: &Archived) {
         let reached_ms = Cell::new(0);
-        let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.turn);
         let report = |made: Result<Manifest>| match made {
             Ok(baseline) => tracing::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done"),
             Err(error) => {
@@ -260,7 +268,7 @@ impl Worker {
                 archived.gap_ms.set(now_ms());
             }
         };
-        let told = |told: Told<'_>| match told {
+        let handle = |told: Told<'_>, baselines: &Baselines<'_>| match told {
             Told::Reached(at) => {
                 reached_ms.set(at.millis());
                 archived.has_begun.set(true);
@@ -282,6 +290,9 @@ impl Worker {
             loop {
                 let ended = contained(async {
                     let target = self.open(schedule).await?;
+                    // Each run requests the baselines that it needs. An earlier request may name a keyspace that was deleted since.
+                    let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.turn);
+                    let told = |told: Told<'_>| handle(told, &baselines);
                     tokio::select! {
                         ended = archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told) => ended,
                         never = baselines.run(&self.client, &target, &report) => match never {},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::BackupSchedule;
+use kv_proto::pb::admin::v1::{BackupSchedule, Keyspace};
 
 use super::{Finding, Picture, Severity, finding};
 use crate::human;
@@ -13,12 +13,22 @@ const ARCHIVE_MS: u64 = 5 * 60 * 1000;
 pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
     let facts = picture.facts;
     let found = facts.schedules.iter().filter_map(|schedule| {
-        let what = wrong(schedule, facts.now_ms)?;
+        let what = wrong(schedule, facts.now_ms).or_else(|| names_deleted(schedule, &facts.keyspaces))?;
         let subject = format!("schedule {}", schedule.name);
         let found = finding(Severity::Warning, "backups-late", subject, what);
         Some(found.help("see all schedules, and what each says", "kvctl backup schedule list"))
     });
     found.collect()
+}
+
+/// Reports a keyspace that a schedule names and skips. No `keyspaces` means that the cluster did not list them.
+fn names_deleted(schedule: &BackupSchedule, keyspaces: &[Keyspace]) -> Option<String> {
+    let is_deleted = |name: &&String| !keyspaces.is_empty() && keyspaces.iter().all(|one| one.name != **name);
+    let name = schedule.keyspaces.iter().find(is_deleted)?;
+    Some(format!(
+        "schedule {} skips keyspace {name}, which was deleted: create the schedule again without it",
+        schedule.name
+    ))
 }
 
 /// What is wrong with a schedule; a backup that is merely on its way is not.
