@@ -105,11 +105,19 @@ pub fn data(error: DataError, shard: &ShardInfo, asked: u64) -> ServiceError {
     }
 }
 
+/// The error of a node to which a request or watch was forwarded, as the client receives it.
+///
+/// Another cluster may have taken the address of a stopped node. The client would attribute that `CLUSTER_MISMATCH` to the forwarding node.
+#[must_use]
+pub fn from_peer(error: ServiceError, shard: &ShardInfo) -> ServiceError {
+    if matches!(error, ServiceError::ClusterMismatch { .. }) { no_leader(shard) } else { error }
+}
+
 /// A request sent on to another node that did not come back with a response.
 #[must_use]
 pub fn forward(error: CallFailure, shard: &ShardInfo, writes: bool) -> ServiceError {
     let error = match error {
-        CallFailure::Service(told) => return told.error,
+        CallFailure::Service(told) => return from_peer(told.error, shard),
         CallFailure::Connection(error) => error,
     };
     let outcome = if writes { error.outcome() } else { Outcome::NotApplied };
@@ -174,6 +182,13 @@ mod tests {
     /// Reason, outcome, and whether sending again may help.
     fn told(error: &ServiceError) -> (&'static str, Outcome, bool) {
         (error.reason(), error.outcome(), error.retry_after().is_some())
+    }
+
+    #[test]
+    fn a_peer_of_another_cluster_counts_as_unreachable() {
+        let mismatch = ServiceError::ClusterMismatch { ours: "other".into(), theirs: "own".into() };
+        let error = with(|_, shard| forward(mismatch.into(), shard, true));
+        assert_eq!(told(&error), ("NO_LEADER", Outcome::NotApplied, true));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, WatchStarted, watch_request, watch_response};
 use kv_tests::admin::patient;
 use kv_tests::cluster::Cluster;
+use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
 use kv_tests::{http, kvctl, wait};
 use kv_tier::HANG_TIMEOUT;
@@ -78,7 +79,12 @@ async fn assert_refused(keyspace: &Keyspace, position: &WatchPosition, cause: &s
 async fn plain_refusal(cluster: &Cluster, cluster_id: &str, position: &WatchPosition) -> Result<&'static str> {
     let header = Some(RequestHeader { cluster_id: cluster_id.into(), ..Default::default() });
     let after = WatchStarted::decode(position.to_bytes().as_slice())?.positions;
-    let start = watch_request::Request::Start(StartWatch { header, after, ..Default::default() });
+    start_refusal(cluster, StartWatch { header, after, ..Default::default() }).await
+}
+
+/// The reason with which the first node refuses a watch.
+async fn start_refusal(cluster: &Cluster, start: StartWatch) -> Result<&'static str> {
+    let start = watch_request::Request::Start(start);
     let requests = stream::iter([WatchRequest { watch_id: 1, request: Some(start) }]).chain(stream::pending());
     let mut service = KvServiceClient::connect(format!("http://{}", cluster.node(1).address())).await?;
     match service.watch(requests).await?.into_inner().message().await?.and_then(|first| first.response) {
@@ -208,6 +214,47 @@ async fn everything_that_waits_on_a_watch_fails_when_its_cluster_is_replaced() -
     let error = waited.err().context("the waiter gets the lock")?;
     ensure!(reason(&error) == MISMATCH, "{error}");
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_survives_while_another_cluster_has_the_address_of_a_stopped_node() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let mut admin = cluster.admin().await?;
+    // With one replica of each shard, every node forwards a part of the watch.
+    let request = CreateKeyspaceRequest {
+        name: "spread".into(),
+        shards: 3,
+        replicas: 1,
+        retention_seconds: 3600,
+        ..Default::default()
+    };
+    admin.create_keyspace(request).await?;
+    let keyspace = cluster.client().await?.keyspace("spread");
+    let mut watch = keyspace.watch().await?;
+    let shards = admin.shards("spread").await?;
+    let mut holders = shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.node_id);
+    let stopped = usize::try_from(holders.find(|node| *node != 1).context("the first node has all shards")?)?;
+    cluster.node_mut(stopped).kill().await?;
+
+    let directory = tempfile::tempdir()?;
+    let mut lines = Settings::default().node_lines();
+    lines.extend(["bootstrap = true".to_owned(), "default_shards = 1".to_owned()]);
+    let mut foreign = NodeProcess::new(1, directory.path(), &lines)?;
+    foreign.move_to(Some(cluster.node(stopped).place()))?;
+    foreign.configure(&lines)?;
+    foreign.start().await?;
+    let endpoints = [foreign.address()];
+    wait::until("the other cluster to serve", HANG_TIMEOUT, || kvctl::expect(&endpoints, &["put", "a", "v"], 0))
+        .await?;
+    let header = Some(RequestHeader { keyspace: "spread".into(), ..Default::default() });
+    let refusal = start_refusal(&cluster, StartWatch { header, ..Default::default() }).await?;
+    ensure!(["NO_LEADER", "NOT_READY"].contains(&refusal), "{refusal}");
+
+    foreign.kill().await?;
+    cluster.restart(stopped).await?;
+    keyspace.put("later", "v").await?;
+    ensure!(next_key(&mut watch).await? == "later");
+    cluster.finish_storm().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

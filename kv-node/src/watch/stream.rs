@@ -153,7 +153,9 @@ fn begin(
         let missing = || ServiceError::KeyspaceNotFound { name: header.keyspace.clone() };
         Ok((space, view.keyspace_by_id(space.id).ok_or_else(missing)?))
     });
+    // A forwarding node of the predecessor shows that its cluster still runs.
     if let Ok((_, keyspace)) = &found
+        && header.hops == 0
         && !after.is_empty()
     {
         marker::check_predecessor(&header.cluster_id, keyspace)?;

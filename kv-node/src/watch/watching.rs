@@ -311,7 +311,7 @@ impl Watching {
             let first = answers.message().await.map_err(status)?.and_then(|answer| answer.response);
             match first {
                 Some(Response::Started(started)) => Ok((answers, started)),
-                Some(Response::Ended(failure)) => Err(ServiceError::from_failure(failure)),
+                Some(Response::Ended(failure)) => Err(errors::from_peer(ServiceError::from_failure(failure), shard)),
                 Some(Response::Changes(_)) | None => Err(no_leader(shard)),
             }
         };
