@@ -124,7 +124,7 @@ impl Error {
     }
 
     /// Whether a watch cannot go on where it was, since the changes after that are not known any more, or the position is from another
-    /// cluster or keyspace. Begin a new one, then read the keys.
+    /// cluster. Begin a new one, then read the keys.
     #[must_use]
     pub fn is_position_collected(&self) -> bool {
         self.service().is_some_and(|error| error.reason() == "POSITION_COLLECTED")

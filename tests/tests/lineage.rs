@@ -175,10 +175,22 @@ async fn recreated(cluster: &Cluster, client: &Client) -> Result<()> {
     let orders = client.keyspace("orders");
     let position = position_after(&orders, "gone").await?;
     let lease = orders.lease(Duration::from_secs(1)).await?;
+    orders.consumer("mails").parts(1).await?.leave().await;
+    let consumer: Vec<_> = orders.scan().prefix("consumer:").stream().try_collect().await?;
     run(cluster, &["keyspace", "delete", "orders", "--yes"]).await?;
     timeout(HANG_TIMEOUT, lease.lost()).await.context("the lease outlives its keyspace")?;
     wait::until("the name to be free", HANG_TIMEOUT, || create(cluster, "orders")).await?;
-    assert_refused(&orders, &position, "deleted keyspace").await
+    let error = orders.watch().after(position).await.err().context("the position is accepted")?;
+    ensure!(reason(&error) == "INVALID_REQUEST" && error.to_string().contains("a deleted one"), "{error}");
+
+    // A restore would bring back these keys, with the deleted keyspace's position.
+    let orders = cluster.client().await?.keyspace("orders");
+    for entry in consumer {
+        orders.put(entry.key, entry.value).await?;
+    }
+    let state = orders.consumer("mails").state().await?.context("the consumer exists")?;
+    ensure!(state.parts.iter().all(|part| part.is_lost), "{state:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -96,7 +96,7 @@ impl ConsumerRequest {
                 };
                 match waiting {
                     Ok(waiting) => Ok(ConsumerPart { reader, waiting, is_lost: false }),
-                    Err(error) if error.is_position_collected() => {
+                    Err(error) if is_refused_position(&error) => {
                         Ok(ConsumerPart { reader, waiting: None, is_lost: true })
                     }
                     Err(error) => Err(error),
@@ -161,6 +161,11 @@ impl ConsumerRequest {
     async fn entries(&self, keys: &Keys) -> Result<Vec<Entry>> {
         Scan::new(&self.scope).prefix(keys.definition()).stream().try_collect().await
     }
+}
+
+/// Whether a watch that starts without a position cannot resume after one. The position of a deleted keyspace is invalid, not collected.
+fn is_refused_position(error: &Error) -> bool {
+    error.is_position_collected() || error.service().is_some_and(|error| error.reason() == "INVALID_REQUEST")
 }
 
 /// Of the lock whose claims lie below this key.

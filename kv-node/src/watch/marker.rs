@@ -29,7 +29,8 @@ const PREFIX: [u8; 4] = u32::MAX.to_be_bytes();
 pub(super) const FIRST_PLACE: Timestamp = Timestamp(1);
 
 const OTHER_CLUSTER: &str = "the position is from another cluster";
-const OTHER_KEYSPACE: &str = "the position is from another keyspace, or from a deleted keyspace of this name";
+const OTHER_KEYSPACE: &str = "is the position of a watch of other keys, in another keyspace or a deleted one of this name: \
+                              start a new watch or reset the consumer, then read the keys";
 const OTHER_GENERATION: &str = "a shard was recovered by force, and may have lost changes that the watch reported";
 const TOO_OLD: &str = "the position is older than this keyspace's creation, restore, promotion or recovery";
 
@@ -61,7 +62,8 @@ pub(super) fn accept(
         return Err(refusal(OTHER_CLUSTER, keyspace));
     }
     if parts.iter().filter_map(keyspace_of).any(|id| id.0 != keyspace.keyspace_id) {
-        return Err(refusal(OTHER_KEYSPACE, keyspace));
+        // After `POSITION_COLLECTED`, an archiver or replicator would continue with the new keyspace under the deleted one's ID.
+        return Err(ServiceError::invalid("start.after", OTHER_KEYSPACE).into());
     }
     markers.iter().filter_map(decode).try_for_each(|(_, issued)| check_generation(issued, keyspace))?;
     let oldest = unmarked_since(keyspace);
@@ -131,8 +133,8 @@ mod tests {
         let old = part(2, Timestamp::from_millis(50));
         assert_eq!(accept(vec![old.clone(), encode("here", 7)], "here", &keyspace()), Ok(vec![old]));
         let recent = |keyspace_id| part(keyspace_id, Timestamp::from_millis(500));
+        assert_eq!(cause(vec![recent(3), encode("there", 7)]), OTHER_CLUSTER);
         assert_eq!(cause(vec![recent(2), encode("there", 7)]), OTHER_CLUSTER);
-        assert_eq!(cause(vec![recent(3), encode("here", 6)]), OTHER_KEYSPACE);
         assert_eq!(cause(vec![recent(2), encode("here", 6)]), OTHER_GENERATION);
         assert_eq!(cause(vec![recent(2), encode("here", 8)]), OTHER_GENERATION);
     }
@@ -140,13 +142,21 @@ mod tests {
     #[test]
     fn an_unmarked_position_is_refused_only_if_it_predates_the_keyspace() {
         assert_eq!(cause(vec![part(2, Timestamp::from_millis(99))]), TOO_OLD);
-        assert_eq!(cause(vec![part(3, Timestamp::from_millis(500))]), OTHER_KEYSPACE);
         for place in [Timestamp(0), FIRST_PLACE, Timestamp::from_millis(100)] {
             assert_eq!(accept(vec![part(2, place)], "here", &keyspace()), Ok(vec![part(2, place)]));
         }
         let upgraded = Keyspace { lineage: None, ..keyspace() };
         assert!(accept(vec![part(2, Timestamp::from_millis(1))], "here", &upgraded).is_ok());
         assert_eq!(accept(Vec::new(), "here", &keyspace()), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_position_of_another_keyspace_of_this_cluster_is_invalid() {
+        let other = part(3, Timestamp::from_millis(50));
+        for position in [vec![other.clone()], vec![other, encode("here", 6)]] {
+            let refused = accept(position, "here", &keyspace()).unwrap_err();
+            assert_eq!(refused.error, ServiceError::invalid("start.after", OTHER_KEYSPACE));
+        }
     }
 
     #[test]
