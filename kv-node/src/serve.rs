@@ -34,7 +34,7 @@ use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
-use self::ending::{Coordinator, is_inquiry};
+use self::ending::Coordinator;
 pub use self::policy::Use;
 use crate::access::caller::{Caller, Standing};
 use crate::admission::Permit;
@@ -333,9 +333,7 @@ impl Server {
                         tried.push(self.shared.node());
                     }
                     Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
-                        let is_stuck = !self.await_range(&here.shard, deadline).await && here.replica.is_frozen();
-                        // An inquiry waits for the merge: without its answer the outcome of a transaction is unknown.
-                        if is_stuck && !is_inquiry(request) {
+                        if !self.await_range(&here.shard, deadline).await && here.replica.is_frozen() {
                             let why = format!("shard {} is being merged with another one", here.shard.id());
                             return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
                         }

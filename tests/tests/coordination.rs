@@ -1,14 +1,15 @@
 //! The coordinator of multi-shard requests hides merges and splits from clients, and completes snapshots beside writers.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::write_operation::Operation;
-use kv_proto::pb::v1::{BatchWriteRequest, PutOperation, RequestHeader, Session, WriteOperation};
+use kv_proto::pb::v1::{BatchWriteRequest, PutOperation, RequestHeader, Session, TakeSnapshotRequest, WriteOperation};
 use kv_tests::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::cluster::Cluster;
 use kv_tests::settings::Settings;
@@ -112,4 +113,49 @@ async fn snapshots_complete_beside_multi_shard_writers_on_a_slow_disk() -> Resul
     ensure!(disk.hits()? > 0, "no sync was slow");
     disk.disarm()?;
     cluster.finish_storm().await
+}
+
+/// A batch that includes an unavailable shard keeps its locks in the other shards, and a snapshot waits for these locks.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_an_outage_blocks_does_not_block_batches_of_available_shards() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
+    let prefixes = ["a", "b", "c", "d", "e", "f"];
+    let split_keys = prefixes[1..].iter().map(|prefix| (*prefix).into()).collect();
+    let kind = KeyspaceKind::Range.into();
+    let request = CreateKeyspaceRequest { name: KEYSPACE.into(), kind, replicas: 1, split_keys, ..Default::default() };
+    admin.create_keyspace(request).await?;
+    let mut placed = Vec::new();
+    for (prefix, shard) in prefixes.into_iter().zip(admin.shard_ids(KEYSPACE).await?) {
+        placed.push((prefix, usize::try_from(admin.leader(shard).await?)?));
+    }
+    let (lost, lost_node) = placed[0];
+    placed.retain(|(_, node)| *node != lost_node);
+    let [(first, node), (second, _), ..] = placed[..] else { bail!("too few shards are on other nodes: {placed:?}") };
+    cluster.node_mut(lost_node).kill().await?;
+
+    let mut kv = raw::kv(&cluster.node(node).address()).await?;
+    let header = raw::header().map(|header| RequestHeader { keyspace: KEYSPACE.into(), ..header });
+    let operations = vec![put(format!("{first}/locked")), put(format!("{lost}/locked"))];
+    let batch = BatchWriteRequest { header: header.clone(), conditions: Vec::new(), operations };
+    let error = ServiceError::from_status(&kv.batch_write(batch).await.err().context("a lost shard took a write")?);
+    ensure!(error.outcome() == Outcome::Unknown, "{error:?}");
+
+    let header = header.map(|header| RequestHeader { timeout_ms: TIMEOUT_MS_MAX, ..header });
+    let writes = async {
+        // Long enough for the snapshot to gain its highest priority.
+        let (keyspace, start) = (client.keyspace(KEYSPACE), Instant::now());
+        while start.elapsed() < Duration::from_secs(2) {
+            keyspace.batch().put(first, "x").put(second, "x").await?;
+            gate::throttle().await;
+        }
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        answer = kv.take_snapshot(TakeSnapshotRequest { header, keep_ms: 1, since: 0 }) => {
+            bail!("the batches waited for the end of the snapshot: {answer:?}")
+        }
+        written = writes => written?,
+    }
+    cluster.discard().await
 }

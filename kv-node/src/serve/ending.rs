@@ -289,6 +289,15 @@ impl Server {
         }
     }
 
+    /// Queues a request that prepares a transaction for the keys that it changes.
+    fn enter_queue(&self, here: &Here, request: &Request, keys: &Keys) -> Option<Place<'_>> {
+        let Request::Participate(part) = request else { return None };
+        // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
+        let shard = whole_shard(here.shard.id());
+        let wanted = keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
+        age(request).map(|age| self.shared.lock_queue.enter(age, wanted))
+    }
+
     /// Waits until no transaction keeps a write out of this node's own replica. One that takes long is ended. Of transactions
     /// that wait the oldest goes first.
     pub(super) async fn await_locks<'q>(
@@ -309,18 +318,16 @@ impl Server {
             }
         }
         let round_trip = self.shared.host.context().transport().farthest();
-        if place.is_none()
-            && let Request::Participate(part) = request
-        {
-            // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
-            let shard = whole_shard(here.shard.id());
-            let wanted =
-                keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
-            *place = age(request).map(|age| self.shared.lock_queue.enter(age, wanted));
-        }
+        // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard meanwhile.
+        let mut is_blocked_snapshot = false;
         // Who is let go first, and for how long: it may wait for something else.
         let mut ahead: Option<(Age, Instant)> = None;
         loop {
+            if is_blocked_snapshot {
+                *place = None;
+            } else if place.is_none() {
+                *place = self.enter_queue(here, request, keys);
+            }
             // It hears of whoever leaves after this line.
             let left = place.as_ref().map(Place::left);
             let holders = holders(here, request, keys)?;
@@ -335,6 +342,8 @@ impl Server {
                 since = Instant::now();
                 continue;
             }
+            is_blocked_snapshot = is_snapshot(request)
+                && !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied()));
             let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
             if timeout_at(until, here.replica.released(&ids)).await.is_ok() {
                 since = Instant::now();
@@ -365,11 +374,6 @@ fn is_prepare(request: &Request) -> bool {
 /// Whether a request prepares a part of a snapshot.
 fn is_snapshot(request: &Request) -> bool {
     matches!(request, Request::Participate(part) if part.keep_ms > 0)
-}
-
-/// Whether a request asks a participant for the state of a transaction.
-pub(super) fn is_inquiry(request: &Request) -> bool {
-    matches!(request, Request::Participate(part) if part.step() == TransactionStep::Inquire)
 }
 
 /// The key that stands for all keys of a shard in the lock queue. It is no encoded key, because no keyspace has the id 0.

@@ -156,7 +156,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         // Writers wait longer for an older snapshot. A snapshot that cannot succeed must not gain that priority.
-        let began = if self.have_quorum(parts) { header.began } else { 0 };
+        let began = if self.have_quorum(parts.iter().map(|(shard, _)| *shard)) { header.began } else { 0 };
         let header = &RequestHeader { began, ..header.clone() };
         let Tried { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
         let Verdict::Committed { commit, .. } = verdict else {
@@ -179,10 +179,10 @@ impl Server {
     }
 
     /// Whether a majority of every participant's voters answers this node.
-    fn have_quorum(&self, parts: &[(ShardId, Part)]) -> bool {
+    pub(super) fn have_quorum(&self, participants: impl Iterator<Item = ShardId>) -> bool {
         let view = self.shared.view.load();
         let answers = |node| self.shared.host.context().transport().alive(node);
-        let mut shards = parts.iter().filter_map(|(shard, _)| view.shard(*shard));
+        let mut shards = participants.filter_map(|shard| view.shard(shard));
         shards.all(|shard| cause::no_quorum(shard, self.shared.node(), answers).is_none())
     }
 
@@ -285,7 +285,7 @@ impl Server {
         let said = join_all(missing.iter().map(ask)).await;
         let says = |state| said.iter().flatten().any(|answer| answer.state() == state);
         // One that is no more never prepares. It may have finished before, and then the home has committed.
-        let is_dropped = says(TransactionState::Forgotten) && self.home_drops(transaction).await;
+        let is_dropped = says(TransactionState::Forgotten) && self.home_drops(transaction, missing, deadline).await;
         if is_dropped || says(TransactionState::Aborted) {
             self.spawn_end(transaction.clone(), Ending::Abort);
             return Verdict::Open { error: given_up(error, began), prepared: false };
@@ -294,11 +294,16 @@ impl Server {
     }
 
     /// Has the home drop a transaction that another participant has prepared, unless it has committed.
-    async fn home_drops(&self, transaction: &Named) -> bool {
+    async fn home_drops(&self, transaction: &Named, missing: &[ShardId], deadline: Instant) -> bool {
         let Some(home) = transaction.participants.first() else { return false };
-        let told = self.insist(transaction.step(*home, TransactionStep::Finish)).await;
-        // A home remembers what has committed until all have finished.
-        told.is_ok_and(|told| [TransactionState::Aborted, TransactionState::Forgotten].contains(&told.state()))
+        let Ok(answer) = self.insist(transaction.step(*home, TransactionStep::Finish)).await else { return false };
+        let mut states = Vec::new();
+        if answer.state() == TransactionState::Forgotten {
+            let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
+            let prepared = transaction.participants.iter().filter(|shard| !missing.contains(shard));
+            states.extend(join_all(prepared.map(ask)).await.iter().flatten().map(ParticipateResponse::state));
+        }
+        is_aborted(answer.state(), &states)
     }
 
     /// Asks one participant, wherever its leader is. One that is no more held nothing of the transaction when its keys went to another.
@@ -344,6 +349,16 @@ impl Server {
     }
 }
 
+/// Whether a transaction never commits, by the answer of its home and the later answers of participants that had prepared it.
+///
+/// A home that has forgotten the transaction proves nothing by itself: recovery may have committed it since the participants
+/// prepared, and a merge may have removed the home. But a home forgets a commit only after all participants have applied it.
+fn is_aborted(home: TransactionState, others: &[TransactionState]) -> bool {
+    let is_unapplied =
+        |state: &TransactionState| matches!(state, TransactionState::Prepared | TransactionState::Aborted);
+    home == TransactionState::Aborted || home == TransactionState::Forgotten && others.iter().any(is_unapplied)
+}
+
 /// The verdict on a transaction that may have committed, while the `missing` participants have not answered.
 fn undecided(error: ServiceError, missing: &[ShardId], deadline: Instant) -> Verdict {
     let error = match missing.first() {
@@ -377,5 +392,15 @@ mod tests {
         assert_eq!(given_up(creating("shard 3 is being merged with another one"), began), yielded(began));
         let no_leader = ServiceError::NoLeader { shard: ShardId(3), retry_after: MOVED };
         assert_eq!(given_up(no_leader.clone(), began), no_leader);
+    }
+
+    #[test]
+    fn a_home_that_was_merged_away_does_not_prove_an_abort() {
+        use TransactionState::{Aborted, Committed, Forgotten, Prepared};
+        for others in [&[][..], &[Committed], &[Forgotten], &[Forgotten, Committed]] {
+            assert!(!is_aborted(Forgotten, others), "{others:?}");
+        }
+        assert!(is_aborted(Forgotten, &[Prepared]) && is_aborted(Forgotten, &[Forgotten, Aborted]));
+        assert!(is_aborted(Aborted, &[]) && !is_aborted(Committed, &[Prepared]));
     }
 }
