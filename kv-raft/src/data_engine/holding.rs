@@ -108,6 +108,13 @@ impl Progress {
         self.birth.is_some() && self.applied == Some(BIRTH)
     }
 
+    /// Whether the shard has had no entry for `idle_ms`, and keeps old versions that no snapshot needs at `now`. A snapshot keeps
+    /// old versions even without retention, until the first commit after its end.
+    pub(crate) fn is_idle_with_old_versions(&self, now: Timestamp, idle_ms: u64) -> bool {
+        let is_idle = now.millis().saturating_sub(self.session_clock.last_stamp()) > idle_ms;
+        is_idle && self.safepoint < self.last_commit && self.cuts.first(now).is_none()
+    }
+
     pub(crate) fn applied_row(&self) -> AppliedRow {
         AppliedRow {
             applied: self.applied.map(LogIdRow::from),

@@ -48,11 +48,8 @@ impl Replica {
         let is_newer = epoch > holding.retention_epoch() && self.context.data.level() >= LEASES;
         let order = (before_ms != retention_ms && is_newer).then_some(Order::Retain { before_ms, retention_ms, epoch });
         let progress = holding.progress();
-        let idle_ms = now.millis().saturating_sub(progress.session_clock.last_stamp());
         let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
-        // A snapshot keeps old versions even without retention, until the first commit after its end.
-        let has_old_versions = progress.safepoint < progress.last_commit && progress.cuts.first(now).is_none();
-        let is_idle = idle_ms > before_ms.max(IDLE_MS) && has_old_versions && !is_done;
+        let is_idle = progress.is_idle_with_old_versions(now, before_ms.max(IDLE_MS)) && !is_done;
         if order.is_none() && !is_idle || self.retention.is_changing.swap(true, Ordering::AcqRel) {
             return;
         }
