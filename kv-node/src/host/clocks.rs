@@ -25,6 +25,13 @@ const THIRD_CLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node without a time waits for any peer. It then uses its wall clock for the shards whose only voter it is.
 const FIRST_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The same timeout for a wall clock that is far from the newest commit. A machine that boots without a network reaches neither
+/// its peers nor a time server, and one commit with its time would expire keys for good.
+const SUSPECT_CLOCK_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How far a wall clock may be from the newest commit before it is suspect.
+const SUSPECT_DISTANCE_MS: u64 = 3_600_000;
+
 /// Whether the node's clock permits it to lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
@@ -50,6 +57,8 @@ pub struct Comparison<'a> {
     pub unchanged_for: Duration,
     /// The time of the last change of the catalog. A clock that shows an earlier time is probably wrong.
     pub not_before: i64,
+    /// The time of the newest commit that this node knows, in any shard.
+    pub newest_commit: i64,
     /// How far two clocks may differ and still agree.
     pub max_offset: Duration,
 }
@@ -73,9 +82,7 @@ impl Comparison<'_> {
         match origin {
             Some(origin) if self.agree(origin, self.own.wall) => TimeBasis::Wall(origin),
             Some(origin) => TimeBasis::Monotonic(origin),
-            None if self.peers.is_empty() && self.unchanged_for >= FIRST_PEER_TIMEOUT => {
-                TimeBasis::Assumed(self.own.wall)
-            }
+            None if self.peers.is_empty() && self.has_waited_for_first_peer() => TimeBasis::Assumed(self.own.wall),
             None => TimeBasis::Unknown,
         }
     }
@@ -114,6 +121,11 @@ impl Comparison<'_> {
     /// A node's confirmed time, if its wall clock still agrees with it.
     fn undisturbed(&self, sample: &ClockSample) -> Option<i64> {
         sample.confirmed.filter(|confirmed| self.agree(*confirmed, sample.wall))
+    }
+
+    fn has_waited_for_first_peer(&self) -> bool {
+        let is_suspect = self.own.wall.abs_diff(self.newest_commit) > SUSPECT_DISTANCE_MS;
+        self.unchanged_for >= if is_suspect { SUSPECT_CLOCK_TIMEOUT } else { FIRST_PEER_TIMEOUT }
     }
 
     fn has_waited_for_third_clock(&self) -> bool {
@@ -156,7 +168,15 @@ mod tests {
 
     fn compare(own: ClockSample, peers: &[ClockSample], members: usize, seconds: u64) -> Comparison<'_> {
         let unchanged_for = Duration::from_secs(seconds);
-        Comparison { own, peers, members, unchanged_for, not_before: -2 * DAY, max_offset: Duration::from_millis(500) }
+        Comparison {
+            own,
+            peers,
+            members,
+            unchanged_for,
+            not_before: -2 * DAY,
+            newest_commit: -60_000,
+            max_offset: Duration::from_millis(500),
+        }
     }
 
     fn judged(before: Verdict, offsets: &[i64], members: usize, seconds: u64) -> Verdict {
@@ -242,7 +262,17 @@ mod tests {
 
     #[test]
     fn a_node_that_reaches_no_peer_assumes_its_clock_but_is_not_trusted() {
-        let alone = compare(booted(DAY), &[], 3, 10);
-        assert_eq!((alone.basis(), alone.verdict(Open)), (Assumed(DAY), Open));
+        assert_eq!(compare(booted(0), &[], 3, 9).basis(), Unknown);
+        let alone = compare(booted(0), &[], 3, 10);
+        assert_eq!((alone.basis(), alone.verdict(Open)), (Assumed(0), Open));
+    }
+
+    #[test]
+    fn a_node_that_reaches_no_peer_waits_longer_if_its_clock_is_far_from_its_newest_commit() {
+        for (wrong, members) in [(DAY, 3), (-DAY, 3), (DAY / 24, 2)] {
+            assert_eq!(compare(booted(wrong), &[], members, 599).basis(), Unknown);
+            let alone = compare(booted(wrong), &[], members, 600);
+            assert_eq!((alone.basis(), alone.verdict(Open)), (Assumed(wrong), Open));
+        }
     }
 }

@@ -32,12 +32,15 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
         if std::mem::replace(&mut answering, peers.len()) != peers.len() {
             answering_since = Instant::now();
         }
+        let catalog_commit = Timestamp(shared.view.load().version());
+        let data_commit = newest_data_commit(&shared);
         let comparison = Comparison {
             own: shared.clock.sample(),
             peers: &peers,
             members: members(&shared),
             unchanged_for: answering_since.elapsed(),
-            not_before: shared.clock.origin_at(Timestamp(shared.view.load().version())),
+            not_before: shared.clock.origin_at(catalog_commit),
+            newest_commit: shared.clock.origin_at(data_commit.max(catalog_commit)),
             max_offset: shared.config.clock_offset_max,
         };
         // In this order, so that a node that may lead has a time.
@@ -49,7 +52,7 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
         };
         shared.readiness.set("clock", check);
         shared.host.set_clock(verdict.clone());
-        shared.host.set_has_shard_ahead(has_shard_ahead(&shared));
+        shared.host.set_has_shard_ahead(shared.clock.excess(data_commit).is_some());
         tokio::select! {
             () = cancel.cancelled() => return,
             () = sleep(COMPARE_INTERVAL) => {}
@@ -66,10 +69,11 @@ fn members(shared: &NodeShared) -> usize {
     shared.view.load().members().filter(|node| !given_up.contains(&NodeId(node.node_id))).count()
 }
 
-fn has_shard_ahead(shared: &NodeShared) -> bool {
+/// The newest commit of the data shards on this node; 0 if there is none.
+fn newest_data_commit(shared: &NodeShared) -> Timestamp {
     let replicas = shared.host.replicas();
     let newest = replicas.iter().filter(|replica| replica.shard() != SYSTEM_SHARD).map(|replica| replica.last_commit());
-    newest.max().is_some_and(|newest| shared.clock.excess(newest).is_some())
+    newest.max().unwrap_or(Timestamp(0))
 }
 
 /// Sets the basis and logs the changes that an operator should be able to find.
