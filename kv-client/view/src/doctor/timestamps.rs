@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind, ShardListing};
 
 use super::{Finding, Picture, Severity, finding};
@@ -38,26 +39,44 @@ fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
         "{cause}. Until the clocks catch up, backups of the keyspace and transactions across its shards fail with \
          CLOCK_AHEAD, and TTLs there do not run down"
     );
-    let kind = if keyspace.kind() == KeyspaceKind::Range { "--range" } else { "--hash" };
-    let copy = [
-        format!("kvctl -k {name} export {name}.jsonl --no-snapshot"),
-        format!("kvctl keyspace delete {name} --yes"),
-        format!("kvctl keyspace create {name} {kind} --replicas {}", keyspace.replicas),
-        format!("kvctl -k {name} import {name}.jsonl"),
-    ];
     let found = finding(Severity::Critical, "timestamps-ahead", subject, what)
         .help("first check on each machine that the clocks are not behind", "timedatectl timesync-status")
-        .help(wait, "kvctl doctor")
-        .help(
-            "or stop the keyspace's writers and recreate it, with its other settings and grants (docs/operations.md)",
-            copy.join(" && "),
-        );
-    Some(found)
+        .help(wait, "kvctl doctor");
+    let recreate = "or stop the keyspace's writers and recreate it";
+    // Commands without the tenant would store an encrypted keyspace in plaintext, and its name is not among the facts.
+    if keyspace.tenant_id != 0 || keyspace.link.is_some() {
+        let when = format!("{recreate} as docs/operations.md describes, with the same tenant and replication");
+        return Some(found.help(when, "kvctl -o json keyspace list"));
+    }
+    let when = format!("{recreate}, then restore its grants and placement settings (docs/operations.md)");
+    Some(found.help(when, recreate_commands(keyspace)))
+}
+
+/// One shell line that copies a keyspace into new shards.
+fn recreate_commands(keyspace: &Keyspace) -> String {
+    let name = &keyspace.name;
+    let kind = if keyspace.kind() == KeyspaceKind::Range { "--range" } else { "--hash" };
+    let seconds = |flag: &str, seconds: u64| if seconds == 0 { String::new() } else { format!(" {flag} {seconds}s") };
+    let retention = seconds("--retention", keyspace.retention_seconds);
+    let max_age = seconds("--max-age", keyspace.max_age_seconds);
+    let audit = match keyspace.audit() {
+        AuditLevel::Unspecified | AuditLevel::Off => "",
+        AuditLevel::Writes => " --audit writes",
+        AuditLevel::All => " --audit all",
+    };
+    let commands = [
+        format!("kvctl -k {name} export {name}.jsonl --no-snapshot"),
+        format!("kvctl keyspace delete {name} --yes"),
+        format!("kvctl keyspace create {name} {kind} --replicas {}{retention}{max_age}{audit}", keyspace.replicas),
+        format!("kvctl -k {name} import {name}.jsonl"),
+    ];
+    commands.join(" && ")
 }
 
 #[cfg(test)]
 mod tests {
     use kv_proto::ids::SYSTEM_KEYSPACE;
+    use kv_proto::pb::access::v1::AuditLevel;
 
     use super::super::tests::{healthy, names, text};
 
@@ -74,5 +93,20 @@ mod tests {
         facts.keyspaces[0].keyspace_id = SYSTEM_KEYSPACE.0;
         facts.shards[1].shard.as_mut().unwrap().keyspace_id = SYSTEM_KEYSPACE.0;
         assert!(names(&facts).contains(&"note timestamps-ahead shard 3".to_owned()), "{:?}", names(&facts));
+    }
+
+    #[test]
+    fn the_commands_that_recreate_a_keyspace_keep_its_settings_and_never_drop_its_tenant() {
+        let mut facts = healthy();
+        facts.shards[1].replicas[0].timestamps_ahead_ms = 60_000;
+        facts.keyspaces[0].retention_seconds = 3600;
+        facts.keyspaces[0].max_age_seconds = 60;
+        facts.keyspaces[0].set_audit(AuditLevel::All);
+        let (_, commands) = text(&facts, "timestamps-ahead");
+        assert!(commands[2].contains(" --retention 3600s --max-age 60s --audit all && "), "{commands:?}");
+
+        facts.keyspaces[0].tenant_id = 7;
+        let (_, commands) = text(&facts, "timestamps-ahead");
+        assert!(!commands.concat().contains("keyspace delete"), "{commands:?}");
     }
 }
