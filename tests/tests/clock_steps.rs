@@ -227,7 +227,32 @@ async fn a_single_node_follows_its_stepped_clock_and_doctors_remedy_repairs_shar
     ensure!(timestamps_ahead(&endpoints).await?.is_empty(), "doctor still names shards");
     batch_commits_at_the_right_time(&address).await?;
     check_keys(&cluster.client().await?, "default", "kept", TTL * 10).await?;
+    let copied = expect(&endpoints, &["redis", "DBSIZE"], 0).await?.stdout;
+    ensure!(copied.trim().parse::<usize>()? == 2 * KEYS, "the Redis database has {copied} keys after the remedy");
     let backups = directory.path().join("backups").display().to_string();
     expect(&endpoints, &["backup", "create", &backups], 0).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redis_key_keeps_its_ttl_in_an_encrypted_shard_whose_timestamps_are_ahead() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut cluster = Cluster::start(Settings::default().nodes(1).closed()).await?;
+    let endpoints = cluster.endpoints();
+    expect(&endpoints, &["tenant", "create", "acme", "--sealed"], 0).await?;
+    expect(&endpoints, &["keyspace", "create", "redis0", "--tenant", "acme", "--shards", "1"], 0).await?;
+    boot(&mut cluster, 1, DAY_MS, directory.path()).await?;
+    cluster.ready().await?;
+    expect(&endpoints, &["redis", "SET", "ahead", "v"], 0).await?;
+    clock::step(directory.path())?;
+    wait::until("doctor to name the keyspace", HANG_TIMEOUT, || async {
+        ensure!(!timestamps_ahead(&endpoints).await?.is_empty(), "it names none");
+        Ok(())
+    })
+    .await?;
+
+    expect(&endpoints, &["redis", "SET", "key", "v", "EX", &TTL.as_secs().to_string()], 0).await?;
+    let left: i64 = expect(&endpoints, &["redis", "TTL", "key"], 0).await?.stdout.trim().parse()?;
+    ensure!(left.abs_diff(TTL.as_secs().cast_signed()) < TOLERANCE.as_secs(), "the key has a TTL of {left} s");
     cluster.finish().await
 }

@@ -169,7 +169,11 @@ impl Redis {
         let reader = Reader::new(database.clone(), home.clone());
         let now = self.shared().clock.stamp().ok_or_else(|| Miss::Failed(no_time()))?;
         // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at once.
-        context.now = home.as_ref().map_or(now, |home| now.max(home.view.last_commit())).millis();
+        let last_commit = home.as_ref().map(|home| home.view.last_commit()).or_else(|| {
+            // An encrypted keyspace has no `home`.
+            Some(self.shared().host.replica(ShardId(lane.shard?))?.last_commit())
+        });
+        context.now = last_commit.map_or(now, |last_commit| now.max(last_commit)).millis();
         let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
         let is_scan = bundles.iter().flat_map(|bundle| &bundle.jobs).all(round::only_scans);
         let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
