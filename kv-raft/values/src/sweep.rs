@@ -47,10 +47,13 @@ fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()> {
     }
     // A batch may be refused, so only a pass that finds nothing to delete proves that the garbage is gone.
     let pass = || delete_pages(rows, id, &listed, garbage.version, commit);
-    if pass()? && pass()? {
+    let first = pass()?;
+    let found = if first.has_old { pass()? } else { first };
+    if found.has_old {
         return Ok(());
     }
-    let stale_owner = owner.filter(|owner| listed.is_empty() && owner.version <= garbage.version);
+    // Only the owner row lets `orphans` find newer pages. A promoted standby has such pages: it copied them after their garbage row.
+    let stale_owner = owner.filter(|owner| listed.is_empty() && !found.has_newer && owner.version <= garbage.version);
     finished.extend(stale_owner.map(|owner| (owner_key, owner.version)));
     commit(deletion(finished))
 }
@@ -65,23 +68,31 @@ fn is_in_use(rows: &Rc<dyn Rows>, id: ValueId, owner: Option<&Row>, listed: &[u6
     Ok(listed.is_empty() || head.links.iter().any(|link| listed.contains(&link.page)))
 }
 
-/// Deletes the listed pages, or all if none are listed, unless they are newer than `version_max`. Returns whether it found any.
+/// The pages that one pass found, compared with their garbage row.
+#[derive(Default)]
+struct FoundPages {
+    has_old: bool,
+    has_newer: bool,
+}
+
+/// Deletes the listed pages, or all if none are listed, unless they are newer than `version_max`.
 fn delete_pages(
     rows: &Rc<dyn Rows>,
     id: ValueId,
     listed: &[u64],
     version_max: u64,
     commit: Commit<'_>,
-) -> Result<bool> {
-    let mut has_found = false;
+) -> Result<FoundPages> {
+    let mut found = FoundPages::default();
     let mut delete = |pages: Vec<Bytes>| -> Result<()> {
         let versions = rows.versions(&pages)?;
         let existing = pages.into_iter().zip(versions).filter_map(|(page, version)| Some((page, version?)));
-        let old: Vec<_> = existing.filter(|(_, version)| *version <= version_max).collect();
+        let (old, newer): (Vec<_>, Vec<_>) = existing.partition(|(_, version)| *version <= version_max);
+        found.has_newer |= !newer.is_empty();
         if old.is_empty() {
             return Ok(());
         }
-        has_found = true;
+        found.has_old = true;
         commit(deletion(old))
     };
     if listed.is_empty() {
@@ -90,7 +101,7 @@ fn delete_pages(
     for pages in listed.chunks(ROWS_AT_ONCE) {
         delete(pages.iter().map(|page| id.key(Sort::Page, Some(*page))).collect())?;
     }
-    Ok(has_found)
+    Ok(found)
 }
 
 /// A batch that deletes rows if all of them still have these versions.

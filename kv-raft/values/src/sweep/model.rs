@@ -56,6 +56,15 @@ struct World {
     backups: Vec<(Vec<Edit>, Model)>,
     transfer: Option<Transfer>,
     published: usize,
+    copying: Copying,
+}
+
+/// How a restore or an import writes.
+#[derive(Clone, Copy, PartialEq)]
+enum Copying {
+    Values,
+    /// All rows under their old ids, as earlier versions did. The model must find the damage.
+    Rows,
 }
 
 fn text(bytes: &Bytes) -> String {
@@ -110,6 +119,7 @@ impl World {
             6..=9 => self.change_key(),
             10 => self.backups.push((dump(&self.memory), self.model.clone())),
             11 => self.now += 500,
+            _ if self.copying == Copying::Rows => self.copy_rows(),
             _ => self.advance_transfer(),
         }
         self.expire_keys();
@@ -174,6 +184,12 @@ impl World {
                 self.model.insert(other, entry);
             }
         }
+    }
+
+    fn copy_rows(&mut self) {
+        let Some((rows, source)) = self.backups.choose(&mut self.random).cloned() else { return };
+        self.write(rows);
+        self.model.extend(source);
     }
 
     fn begin_transfer(&mut self) -> Option<Transfer> {
@@ -288,39 +304,50 @@ fn sweep_between_steps(world: &RefCell<World>) {
     let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &commit).and_then(|()| garbage(&rows, &commit));
 }
 
+/// Runs one history, and returns the number of paged values that it published.
+fn run_history(seed: u64, copying: Copying) -> usize {
+    eprintln!("run with seed {seed}");
+    crate::rows::NEXT_ID_NUMBER.set(Some(0));
+    let world = RefCell::new(World {
+        random: StdRng::seed_from_u64(seed),
+        memory: Memory::default(),
+        model: Model::new(),
+        now: 1000,
+        backups: Vec::new(),
+        transfer: None,
+        published: 0,
+        copying,
+    });
+    for _ in 0..60 {
+        (0..4).for_each(|_| world.borrow_mut().step());
+        sweep_between_steps(&world);
+        world.borrow().check();
+    }
+    let mut world = world.into_inner();
+    while world.transfer.is_some() {
+        world.advance_transfer();
+        world.expire_keys();
+    }
+    world.memory.sweep(LATE_MS);
+    world.check();
+    world.run("FLUSHDB");
+    world.memory.sweep(LATE_MS);
+    let left: Vec<_> = dump(&world.memory).into_iter().map(|row| row.key).collect();
+    assert!(left.is_empty(), "rows leaked: {left:?}");
+    world.published
+}
+
 #[test]
 fn no_order_of_commands_copies_and_sweeps_damages_a_value() {
-    let mut published = 0;
-    for run in 0..kv_tier::choose(8, 100) {
-        let seed = kv_tier::seed().wrapping_add(run);
-        eprintln!("run with seed {seed}");
-        crate::rows::NEXT_ID_NUMBER.set(Some(0));
-        let world = RefCell::new(World {
-            random: StdRng::seed_from_u64(seed),
-            memory: Memory::default(),
-            model: Model::new(),
-            now: 1000,
-            backups: Vec::new(),
-            transfer: None,
-            published: 0,
-        });
-        for _ in 0..60 {
-            (0..4).for_each(|_| world.borrow_mut().step());
-            sweep_between_steps(&world);
-            world.borrow().check();
-        }
-        let mut world = world.into_inner();
-        while world.transfer.is_some() {
-            world.advance_transfer();
-            world.expire_keys();
-        }
-        world.memory.sweep(LATE_MS);
-        world.check();
-        world.run("FLUSHDB");
-        world.memory.sweep(LATE_MS);
-        let left: Vec<_> = dump(&world.memory).into_iter().map(|row| row.key).collect();
-        assert!(left.is_empty(), "rows leaked: {left:?}");
-        published += world.published;
-    }
+    let seeds = (0..kv_tier::choose(8, 100)).map(|run| kv_tier::seed().wrapping_add(run));
+    let published: usize = seeds.map(|seed| run_history(seed, Copying::Values)).sum();
     assert!(published > 0, "no paged value was copied");
+}
+
+#[test]
+#[should_panic(expected = "its pages are missing")]
+fn the_model_finds_the_damage_of_a_restore_that_copies_rows() {
+    for seed in 0..8 {
+        run_history(seed, Copying::Rows);
+    }
 }

@@ -101,6 +101,18 @@ fn a_garbage_row_does_not_apply_to_a_live_head() {
 }
 
 #[test]
+fn pages_that_are_newer_than_their_garbage_row_do_not_leak() {
+    let memory = with_list();
+    let pages: Vec<Edit> = dump(&memory).into_iter().filter(|edit| Sort::Page.matches(&edit.key)).collect();
+    memory.run("DEL a");
+    write(&memory, &pages);
+    memory.sweep(2000);
+    assert_eq!(memory.count(&Sort::Page.prefix()), pages.len());
+    memory.sweep(DAY_MS);
+    assert_eq!(memory.count(b""), 0);
+}
+
+#[test]
 fn a_value_with_a_recently_written_page_is_no_orphan() {
     /// Shows all pages as written at the end of the first day.
     struct RecentPages(Memory);
