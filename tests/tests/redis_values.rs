@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use kv_client::latest::admin::{KeyspaceLink, LinkRole, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_client::{Client, Entry, Reply};
 use kv_proto::redis_rows::Sort;
 use kv_tests::cluster::Cluster;
@@ -279,6 +280,7 @@ async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_on
     let refused = standby.run("HSET user:hash 7 local").await.err().context("the standby took a write")?;
     ensure!(format!("{refused:#}").contains("takes no writes"), "{refused:#}");
     kvctl::stop(replicating).await?;
+    a_merging_link_keeps_its_local_keys(&standby, &from).await.context("a link of an earlier version")?;
 
     if let Some(postgres) = Postgres::start().await? {
         let url = postgres.url();
@@ -299,4 +301,29 @@ async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_on
     }
     source.finish().await?;
     target.finish().await
+}
+
+/// Earlier versions let a database take local writes, and kept them even with `--overwrite`.
+async fn a_merging_link_keeps_its_local_keys(standby: &Database, from: &str) -> Result<()> {
+    let admin = standby.client.admin().latest();
+    let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await?.keyspaces;
+    let link = listed.into_iter().find_map(|listing| listing.keyspace?.link).context("a link")?;
+    let link = Some(KeyspaceLink { role: LinkRole::Merges.into(), ..link });
+    admin.update_keyspace(UpdateKeyspaceRequest { name: standby.name.clone(), link, ..Default::default() }).await?;
+    wait::until("the standby to take a write", HANG_TIMEOUT, || standby.run("SET local kept")).await?;
+
+    let run = ["replicate", "run", "--from", from, "--only", "redis0"];
+    let merging = [&run[..], &["--conflicts", "overwrite", "--overwrite"]].concat();
+    let ran = kvctl::expect(&standby.endpoints, &merging, 1).await?;
+    ensure!(ran.stderr.contains("without --conflicts overwrite"), "the error names no way out: {ran:?}");
+    ensure!(standby.run("EXISTS local").await? == Reply::Integer(1), "a local key was deleted");
+
+    let replicating = kvctl::start(&standby.endpoints, &run)?;
+    wait::until("the standby to become an exact copy", HANG_TIMEOUT, || async {
+        ensure!(standby.run("EXISTS local").await? == Reply::Integer(0), "it has the local key");
+        Ok(())
+    })
+    .await?;
+    kvctl::stop(replicating).await?;
+    Ok(())
 }

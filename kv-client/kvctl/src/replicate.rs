@@ -231,7 +231,14 @@ impl Context {
                     continue;
                 }
                 Err(error) => {
-                    self.output.note(&format!("{error}: it does not follow"));
+                    let advice = match &error {
+                        MirrorError::Refused { advice, .. } if !advice.is_empty() => format!(" ({advice})"),
+                        MirrorError::Refused { .. }
+                        | MirrorError::Cluster { .. }
+                        | MirrorError::NotYet(_)
+                        | MirrorError::Overtaken(_) => String::new(),
+                    };
+                    self.output.note(&format!("{error}: it does not follow{advice}"));
                     refused = Some(error);
                 }
             }

@@ -181,11 +181,13 @@ impl Pair {
             let advice = "if what it has is not needed, kvctl keyspace delete deletes it, and it can follow anew";
             return Err(MirrorError::refused(why, advice));
         }
-        if terms.merges && !terms.overwrites && known.role() == LinkRole::Merges && database(name).is_some() {
+        // Also with `overwrites`: that never deleted the local keys of a merging link, so an unchanged command must not begin to.
+        if terms.merges && known.role() == LinkRole::Merges && database(name).is_some() {
             let why =
                 format!("keyspace {name} can no longer take both replicated and local writes: {NO_MERGED_DATABASE}");
-            let advice =
-                "export the keys that only this cluster has; --overwrite then makes the keyspace an exact copy";
+            let advice = format!(
+                "export the keys that only this cluster has, then run once with --only {name} and without --conflicts overwrite, which deletes them"
+            );
             return Err(MirrorError::refused(why, advice));
         }
         if terms.overwrites || copies(target).is_some() {
