@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::calls::Database;
 use super::rows::{Home, READS_AT_ONCE, Reader};
-use super::{PATIENCE, ROUND_MIN, Redis, stopping};
+use super::{PATIENCE, ROUND_MIN, Redis, stopping, unknown};
 use crate::errors::{deadline, internal, locked, no_time};
 
 /// For each job of a bundle; None of one that is to be sent again.
@@ -71,7 +71,12 @@ impl Redis {
         if self.bundles.push(lane, Waiting { bundle, until, answers }) {
             self.spawn_lane(lane, Self::lead);
         }
-        answered.await.unwrap_or_else(|_| Err(internal("the round ended without an answer", Outcome::Unknown)))
+        match answered.await {
+            Ok(answers) => answers,
+            // The round may have proposed its batch before the shutdown cancelled it.
+            Err(_) if self.stop.is_cancelled() => Err(unknown(&stopping())),
+            Err(_) => Err(internal("the round ended without an answer", Outcome::Unknown)),
+        }
     }
 
     async fn lead(self: Arc<Self>, lane: Lane) {
