@@ -44,7 +44,7 @@ const SHORTEST: Duration = Duration::from_secs(300);
 
 const LONGEST: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
 
-const READING_PAGES: &str = "export the pages of a Redis collection, which lie outside every key prefix";
+const READING_PAGES: &str = "export of a Redis collection (its pages lie outside every key prefix)";
 
 /// An export holds the keyspace's data, so only its owner can read it.
 const MODE: u32 = 0o600;

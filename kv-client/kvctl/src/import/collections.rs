@@ -14,6 +14,8 @@ use super::record::{Places, Record};
 use crate::batch_format::usable_key;
 use crate::exit::{Explain as _, Failure};
 
+const WRITING_PAGES: &str = "import of a Redis collection (its pages lie outside every key prefix)";
+
 /// Separates the rows of large collections from the other entries, and writes them.
 pub(super) struct Collections {
     writer: ValueWriter,
@@ -45,7 +47,7 @@ impl Collections {
 
     /// Writes the rows that were taken.
     pub(super) async fn write(&mut self) -> Result<Completed, Failure> {
-        self.writer.write(std::mem::take(&mut self.waiting)).await.map_err(|error| error.write("import"))
+        self.writer.write(std::mem::take(&mut self.waiting)).await.map_err(|error| error.write(WRITING_PAGES))
     }
 
     /// Ends the file. Returns an error for each collection of which it lacks pages.
