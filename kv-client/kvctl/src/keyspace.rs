@@ -23,7 +23,7 @@ use crate::output::{Grid, Text, Tone, toned};
 use crate::progress::Progress;
 use crate::values;
 
-/// How often the cluster is asked whether a keyspace is ready.
+/// How often the cluster is asked whether a keyspace is ready or erased.
 const POLL: Duration = Duration::from_millis(200);
 
 /// An answer to a question is a word.
@@ -260,6 +260,15 @@ impl Context {
         Ok(listing)
     }
 
+    /// Waits until the controller has erased a deleted keyspace. Until then, creating a keyspace of the same name fails.
+    async fn await_erased(&self, deleted: &Keyspace) {
+        let is_same = |other: &Keyspace| other.name == deleted.name && other.keyspace_id == deleted.keyspace_id;
+        let is_it = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(is_same);
+        while self.keyspaces().await.is_ok_and(|keyspaces| keyspaces.iter().any(is_it)) {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     /// Asks on the terminal before data is deleted; without one, `--yes` is needed.
     pub(crate) async fn confirm(&self, question: &str) -> Result<(), Failure> {
         self.confirm_that(question, ("this deletes data", "nothing was deleted")).await
@@ -285,6 +294,11 @@ impl Context {
         let request = DeleteKeyspaceRequest { name: name.to_owned() };
         let doing = format!("delete keyspace {shown}");
         let response = self.write(&doing, self.admin().delete_keyspace(request)).await?;
+        if let Some(keyspace) = &response.keyspace {
+            self.if_stopped(Failure::interrupted("no longer waiting; the keyspace is being deleted"));
+            // The deletion stands even if the wait times out.
+            let _ = tokio::time::timeout(self.global.timeout, self.await_erased(keyspace)).await;
+        }
         let listing = KeyspaceListing { keyspace: response.keyspace, shards: 0 };
         self.output
             .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {shown} is deleted"))?;
