@@ -70,7 +70,7 @@ const (
 	ErrDeadlineExceeded Reason = fault.DeadlineExceeded
 	// ErrCancelled says that the context was cancelled.
 	ErrCancelled Reason = fault.Cancelled
-	// ErrUnreachable says that Connect found no node.
+	// ErrUnreachable says that Connect found no node, or that a watch found only servers of an unknown CA.
 	ErrUnreachable Reason = fault.NoNode
 	// ErrClosed says that the client, the watcher or the run of a transaction has ended.
 	ErrClosed Reason = fault.ClientClosed

@@ -70,7 +70,8 @@ func After(position Position) WatchOption {
 
 // Watcher gives the changes of some keys, commit after commit. When its node is lost it goes on at another, for as long
 // as that takes. It fails with [ErrPositionCollected] if what changed meanwhile is not known any more: start a new one,
-// then read the keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's.
+// then read the keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's, or with
+// [ErrUnreachable] if that cluster has another CA.
 //
 // It is safe for concurrent use; each commit goes to one caller.
 type Watcher struct {

@@ -201,7 +201,7 @@ impl Cached {
     }
 
     /// Why the cache cannot follow its keys, if an outage is not the reason: its keyspace or its permission is gone, or another cluster has
-    /// replaced the client's (`CLUSTER_MISMATCH`), which takes a new client. The cache keeps its old entries and continues to retry.
+    /// replaced the client's (`CLUSTER_MISMATCH`, or an untrusted certificate), which takes a new client. The cache keeps its old entries and continues to retry.
     #[must_use]
     pub fn error(&self) -> Option<Error> {
         self.kept.read().error.clone()

@@ -28,7 +28,7 @@ pub enum Error {
         /// How often it was sent.
         attempts: u32,
     },
-    /// A node did not answer, and sending again might apply the request twice.
+    /// A node did not answer, and sending again might apply the request twice. Also ends a watch that finds only servers of an unknown CA.
     #[error("{error}")]
     Connection {
         /// Why not.
@@ -104,7 +104,8 @@ impl Error {
     /// Whether it is worth another try without a word to anybody.
     pub(crate) fn passes(&self) -> bool {
         match self {
-            Self::Connection { .. } | Self::DeadlineExceeded { .. } => true,
+            Self::Connection { error, .. } => !error.is_untrusted(),
+            Self::DeadlineExceeded { .. } => true,
             Self::Service { error, .. } => error.retry_after().is_some(),
             Self::Usage { .. } => false,
         }

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::request::{Request, entry, given, text};
+use self::request::{Request, entry, given, text, wait_failure};
 use self::transaction::Running;
 use crate::driver::{Answer, Failure};
 
@@ -175,7 +175,7 @@ impl Made {
         let (stream, stopped) = &*self.watches.get(request.watch.as_ref())?;
         let mut stream = stream.lock().await;
         let Some(stream) = stream.as_mut() else { return Ok(json!({"events": null})) };
-        let commit = stopped.run_until_cancelled(stream.try_next()).await.transpose()?.flatten();
+        let commit = stopped.run_until_cancelled(stream.try_next()).await.transpose().map_err(wait_failure)?.flatten();
         Ok(json!({"events": commit.as_ref().map(events), "position": position(stream)}))
     }
 
@@ -189,8 +189,8 @@ impl Made {
         claim = request.owner.iter().fold(claim, |claim, owner| claim.owner(owner));
         claim = request.ttl().into_iter().fold(claim, |claim, ttl| claim.ttl(ttl));
         let lock = match request.wait_ms {
-            Some(ms) => claim.within(Duration::from_millis(ms)).await?,
-            None => Some(claim.await?),
+            Some(ms) => claim.within(Duration::from_millis(ms)).await.map_err(wait_failure)?,
+            None => Some(claim.await.map_err(wait_failure)?),
         };
         let answer = json!({"token": lock.as_ref().map(|lock| lock.token().0.to_string())});
         lock.map_or(Ok(()), |lock| self.locks.add(request.lock.as_ref(), lock)).map(|()| answer)

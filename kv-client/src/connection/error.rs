@@ -117,7 +117,21 @@ pub enum ConnectionError {
     Closed,
 }
 
+/// Marks the error of [`ConnectionError::untrusted`]. A variant of its own would break programs that match exhaustively.
+const UNTRUSTED: &str =
+    "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA";
+
 impl ConnectionError {
+    /// The error that ends a watch because no trusted CA has signed the certificate at `address`.
+    pub(crate) fn untrusted(address: Arc<str>, cause: &str) -> Self {
+        Self::Unreachable { address, why: format!("{UNTRUSTED} ({cause})") }
+    }
+
+    /// Whether [`Self::untrusted`] made this error.
+    pub(crate) fn is_untrusted(&self) -> bool {
+        matches!(self, Self::Unreachable { why, .. } if why.starts_with(UNTRUSTED))
+    }
+
     /// Whether the request may have reached the node.
     #[must_use]
     pub fn sent(&self) -> bool {

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kv_net::dial::{Pings, Settings, dial};
-use kv_net::tls::connector::Connector;
+use kv_net::tls::connector::{Connector, UNKNOWN_CA};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as wire;
 use kv_proto::words;
@@ -321,6 +321,12 @@ impl NodeConnection {
     /// The `CLUSTER_MISMATCH` error, if the node is unavailable because it belongs to another cluster.
     pub(crate) fn mismatch(&self) -> Option<ServiceError> {
         self.0.state.lock().mismatch.clone()
+    }
+
+    /// The error for a watch, if the last attempt to connect failed because no trusted CA has signed the node's certificate.
+    pub(crate) fn untrusted(&self) -> Option<ConnectionError> {
+        let cause = self.trouble().filter(|cause| cause.contains(UNKNOWN_CA))?;
+        Some(ConnectionError::untrusted(self.0.address.clone(), &cause))
     }
 
     /// Calls that wait for their reply now.

@@ -349,9 +349,10 @@ impl Watching {
         let core = Arc::clone(&self.watch.scope.core);
         let (mut pause, mut attempts) = (PAUSE_MIN, 0);
         let mut search = Search::default();
-        let refused = |told, attempts| Error::from_call(CallFailure::Service(told), Outcome::NotApplied, attempts);
+        let failed = |failure, attempts| Error::from_call(failure, Outcome::NotApplied, attempts);
         loop {
             let mut answers = Vec::new();
+            let mut untrusted = None;
             for address in self.watch.scope.routes.addresses() {
                 attempts += 1;
                 let until = Instant::now() + core.timeouts.attempt;
@@ -360,20 +361,20 @@ impl Watching {
                 let node = core.pool.get(&address);
                 answers.push(match without_strangers(failure, &node) {
                     CallFailure::Service(told) if is_behind(&told.error) || told.error.retry().helps() => Some(told),
-                    CallFailure::Service(told) => return Err(refused(told, attempts)),
-                    closed @ CallFailure::Connection(ConnectionError::Closed) => {
-                        return Err(Error::from_call(closed, Outcome::NotApplied, attempts));
+                    last @ (CallFailure::Service(_) | CallFailure::Connection(ConnectionError::Closed)) => {
+                        return Err(failed(last, attempts));
                     }
                     CallFailure::Connection(_) => node.mismatch().map(Explained::from),
                 });
+                untrusted = untrusted.or_else(|| node.untrusted());
                 if let Some(deadline) = deadline.filter(|deadline| deadline.remaining().is_zero()) {
                     let (timeout, outcome) = (deadline.timeout, Outcome::NotApplied);
                     let late = Error::DeadlineExceeded { timeout, attempts, outcome, last: None };
-                    return Err(search.into_evidence().map_or(late, |told| refused(told, attempts)));
+                    return Err(search.into_evidence().map_or(late, |evidence| failed(evidence, attempts)));
                 }
             }
-            if let Some(told) = search.after_round(&answers, Instant::now()) {
-                return Err(refused(told, attempts));
+            if let Some(evidence) = search.after_round(&answers, untrusted, Instant::now()) {
+                return Err(failed(evidence, attempts));
             }
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
@@ -450,7 +451,8 @@ fn event(change: pb::KeyChange) -> Option<Event> {
 
 /// The changes of the keys that are watched, commit after commit. It goes on by itself at another node when one is lost, for as long as it
 /// takes. It fails if the changes that came meanwhile are not known any more: see [`Error::is_position_collected`]. It fails with
-/// `CLUSTER_MISMATCH` if another cluster has replaced the client's: connect a new client, start a new watch, then read the keys.
+/// `CLUSTER_MISMATCH` if another cluster has replaced the client's, or with [`Error::Connection`] if that cluster has another CA: connect
+/// a new client, start a new watch, then read the keys.
 pub struct WatchStream {
     commits: BoxStream<'static, Result<Commit>>,
     positions: Arc<Mutex<Positions>>,

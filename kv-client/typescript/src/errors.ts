@@ -65,12 +65,12 @@ export class DeadlineError extends KvError {
     }
 }
 
-/** `connect` found no node. */
+/** `connect` found no node, or a watch found only servers of an unknown CA. */
 export class UnreachableError extends KvError {
     override readonly name: string = "UnreachableError";
 
-    constructor(why: string) {
-        super("UNREACHABLE", why);
+    constructor(why: string, progress?: Progress) {
+        super("UNREACHABLE", why, progress);
     }
 }
 

@@ -150,7 +150,10 @@ export class Queue {
     async #awaitTurn(token: bigint, wait: Deadline): Promise<boolean> {
         const { core, routes } = this.#scope;
         const { signal } = this.#call;
-        const isForeign = (address: string): boolean => core.pool.get(address).mismatch() !== undefined;
+        const isForeign = (address: string): boolean => {
+            const node = core.pool.get(address);
+            return (node.mismatch() ?? node.untrusted()) !== undefined;
+        };
         for (;;) {
             try {
                 // If another cluster has replaced this one, reads only time out, whereas a watch reports it.

@@ -204,10 +204,14 @@ fn read(error: &io::Error) -> HandshakeError {
     HandshakeError::Untrusted(told.unwrap_or_else(|| why.to_string()))
 }
 
+/// Part of the text of every error for a certificate that no trusted CA has signed.
+pub const UNKNOWN_CA: &str = "its certificate is of another authority";
+
 /// What is most often wrong with a certificate, in words for people.
 type Known = (fn(&CertificateError) -> bool, &'static str);
 const KNOWN: [Known; 4] = [
-    (|why| matches!(why, CertificateError::UnknownIssuer), "its certificate is of another authority"),
+    // The signature is bad if another CA has the name of a trusted one.
+    (|why| matches!(why, CertificateError::UnknownIssuer | CertificateError::BadSignature), UNKNOWN_CA),
     (
         |why| matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. }),
         "its certificate has expired, or the clock here is ahead",

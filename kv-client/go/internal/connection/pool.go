@@ -223,6 +223,13 @@ func (n *Node) Mismatch() *fault.Fault {
 	return n.rejected
 }
 
+// Untrusted returns the fault for a watch if the last attempt to connect met a certificate from an unknown CA, or nil.
+func (n *Node) Untrusted() *fault.Fault {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return fault.Untrusted(n.Address, n.trouble)
+}
+
 // Link gives the open connection, and waits for one until the deadline if the circuit allows.
 func (n *Node) Link(ctx context.Context, deadline time.Time) (*Link, *fault.Fault) {
 	link, attempt, f := n.acquire()

@@ -3,6 +3,7 @@
 package execute
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -72,6 +73,7 @@ func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (
 	var search watchSearch
 	for pause := watchPauseMin; ; pause = min(2*pause, watchPauseMax) {
 		var answers []*fault.Fault
+		var untrusted *fault.Fault
 		for _, node := range s.nodes() {
 			if failure := c.over(ctx, s.Core); failure != nil {
 				if failure.Reason == fault.DeadlineExceeded && search.evidence != nil {
@@ -98,8 +100,9 @@ func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (
 				f = node.Mismatch()
 			}
 			answers = append(answers, f)
+			untrusted = cmp.Or(untrusted, node.Untrusted())
 		}
-		if end := search.afterRound(answers, time.Now()); end != nil {
+		if end := search.afterRound(answers, untrusted, time.Now()); end != nil {
 			return nil, c.failed(end)
 		}
 		if !c.deadline.IsZero() {

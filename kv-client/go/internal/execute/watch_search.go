@@ -2,6 +2,8 @@
 //
 // A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone. A single such answer proves
 // nothing, since another cluster may have taken one address and a node may lag.
+// A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while
+// no node answers, and never ends a search at once.
 
 package execute
 
@@ -21,8 +23,9 @@ type watchSearch struct {
 	since    time.Time
 }
 
-// afterRound takes each node's answer, nil for a silent node. It returns the fault that ends the watch, or nil.
-func (s *watchSearch) afterRound(answers []*fault.Fault, now time.Time) *fault.Fault {
+// afterRound takes each node's answer, nil for a silent node, and the fault of a silent node whose certificate is from an
+// unknown CA, if any. It returns the fault that ends the watch, or nil.
+func (s *watchSearch) afterRound(answers []*fault.Fault, untrusted *fault.Fault, now time.Time) *fault.Fault {
 	var last *fault.Fault
 	allRefuse, contradicted := true, false
 	for _, answer := range answers {
@@ -36,17 +39,32 @@ func (s *watchSearch) afterRound(answers []*fault.Fault, now time.Time) *fault.F
 		contradicted = contradicted || !gone
 	}
 	switch {
-	case last == nil || allRefuse:
+	case last == nil && untrusted != nil:
+		return s.record(untrusted, now)
+	case last == nil:
+		// A certificate counts only while its verification keeps failing.
+		if s.evidence != nil && s.evidence.Silence != fault.Answered {
+			s.evidence = nil
+		}
+		return nil
+	case allRefuse:
 		return last
 	case contradicted:
 		s.evidence = nil
 		return nil
-	case s.evidence == nil:
+	default:
+		return s.record(last, now)
+	}
+}
+
+// record returns the evidence once it has lasted long enough. Answers and certificates do not add up their times.
+func (s *watchSearch) record(evidence *fault.Fault, now time.Time) *fault.Fault {
+	if s.evidence == nil || s.evidence.Silence != evidence.Silence {
 		s.since = now
 	}
-	s.evidence = last
+	s.evidence = evidence
 	if now.Sub(s.since) < giveUpAfter {
 		return nil
 	}
-	return last
+	return evidence
 }

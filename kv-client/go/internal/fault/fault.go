@@ -6,6 +6,7 @@ package fault
 import (
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"example.com/kv/internal/pb"
@@ -110,6 +111,16 @@ func (f *Fault) Error() string {
 // NotReached is of a node to which there is no connection.
 func NotReached(address, why string) *Fault {
 	return &Fault{Silence: Unreachable, Message: "nothing answers at " + address + ": " + why}
+}
+
+// Untrusted returns the fault for a watch if a connection failed because no trusted CA has signed the node's certificate,
+// or nil. gRPC keeps only the text of an x509.UnknownAuthorityError, whose hint may name an expired CA of our own.
+func Untrusted(address, why string) *Fault {
+	if !strings.Contains(why, "x509: certificate signed by unknown authority") || strings.Contains(why, "has expired") {
+		return nil
+	}
+	const advice = "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA"
+	return &Fault{Silence: Unreachable, Message: fmt.Sprintf("no secure connection to %s: %s (%s)", address, advice, why)}
 }
 
 // Broken is of a connection that ended before the answer came.

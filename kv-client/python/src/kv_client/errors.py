@@ -47,7 +47,7 @@ class DeadlineExceededError(KvError):
 
 
 class UnreachableError(KvError):
-    """`connect` found no node."""
+    """`connect` found no node, or a watch found only servers of an unknown CA."""
 
     reason = "UNREACHABLE"
 

@@ -151,6 +151,13 @@ impl From<Error> for Failure {
     }
 }
 
+/// The failure of a watch or a lock waiter. Both outlast outages, so an unreachable node is no timeout here.
+pub(super) fn wait_failure(error: Error) -> Failure {
+    let is_unreachable = matches!(error, Error::Connection { error: ConnectionError::Unreachable { .. }, .. });
+    let failure = Failure::from(error);
+    if is_unreachable { Failure { reason: "UNREACHABLE".to_owned(), ..failure } } else { failure }
+}
+
 pub(super) fn given<T>(field: Option<T>) -> Answer<T> {
     field.ok_or_else(|| Failure::broken("a field of the request is missing or at fault"))
 }

@@ -2,6 +2,8 @@
 //!
 //! A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone: a node answers for another cluster, or
 //! does not know the keyspace. A single such answer proves nothing, since another cluster may have taken one address and a node may lag.
+//! A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while no node answers, and
+//! never ends a search at once.
 //!
 //! Not here: asking the nodes (watch). The other clients have the same rule.
 
@@ -11,6 +13,8 @@ use kv_proto::errors::{Explained, ServiceError};
 use tokio::time::Instant;
 use tonic::Code;
 
+use crate::connection::{CallFailure, ConnectionError};
+
 /// How long silent nodes may take to contradict the evidence: longer than a restart or an election.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
@@ -18,28 +22,48 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Search {
     /// The latest evidence, and since when no node has contradicted it.
-    gone: Option<(Explained, Instant)>,
+    gone: Option<(CallFailure, Instant)>,
 }
 
 impl Search {
-    /// Takes the answers of one round over all addresses, None for a silent node. Returns the error that ends the watch, if any.
-    pub(super) fn after_round(&mut self, answers: &[Option<Explained>], now: Instant) -> Option<Explained> {
-        let last = answers.iter().flatten().last()?;
+    /// Takes the answers of one round over all addresses, None for a silent node, and the error of a silent node whose certificate is from
+    /// an unknown CA. Returns the error that ends the watch, if any.
+    pub(super) fn after_round(
+        &mut self,
+        answers: &[Option<Explained>],
+        untrusted: Option<ConnectionError>,
+        now: Instant,
+    ) -> Option<CallFailure> {
+        let Some(last) = answers.iter().flatten().last() else {
+            if let Some(untrusted) = untrusted {
+                return self.record(untrusted.into(), now);
+            }
+            // A certificate counts only while its verification keeps failing.
+            self.gone.take_if(|(evidence, _)| evidence.service().is_none());
+            return None;
+        };
         let refuses = |answer: &Explained| is_gone(&answer.error) || is_behind(&answer.error);
         if answers.iter().all(|answer| answer.as_ref().is_some_and(refuses)) {
-            return Some(last.clone());
+            return Some(last.clone().into());
         }
         if !answers.iter().flatten().all(|answer| is_gone(&answer.error)) {
             self.gone = None;
             return None;
         }
-        let since = self.gone.as_ref().map_or(now, |(_, since)| *since);
-        self.gone = Some((last.clone(), since));
-        (now >= since + GIVE_UP_AFTER).then(|| last.clone())
+        self.record(last.clone().into(), now)
+    }
+
+    /// Returns the evidence once it has lasted long enough. Answers and certificates do not add up their times.
+    fn record(&mut self, evidence: CallFailure, now: Instant) -> Option<CallFailure> {
+        let earlier =
+            self.gone.take().filter(|(earlier, _)| earlier.service().is_some() == evidence.service().is_some());
+        let since = earlier.map_or(now, |(_, since)| since);
+        self.gone = Some((evidence.clone(), since));
+        (now >= since + GIVE_UP_AFTER).then_some(evidence)
     }
 
     /// The uncontradicted evidence, which a caller receives in place of a timeout.
-    pub(super) fn into_evidence(self) -> Option<Explained> {
+    pub(super) fn into_evidence(self) -> Option<CallFailure> {
         self.gone.map(|(evidence, _)| evidence)
     }
 }
@@ -56,9 +80,13 @@ fn is_gone(error: &ServiceError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use kv_proto::errors::Outcome;
 
-    /// The reason that ends the search, and after which second. Each round is a second, and has a letter for each node.
+    use super::*;
+    use crate::error::Error;
+
+    /// The reason that ends the search, and after which second. Each round is a second, and has a letter for each node: `c` for a
+    /// certificate from an unknown CA.
     fn end_of(rounds: impl IntoIterator<Item = &'static str>) -> Option<(&'static str, u64)> {
         let answer = |letter| match letter {
             'm' => Some(ServiceError::ClusterMismatch { ours: "new".into(), theirs: "old".into() }),
@@ -70,8 +98,9 @@ mod tests {
         let (mut search, start) = (Search::default(), Instant::now());
         rounds.into_iter().zip(0..).find_map(|(round, second)| {
             let answers: Vec<_> = round.chars().map(|letter| answer(letter).map(Explained::from)).collect();
-            let end = search.after_round(&answers, start + Duration::from_secs(second))?;
-            Some((end.error.reason(), second))
+            let untrusted = round.contains('c').then(|| ConnectionError::untrusted("a:1".into(), "unknown CA"));
+            let end = search.after_round(&answers, untrusted, start + Duration::from_secs(second))?;
+            Some((end.service().map_or("untrusted", ServiceError::reason), second))
         })
     }
 
@@ -95,5 +124,30 @@ mod tests {
             assert_eq!(end_of([round; 100]), None, "{round}");
         }
         assert_eq!(end_of(["m--"].into_iter().chain(["---"; 100])), None);
+    }
+
+    #[test]
+    fn an_unknown_ca_ends_a_search_only_after_ten_seconds_without_an_answer() {
+        for round in ["c", "ccc", "-c-"] {
+            assert_eq!(end_of([round; 30]), Some(("untrusted", 10)), "{round}");
+        }
+        assert_eq!(end_of(["cr-"; 100]), None);
+        assert_eq!(end_of(["cm-"; 30]), Some(("CLUSTER_MISMATCH", 10)));
+    }
+
+    #[test]
+    fn an_answer_or_an_outage_restarts_the_time_of_an_unknown_ca() {
+        for round in ["---", "cr-", "ck-"] {
+            let rounds = ["c--"; 10].into_iter().chain([round]).chain(["c--"; 30]);
+            assert_eq!(end_of(rounds), Some(("untrusted", 21)), "{round}");
+        }
+        assert_eq!(end_of(["m--"].into_iter().chain(["---"; 19]).chain(["c--"; 30])), Some(("untrusted", 30)));
+    }
+
+    #[test]
+    fn locks_consumers_and_caches_report_an_unknown_ca_but_not_an_outage() {
+        let is_retried = |error: ConnectionError| Error::from_call(error.into(), Outcome::NotApplied, 1).passes();
+        assert!(!is_retried(ConnectionError::untrusted("a:1".into(), "unknown CA")));
+        assert!(is_retried(ConnectionError::Unreachable { address: "a:1".into(), why: "connection refused".into() }));
     }
 }

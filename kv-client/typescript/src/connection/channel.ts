@@ -187,9 +187,7 @@ export class Channel {
         if (details.includes("HTTP status code")) {
             return " (a node's HTTP port is not the one for clients)";
         }
-        if (
-            /self.signed certificate|unable to (verify|get).* certificate|certificate signature failure/.test(details)
-        ) {
+        if (isUnknownCa(details)) {
             return ` (${NOT_TRUSTED}: give the cluster's CA as tls.ca)`;
         }
         if (
@@ -211,6 +209,11 @@ export class Channel {
             this.#ending.abort();
         }
     }
+}
+
+/** Whether no trusted CA has signed the node's certificate. grpc-js keeps only OpenSSL's text of that error. */
+export function isUnknownCa(why: string): boolean {
+    return /self.signed certificate|unable to (verify|get).* certificate|certificate signature failure/.test(why);
 }
 
 /** The cause, without what grpc-js says around it. */

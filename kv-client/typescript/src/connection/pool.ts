@@ -7,7 +7,7 @@
 import { isLoopback } from "../address.js";
 import { CLOSED, type Failure, Silence, Told, timedOut, unreachable } from "../failure.js";
 import { race } from "../waiting.js";
-import { Channel, type ChannelSettings } from "./channel.js";
+import { Channel, type ChannelSettings, isUnknownCa } from "./channel.js";
 import { Circuit } from "./circuit.js";
 import type { Credentials } from "./credentials.js";
 import { Link } from "./link.js";
@@ -23,6 +23,9 @@ const REFUSAL_MS = 1000;
 
 /** Who was not let in tries again after this. */
 const DENIED_MS = 1000;
+
+const UNTRUSTED =
+    "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA";
 
 export interface ConnectionOptions extends ChannelSettings {
     readonly connectTimeoutMs: number;
@@ -157,6 +160,14 @@ export class Node {
     /** The `CLUSTER_MISMATCH` error, if the node is unavailable because it belongs to another cluster. */
     mismatch(): Told | undefined {
         return this.#rejection?.why === this.#trouble ? this.#rejection?.told : undefined;
+    }
+
+    /** The failure for a watch, if the last attempt to connect met a certificate from an unknown CA. */
+    untrusted(): Silence | undefined {
+        if (this.#trouble === undefined || !isUnknownCa(this.#trouble)) {
+            return undefined;
+        }
+        return new Silence("unreachable", `no secure connection to ${this.address}: ${UNTRUSTED} (${this.#trouble})`);
     }
 
     close(): void {

@@ -2,9 +2,11 @@
 //
 // A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone. A single such answer proves
 // nothing, since another cluster may have taken one address and a node may lag.
+// A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while
+// no node answers, and never ends a search at once.
 
 import { status } from "@grpc/grpc-js";
-import type { Told } from "../failure.js";
+import { Silence, type Told } from "../failure.js";
 
 /** How long silent nodes may take to contradict the evidence. */
 const GIVE_UP_AFTER_MS = 10_000;
@@ -12,25 +14,44 @@ const GIVE_UP_AFTER_MS = 10_000;
 /** The evidence of one search. */
 export class Search {
     /** While no node contradicts it, a caller receives it in place of a timeout. */
-    evidence: Told | undefined;
+    evidence: Told | Silence | undefined;
     #since = 0;
 
-    /** Takes each node's answer, undefined for a silent node. Returns the failure that ends the watch, if any. */
-    afterRound(answers: readonly (Told | undefined)[], now: number): Told | undefined {
+    /**
+     * Takes each node's answer, undefined for a silent node, and the failure of a silent node whose certificate is from an
+     * unknown CA. Returns the failure that ends the watch, if any.
+     */
+    afterRound(
+        answers: readonly (Told | undefined)[],
+        untrusted: Silence | undefined,
+        now: number,
+    ): Told | Silence | undefined {
         const heard = answers.filter((answer): answer is Told => answer !== undefined);
         const last = heard.at(-1);
-        if (!last || answers.every((answer) => answer && (isGone(answer) || isBehind(answer)))) {
+        if (!last) {
+            // A certificate counts only while its verification keeps failing.
+            if (!untrusted && this.evidence instanceof Silence) {
+                this.evidence = undefined;
+            }
+            return untrusted && this.#record(untrusted, now);
+        }
+        if (answers.every((answer) => answer && (isGone(answer) || isBehind(answer)))) {
             return last;
         }
         if (!heard.every(isGone)) {
             this.evidence = undefined;
             return undefined;
         }
-        if (!this.evidence) {
+        return this.#record(last, now);
+    }
+
+    /** Returns the evidence once it has lasted long enough. Answers and certificates do not add up their times. */
+    #record(evidence: Told | Silence, now: number): Told | Silence | undefined {
+        if (this.evidence?.constructor !== evidence.constructor) {
             this.#since = now;
         }
-        this.evidence = last;
-        return now >= this.#since + GIVE_UP_AFTER_MS ? last : undefined;
+        this.evidence = evidence;
+        return now >= this.#since + GIVE_UP_AFTER_MS ? evidence : undefined;
     }
 }
 

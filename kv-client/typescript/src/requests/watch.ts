@@ -8,8 +8,8 @@ import { toBounds, toEntry, toKey } from "../arguments.js";
 import { type Stream, WATCH } from "../connection/channel.js";
 import type { Link } from "../connection/link.js";
 import type { Bounds, CallOptions, Data, Entry } from "../data.js";
-import { DeadlineError, invalid, UNSENT } from "../errors.js";
-import { Failure, lost, Told, timedOut } from "../failure.js";
+import { DeadlineError, invalid, type KvError, UNSENT, UnreachableError } from "../errors.js";
+import { Failure, lost, type Silence, Told, timedOut } from "../failure.js";
 import type * as pb from "../generated/kv/v1/kv.js";
 import { isEmpty, type KeyRange, rangeOf } from "../keys.js";
 import { Positions } from "../positions.js";
@@ -64,7 +64,8 @@ interface Feed {
 /**
  * The changes of some keys, commit after commit. It goes on by itself at another node when one is lost, for as long as it
  * takes, and fails with the reason `POSITION_COLLECTED` if what came meanwhile is not known any more, or with
- * `CLUSTER_MISMATCH` if another cluster has replaced the client's. Leaving a loop over it closes it.
+ * `CLUSTER_MISMATCH` if another cluster has replaced the client's (`UNREACHABLE` if that cluster has another CA).
+ * Leaving a loop over it closes it.
  */
 export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     readonly #scope: Scope;
@@ -210,14 +211,14 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         let attempts = 0;
         for (let pauseMs = PAUSE_MIN_MS; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MAX_MS)) {
             const answers: (Told | undefined)[] = [];
+            let untrusted: Silence | undefined;
             for (const address of core.addresses(routes.known)) {
                 if (!this.#goesOn()) {
                     return;
                 }
                 if (deadline.remainingMs === 0) {
-                    const course = { ...UNSENT, attempts };
-                    const late = new DeadlineError(deadline.timeoutMs, troubles.describe(), course);
-                    throw search.evidence?.toError(course) ?? late;
+                    const late = new DeadlineError(deadline.timeoutMs, troubles.describe(), { ...UNSENT, attempts });
+                    throw evidenceError(search.evidence, attempts) ?? late;
                 }
                 attempts++;
                 const failure = await this.#ask(address, deadline.within(core.settings.attemptTimeoutMs));
@@ -226,13 +227,14 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
                 }
                 troubles.note(address, failure);
                 answers.push(this.#answerOf(address, failure));
+                untrusted ??= core.pool.get(address).untrusted();
                 if (failure instanceof Told && isFinal(failure)) {
                     throw failure.toError({ ...UNSENT, attempts });
                 }
             }
-            const end = search.afterRound(answers, performance.now());
+            const end = evidenceError(search.afterRound(answers, untrusted, performance.now()), attempts);
             if (end) {
-                throw end.toError({ ...UNSENT, attempts });
+                throw end;
             }
             await this.#pause(deadline.within(pauseMs));
         }
@@ -339,4 +341,12 @@ function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | 
 /** Whether no node would go on. */
 function isFinal(told: Told): boolean {
     return (told.retry === "never" || told.retry === "anew") && !isBehind(told);
+}
+
+function evidenceError(evidence: Told | Silence | undefined, attempts: number): KvError | undefined {
+    const progress = { ...UNSENT, attempts };
+    if (evidence instanceof Told) {
+        return evidence.toError(progress);
+    }
+    return evidence && new UnreachableError(evidence.message, progress);
 }

@@ -21,7 +21,7 @@ from .circuit import Admission, Circuit
 from .credentials import Credentials
 from .link import Link
 from .pipeline import Pipeline
-from .wire import FORKING, Wire, dial
+from .wire import FORKING, Wire, dial, is_unknown_ca
 
 PATIENCE = 0.2
 """Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked."""
@@ -30,6 +30,9 @@ TAKEOVER = 2.0
 REFUSAL = 1.0
 """A refusal comes sooner. What fails later may have run out of time, as a ping does."""
 READ_BY_OTHERS = "whoever is between could read the password or key: say whom to trust with tls=Tls(...)"
+UNTRUSTED = (
+    "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA"
+)
 
 
 class Standing(Enum):
@@ -131,6 +134,13 @@ class Node:
                 return None
             why, failure = self._rejection
             return failure if why == self.trouble else None
+
+    def untrusted(self) -> Failure | None:
+        """The failure for a watch, if the last attempt to connect met a certificate from an unknown CA."""
+        with self._lock:
+            if not (self._circuit.is_open and is_unknown_ca(self.trouble)):
+                return None
+            return silent(Silence.UNREACHABLE, f"no secure connection to {self.address}: {UNTRUSTED} ({self.trouble})")
 
     async def link(self, wait: Wait, until: float) -> Link | Failure:
         link = self.up

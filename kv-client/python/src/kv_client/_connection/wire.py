@@ -10,6 +10,7 @@ and the thread that forks may be that of the loop.
 
 import gc
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -48,6 +49,7 @@ _OPTIONS = (
     ("grpc.primary_user_agent", "kv-client-python"),
 )
 _BREAKS = (grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED)
+_UNKNOWN_CA = re.compile(r"self.signed certificate|unable to (verify|get).* certificate|certificate signature failure")
 
 
 class Requests(Protocol):
@@ -205,6 +207,14 @@ class Wire:
         if code in _BREAKS:
             return silent(Silence.LOST, _plainly(message or code.name))
         return decode(pb.Failure(code=code.value[0], message=_plainly(message)))
+
+
+def is_unknown_ca(why: str) -> bool:
+    """Whether a connection failed because no trusted CA has signed the node's certificate.
+
+    gRPC reports the cause only as BoringSSL's text. Old releases omit it; then it may be an expired certificate.
+    """
+    return _UNKNOWN_CA.search(why) is not None
 
 
 def _plainly(message: str) -> str:

@@ -161,6 +161,7 @@ class _Follower:
         search = Search()
         while True:
             answers: list[Failure | None] = []
+            untrusted: Failure | None = None
             for address in core.addresses(scope.routes.known):
                 scope.check_open()
                 opened = await self._ask(address, core.attempt_until(deadline))
@@ -172,11 +173,12 @@ class _Follower:
                 if not (_passes(failure) or is_behind(failure)):
                     raise failure.error()
                 answers.append(failure if failure.silence is None else node.mismatch())
+                untrusted = untrusted or node.untrusted()
                 troubles.note(address, failure)
                 if not deadline.remaining():
                     late = deadline.exceeded(f"no node began the watch: {troubles}")
                     raise late if search.evidence is None else search.evidence.error()
-            if (end := search.after_round(answers, monotonic())) is not None:
+            if (end := search.after_round(answers, untrusted, monotonic())) is not None:
                 raise end.error()
             await scope.pause(min(pause, deadline.remaining()))
             pause = min(pause * 2, PAUSE_MAX)

@@ -2,6 +2,8 @@
 
 A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone. A single such answer proves
 nothing, since another cluster may have taken one address and a node may lag.
+A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while
+no node answers, and never ends a search at once.
 """
 
 from collections.abc import Sequence
@@ -20,20 +22,32 @@ class Search:
         """While no node contradicts it, a caller receives it in place of a timeout."""
         self._since = 0.0
 
-    def after_round(self, answers: Sequence[Failure | None], now: float) -> Failure | None:
-        """Takes each node's answer, None for a silent node. Returns the failure that ends the watch, if any."""
+    def after_round(self, answers: Sequence[Failure | None], untrusted: Failure | None, now: float) -> Failure | None:
+        """Takes each node's answer, None for a silent node. Returns the failure that ends the watch, if any.
+
+        `untrusted` is the failure of a silent node whose certificate is from an unknown CA.
+        """
         heard = [answer for answer in answers if answer is not None]
         if not heard:
+            if untrusted is not None:
+                return self._record(untrusted, now)
+            # A certificate counts only while its verification keeps failing.
+            if self.evidence is not None and self.evidence.silence is not None:
+                self.evidence = None
             return None
         if len(heard) == len(answers) and all(_is_gone(answer) or is_behind(answer) for answer in heard):
             return heard[-1]
         if not all(map(_is_gone, heard)):
             self.evidence = None
             return None
-        if self.evidence is None:
+        return self._record(heard[-1], now)
+
+    def _record(self, evidence: Failure, now: float) -> Failure | None:
+        """Returns the evidence once it has lasted long enough. Answers and certificates do not add up their times."""
+        if self.evidence is None or self.evidence.silence is not evidence.silence:
             self._since = now
-        self.evidence = heard[-1]
-        return self.evidence if now >= self._since + GIVE_UP_AFTER else None
+        self.evidence = evidence
+        return evidence if now >= self._since + GIVE_UP_AFTER else None
 
 
 def is_behind(failure: Failure) -> bool:

@@ -75,7 +75,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** Connecting found no node. */
+    /** Connecting found no node, or a watch found only servers of an unknown CA. */
     public static final class Unreachable extends KvException {
         private static final long serialVersionUID = 1;
 

@@ -20,6 +20,9 @@ final class Node {
     /** A refusal comes sooner. What fails later may have run out of time. */
     private static final Duration REFUSAL = Duration.ofSeconds(1);
 
+    private static final String UNTRUSTED = "the server's certificate is not trusted, so the cluster may have been"
+            + " replaced: connect a new client with its CA";
+
     enum Standing {
         UP,
         /** Nobody has waited long for it yet. */
@@ -113,6 +116,15 @@ final class Node {
     /** The {@code CLUSTER_MISMATCH} error, if the node is unavailable because it belongs to another cluster. */
     Optional<Refusal> mismatch() {
         return Optional.ofNullable(mismatch);
+    }
+
+    /** The failure for a watch, if the last attempt to connect met a certificate from an unknown CA. */
+    Optional<Silence> untrusted() {
+        if (trouble == null || !Rpc.isUnknownCa(trouble)) {
+            return Optional.empty();
+        }
+        String why = "no secure connection to " + address + ": " + UNTRUSTED + " (" + trouble + ")";
+        return Optional.of(Silence.unreachable(why));
     }
 
     private void connect() {

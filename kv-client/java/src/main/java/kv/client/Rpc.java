@@ -105,6 +105,13 @@ final class Rpc {
         };
     }
 
+    /** Whether a text of {@link #describe} has one of the JDK's messages for a certificate that no trusted CA has signed. */
+    static boolean isUnknownCa(String why) {
+        return why.contains("unable to find valid certification path")
+                || why.contains("Path does not chain with any of the trust anchors")
+                || why.contains("signature check failed");
+    }
+
     /** What the transport hides behind a status, or else the status. */
     static String describe(Status status) {
         Throwable cause = status.getCause();

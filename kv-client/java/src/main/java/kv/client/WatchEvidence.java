@@ -11,18 +11,30 @@ import org.jspecify.annotations.Nullable;
  *
  * <p>A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone. A single such answer proves
  * nothing, since another cluster may have taken one address and a node may lag.
+ * A certificate from an unknown CA is weaker evidence, because its server is not authenticated: it counts only while
+ * no node answers, and never ends a search at once.
  */
 final class WatchEvidence {
     /** How long silent nodes may take to contradict the evidence. */
     private static final long GIVE_UP_AFTER = TimeUnit.SECONDS.toNanos(10);
 
-    private @Nullable Refusal evidence;
+    private @Nullable Miss evidence;
     private long since;
 
-    /** Takes each node's answer, empty for a silent node. Returns the refusal that ends the watch, if any. */
-    Optional<Refusal> afterRound(List<Optional<Refusal>> answers, long now) {
+    /**
+     * Takes each node's answer, empty for a silent node, and the failure of a silent node whose certificate is from an unknown
+     * CA. Returns the failure that ends the watch, if any.
+     */
+    Optional<Miss> afterRound(List<Optional<Refusal>> answers, @Nullable Silence untrusted, long now) {
         List<Refusal> heard = answers.stream().flatMap(Optional::stream).toList();
         if (heard.isEmpty()) {
+            if (untrusted != null) {
+                return recordEvidence(untrusted, now);
+            }
+            // A certificate counts only while its verification keeps failing.
+            if (evidence instanceof Silence) {
+                evidence = null;
+            }
             return Optional.empty();
         }
         Refusal last = heard.get(heard.size() - 1);
@@ -33,7 +45,12 @@ final class WatchEvidence {
             evidence = null;
             return Optional.empty();
         }
-        if (evidence == null) {
+        return recordEvidence(last, now);
+    }
+
+    /** Returns the evidence once it has lasted long enough. Answers and certificates do not add up their times. */
+    private Optional<Miss> recordEvidence(Miss last, long now) {
+        if (evidence == null || (evidence instanceof Silence) != (last instanceof Silence)) {
             since = now;
         }
         evidence = last;
@@ -41,7 +58,7 @@ final class WatchEvidence {
     }
 
     /** The uncontradicted evidence, which a caller receives in place of a timeout. */
-    Optional<Refusal> latest() {
+    Optional<Miss> latest() {
         return Optional.ofNullable(evidence);
     }
 

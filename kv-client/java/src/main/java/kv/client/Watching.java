@@ -146,6 +146,7 @@ final class Watching {
         private final Deque<Node> nodes = new ArrayDeque<>(core.nodes(scope.known));
         private final List<Optional<Refusal>> answers = new ArrayList<>();
         private final WatchEvidence evidence = new WatchEvidence();
+        private @Nullable Silence untrusted;
         private long pause = PAUSE_MIN;
         private int attempts;
 
@@ -167,12 +168,13 @@ final class Watching {
             }
             Node node = nodes.poll();
             if (node == null) {
-                Optional<Refusal> end = evidence.afterRound(answers, System.nanoTime());
+                Optional<Miss> end = evidence.afterRound(answers, untrusted, System.nanoTime());
                 if (end.isPresent()) {
                     throw end.get().told(Outcome.NOT_APPLIED);
                 }
                 nodes.addAll(core.nodes(scope.known));
                 answers.clear();
+                untrusted = null;
                 long now = deadline == null ? pause : Math.min(pause, deadline.remaining());
                 pause = Math.min(pause * 2, PAUSE_MAX);
                 return job.sleep(now);
@@ -187,6 +189,7 @@ final class Watching {
                             throw refusal.told(Outcome.NOT_APPLIED);
                         }
                         answers.add(miss instanceof Refusal refusal ? Optional.of(refusal) : node.mismatch());
+                        untrusted = node.untrusted().orElse(untrusted);
                         troubles.note(node.address, miss);
                         return completedFuture(Optional.empty());
                     });
