@@ -52,8 +52,13 @@ fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()> {
     if found.has_old {
         return Ok(());
     }
-    // Only the owner row lets `orphans` find newer pages. A promoted standby has such pages: it copied them after their garbage row.
-    let stale_owner = owner.filter(|owner| listed.is_empty() && !found.has_newer && owner.version <= garbage.version);
+    let owner = owner.filter(|_| listed.is_empty());
+    // Newer pages come from a copy that is still staging them, or from a standby's first copy. The owner row lets `orphans` find them
+    // later, and the garbage row keeps the copy from publishing a value whose older pages are gone.
+    if found.has_newer && owner.is_some() {
+        return Ok(());
+    }
+    let stale_owner = owner.filter(|owner| owner.version <= garbage.version);
     finished.extend(stale_owner.map(|owner| (owner_key, owner.version)));
     commit(deletion(finished))
 }

@@ -108,6 +108,7 @@ fn pages_that_are_newer_than_their_garbage_row_do_not_leak() {
     write(&memory, &pages);
     memory.sweep(2000);
     assert_eq!(memory.count(&Sort::Page.prefix()), pages.len());
+    assert_eq!(memory.count(&Sort::Garbage.prefix()), 1, "without it, a stalled copy would publish these pages");
     memory.sweep(DAY_MS);
     assert_eq!(memory.count(b""), 0);
 }
