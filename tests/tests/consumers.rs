@@ -353,3 +353,28 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     ensure!(client.keyspace("default").consumers().await?.is_empty());
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_over_a_keyspace_does_not_rewind_its_consumers() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().join("backups").display().to_string();
+    let cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    let client = cluster.client().await?;
+    let endpoints = cluster.endpoints();
+    let consumer_keys = async || {
+        let entries: Vec<_> = client.scan().prefix("consumer:{mails}:part:").stream().try_collect().await?;
+        anyhow::Ok(entries.into_iter().map(|entry| (entry.key, entry.version)).collect::<Vec<_>>())
+    };
+    let read = ["consumer", "read", "mails", "--prefix", "order/", "--idle", "1s"];
+    kvctl::expect(&endpoints, &read, 0).await?;
+    client.put("setting", "good").await?;
+    kvctl::expect(&endpoints, &["backup", "create", &target], 0).await?;
+    client.put("setting", "bad").await?;
+    let positions = consumer_keys().await?;
+    ensure!(!positions.is_empty(), "the consumer stored no position");
+
+    kvctl::expect(&endpoints, &["backup", "restore", &target, "--overwrite"], 0).await?;
+    ensure!(client.get("setting").await?.is_some_and(|entry| entry.value == "good"));
+    ensure!(consumer_keys().await? == positions, "the restore wrote the consumer's positions");
+    cluster.finish().await
+}

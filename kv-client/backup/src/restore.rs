@@ -228,7 +228,11 @@ async fn write(client: &Client, source: &Source<'_>, kept: Kept, progress: &Prog
         check_clock(&keyspace, source.at).await?;
     }
     note_origin(client, source).await;
-    let written = copy(source, &Writer::new(&keyspace, progress).of_backed_up(source.from)).await?;
+    let writer = Writer::new(&keyspace, progress).of_backed_up(source.from);
+    if kept != Kept::Nothing {
+        writer.keep_consumers().await?;
+    }
+    let written = copy(source, &writer).await?;
     if kept != Kept::Settings {
         let settled = client.admin().latest().update_keyspace(source.last.settings.complete(source.to)).await;
         settled.doing(|| format!("set up keyspace {} as it was", source.to))?;

@@ -62,7 +62,7 @@ impl Written {
 pub(crate) struct Writer<'a> {
     keyspace: &'a Keyspace,
     progress: &'a Progress,
-    /// Keys whose end is known from newer files.
+    /// Keys that newer files have decided, or that stay as they are.
     known: Mutex<HashSet<Bytes>>,
     only_counts: bool,
     /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its pages are.
@@ -85,6 +85,19 @@ impl<'a> Writer<'a> {
         let values = database(name).or(database(self.keyspace.name()));
         let values = values.map(|_| ValueWriter::new(self.keyspace.clone(), mode, Bytes::new()).into());
         Self { values, ..self }
+    }
+
+    /// Leaves the existing keys of consumers as they are. An older position would deliver acknowledged changes again, or be compacted.
+    pub(crate) async fn keep_consumers(&self) -> Result<()> {
+        // In a Redis database, such a key is an application's key with a hash tag.
+        if self.values.is_some() {
+            return Ok(());
+        }
+        let entries = self.keyspace.scan().prefix(CONSUMER_PREFIX).keys_only().stream();
+        let keys = entries.map_ok(|entry| entry.key).try_collect::<Vec<_>>().await;
+        let keys = keys.doing(|| format!("list the consumers of keyspace {}", self.keyspace.name()))?;
+        self.known.lock().extend(keys);
+        Ok(())
     }
 
     /// Writes entries of which each key is there once. Older files may still tell of them, unless these are the last.
