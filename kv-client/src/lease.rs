@@ -225,7 +225,7 @@ impl Lease {
         self.kept.lasts()
     }
 
-    /// Waits until it is over, or its keyspace or cluster is gone. While the cluster cannot be reached nobody knows: see [`Lease::is_alive`].
+    /// Waits until it is over, or its keyspace or cluster is gone. This does not return while the cluster is unreachable: see [`Lease::is_alive`].
     pub async fn lost(&self) {
         self.kept.gone().await;
     }

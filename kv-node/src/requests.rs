@@ -467,7 +467,7 @@ fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned) -> KeyVal
     }
 }
 
-/// What is left until then, by the node's time; at least a moment, since the log has not reached it.
+/// The time until then, by the node's clock. It is never zero, since the log has not reached it.
 fn ttl_ms(expires: Timestamp) -> u64 {
     expires.millis().saturating_sub(crate::time::now_ms()).max(1)
 }

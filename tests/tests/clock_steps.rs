@@ -22,7 +22,7 @@ use serde_json::Value;
 
 const DAY_MS: i64 = 86_400_000;
 const TTL: Duration = Duration::from_secs(12 * 3600);
-/// Tells the right time from one that is off by a day, however slowly the test runs.
+/// Distinguishes the right time from one that is off by a day, however slowly the test runs.
 const TOLERANCE: Duration = Duration::from_secs(3600);
 /// Enough for every shard to have some.
 const KEYS: usize = 24;

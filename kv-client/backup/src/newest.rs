@@ -1,4 +1,4 @@
-//! The newest backup of each keyspace, which tells its archive where to resume and whether it needs a baseline.
+//! The newest backup of each keyspace, which decides where its archive resumes and whether it needs a baseline.
 //!
 //! A manifest lists all keyspaces, so the keyspaces of an archiver share one read of the manifests and keep only this summary.
 

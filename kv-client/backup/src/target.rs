@@ -89,7 +89,7 @@ impl Target {
         }
     }
 
-    /// A folder, or `s3://bucket/prefix`. To write to, a folder is made.
+    /// A directory, or `s3://bucket/prefix`. A directory to write to is created.
     ///
     /// # Errors
     /// If it is none, or is not there.

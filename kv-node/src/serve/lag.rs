@@ -48,7 +48,7 @@ impl Server {
         self.shared.host.replica(shard).filter(|replica| replica.is_newborn())
     }
 
-    /// Waits until such a shard has a leader; tells whether it has.
+    /// Waits until such a shard has a leader, and returns whether it has one.
     pub(super) async fn await_newborn(&self, error: &ServiceError, deadline: Instant) -> bool {
         let Some(replica) = self.newborn(error) else { return false };
         let mut leader = replica.watch_leader();
