@@ -125,7 +125,9 @@ mod tests {
         ] {
             assert_eq!(containing_scope(file), None, "{file}");
         }
-        for file in [HANDLER, "kv-raft/values/src/round.rs", "/rocksdb/registry/src/index/humantime-2.4.0/src/lib.rs"] {
+        for file in
+            [HANDLER, "kv-node/redis/values/src/round.rs", "/rocksdb/registry/src/index/humantime-2.4.0/src/lib.rs"]
+        {
             assert_eq!(containing_scope(file), Some(Scope::Request), "{file}");
         }
     }

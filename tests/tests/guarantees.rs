@@ -17,7 +17,7 @@ pub(crate) struct Tests {
 impl Tests {
     pub(crate) fn of_workspace() -> Result<Self> {
         let mut tests = Self::default();
-        for directory in ["kv-proto", "kv-net", "kv-raft", "kv-node", "kv-client", "tests"] {
+        for directory in ["kv-proto", "kv-raft", "kv-node", "kv-client", "tests"] {
             for file in files_below(&workspace().join(directory))? {
                 if file.extension().is_some_and(|kind| kind == "rs") {
                     tests.add(&fs::read_to_string(&file)?);

@@ -157,7 +157,7 @@ async fn a_node_names_the_setting_and_the_cause_of_an_unusable_tls_file() -> Res
     let directory = tempfile::tempdir()?;
     let secret = directory.path().join("secret").display().to_string();
     expect(&["127.0.0.1:1".to_owned()], &["cluster-secret", "--out", &secret], 0).await?;
-    let file = |name: &str| format!("{}/../kv-net/tests/files/{name}", env!("CARGO_MANIFEST_DIR"));
+    let file = |name: &str| format!("{}/../kv-proto/net/tests/files/{name}", env!("CARGO_MANIFEST_DIR"));
     for (number, key, client_ca, cause) in [
         (1, "encrypted.key", "certificate.pem", "tls_key: the private key cannot be read: it is encrypted"),
         (2, "pkcs8.key", "archive.p12", "archive.p12 cannot be read: it is a PKCS#12 archive"),

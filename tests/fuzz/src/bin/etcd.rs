@@ -8,7 +8,7 @@ use kv_dumps::etcd::Reader;
 use libfuzzer_sys::fuzz_target;
 
 /// Saved by a real etcd: pages that lead to others would take long to guess.
-const SNAPSHOT: &[u8] = include_bytes!("../../../kv-client/dumps/tests/files/etcd-3.4.db");
+const SNAPSHOT: &[u8] = include_bytes!("../../../../kv-client/dumps/tests/files/etcd-3.4.db");
 const CHECKSUM_BYTES: usize = 32;
 
 fuzz_target!(|changes: Vec<(u16, Vec<u8>)>| {
