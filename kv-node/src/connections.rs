@@ -29,7 +29,7 @@ use tonic::transport::server::Connected;
 use crate::config::Config;
 use crate::connections::places::{Peer, Place, Places};
 use crate::connections::port::{Port, Serving};
-use crate::metrics::EdgeMetrics;
+use crate::observe::metrics::EdgeMetrics;
 use crate::open_files::OpenFiles;
 
 /// Connections that began to speak and wait for the server to take them.

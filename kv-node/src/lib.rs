@@ -6,72 +6,29 @@
 
 #[cfg(not(kv_sim))]
 pub mod run;
-
 pub mod listen;
-
 #[cfg(not(kv_sim))]
 pub mod redis;
-
 pub mod services;
-
 pub mod serve;
-
 pub mod watch;
-
 pub mod requests;
-
 #[cfg(not(kv_sim))]
 pub mod backups;
-
 pub mod node;
-
-pub mod membership;
-
+pub mod cluster;
 pub mod connections;
-
-pub mod controller;
-
-pub mod editor;
-
-pub mod host;
-
-pub mod peers;
-
-pub mod activity;
 pub mod admission;
-
-pub mod tenants;
-
-pub mod turns;
-
-pub mod reservations;
-pub mod lock_queue;
-
+pub mod contention;
 pub mod errors;
-
 pub mod router;
-
-pub mod readiness;
-
-pub mod metrics;
-
-pub mod keyring;
-
-pub mod audit;
-
-pub mod access;
-
+pub mod observe;
+pub mod security;
 pub mod catalog;
-
 pub mod identity;
-
 pub mod telemetry;
-
 pub mod config;
-
 pub mod open_files;
-
 mod panics;
 pub mod time;
-
 pub mod version;

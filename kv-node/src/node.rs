@@ -33,9 +33,9 @@ use tokio_util::task::TaskTracker;
 pub use shared::NodeShared;
 pub use start::{StartError, StartParts};
 
-use crate::audit::chain::Event;
-use crate::controller::run::now_ms;
 use crate::identity::DataFolder;
+use crate::security::audit::chain::Event;
+use crate::time::now_ms;
 
 /// A stop waits one part in so many of the time it may take for leaderships to be handed over.
 const HAND_OVER_PART: u32 = 3;

@@ -48,7 +48,6 @@ use kv_raft::clock::Clock;
 use kv_raft::command::{Command, Condition, EncodedCommand, Ends, Expected, Expiry, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
-use crate::access::caller::Reach;
 use crate::catalog::ShardInfo;
 use crate::errors::{self, internal, overloaded};
 use crate::requests::key_writes::KeyWrites;
@@ -56,6 +55,7 @@ use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{Faults, GrpcTimeout};
 use crate::router::{Need, Situation, Space};
+use crate::security::access::caller::Reach;
 
 /// What every kind says of itself.
 trait Kind {

@@ -36,17 +36,17 @@ use tokio::time::Instant;
 
 use self::ending::Coordinator;
 pub use self::policy::Use;
-use crate::access::caller::{Caller, Standing};
 use crate::admission::Permit;
 use crate::catalog::{CatalogView, LeaderRecord, ShardInfo};
 use crate::errors;
-use crate::metrics::EdgeMetrics;
 use crate::node::NodeShared;
+use crate::observe::metrics::EdgeMetrics;
 use crate::requests::lease_access::LeaseCheck;
 use crate::requests::validate::GrpcTimeout;
 use crate::requests::{self, Keys, local};
 use crate::router::{RoutePlan, Space};
-use crate::tenants::sealer::Sealer;
+use crate::security::access::caller::{Caller, Standing};
+use crate::security::tenants::sealer::Sealer;
 
 /// How often one node tries to place a request: its leader may have moved once, its own hint may be wrong once.
 const ATTEMPTS: usize = 3;

@@ -30,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::feed::Feed;
-use crate::metrics::EdgeMetrics;
 use crate::node::NodeShared;
+use crate::observe::metrics::EdgeMetrics;
 use crate::router::NO_LEADER_RETRY;
 
 /// The feeds of a node.

@@ -37,10 +37,10 @@ use super::due::{Due, due, latest_state};
 use super::place;
 use crate::catalog::Records;
 use crate::catalog::edits::backups::note;
-use crate::controller::run::now_ms;
-use crate::editor::Limits;
+use crate::cluster::editor::Limits;
 use crate::node::NodeShared;
 use crate::panics::supervise;
+use crate::time::now_ms;
 
 /// Between two looks at the schedules.
 const LOOK: Duration = Duration::from_secs(1);

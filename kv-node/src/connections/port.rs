@@ -11,8 +11,8 @@ use kv_net::tls::acceptor::Acceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::metrics::EdgeMetrics;
-use crate::readiness::Readiness;
+use crate::observe::metrics::EdgeMetrics;
+use crate::observe::readiness::Readiness;
 
 /// Where gRPC is served, and what is told of it.
 pub struct Port {

@@ -16,15 +16,15 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::SecurityMode;
 use tonic::Status;
 
-use crate::access::caller::{Caller, Standing, unknown};
-use crate::access::credentials::{self, Shown};
-use crate::access::jwt::is_jwt;
-use crate::access::methods::{Need, need, word};
-use crate::access::warrant::Warrant;
-use crate::audit::chain::Event;
 use crate::connections::places::Peer;
-use crate::controller::run::now_ms;
 use crate::node::NodeShared;
+use crate::security::access::caller::{Caller, Standing, unknown};
+use crate::security::access::credentials::{self, Shown};
+use crate::security::access::jwt::is_jwt;
+use crate::security::access::methods::{Need, need, word};
+use crate::security::access::warrant::Warrant;
+use crate::security::audit::chain::Event;
+use crate::time::now_ms;
 
 /// Lets a request in, or answers it.
 pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {

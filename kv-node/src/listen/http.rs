@@ -39,11 +39,11 @@ use super::{Listener, gate};
 use crate::config::Config;
 use crate::connections::places::Places;
 use crate::connections::port::Serving;
-use crate::controller::run::now_ms;
 use crate::errors::overloaded;
-use crate::metrics::Telemetry;
 use crate::node::NodeShared;
-use crate::readiness::{Check, Readiness};
+use crate::observe::metrics::Telemetry;
+use crate::observe::readiness::{Check, Readiness};
+use crate::time::now_ms;
 
 /// A scrape takes milliseconds.
 const END: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::redundancy;
 use super::shared::NodeShared;
-use crate::readiness::Check;
+use crate::observe::readiness::Check;
 
 const CHECK: &str = "replicas";
 

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use super::status::CLOCK_AGE_MAX;
-use crate::host::clocks::{Comparison, Verdict};
-use crate::readiness::Check;
+use crate::cluster::host::clocks::{Comparison, Verdict};
+use crate::observe::readiness::Check;
 
 /// Between comparisons, and so about how long it takes to follow a step that the peers confirm.
 const COMPARE_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,7 +14,7 @@ use kv_raft::replica::Room;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::readiness::{Check, Readiness};
+use crate::observe::readiness::{Check, Readiness};
 
 /// More bytes in a second than the log, flushes and compactions together write to any disk.
 const FILLS_PER_SECOND: u64 = 4 << 30;

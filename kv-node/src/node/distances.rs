@@ -12,7 +12,7 @@ use kv_proto::ids::NodeId;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use crate::host::distance::too_far;
+use crate::cluster::host::distance::too_far;
 
 /// Between looks.
 const LOOK: Duration = Duration::from_secs(1);

@@ -17,17 +17,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::start::StartError;
 use crate::catalog::current::CurrentCatalog;
+use crate::cluster::membership::bootstrap::FIRST_NODE;
+use crate::cluster::membership::members::{self, Members};
+use crate::cluster::membership::seeds::{self, Way};
+use crate::cluster::membership::waiting::{Introduce, Waiting};
+use crate::cluster::membership::{self, JoinError};
+use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::connections::port::Port;
 use crate::identity::{DataFolder, Identity, random_id};
-use crate::keyring::Keyring;
-use crate::membership::bootstrap::FIRST_NODE;
-use crate::membership::members::{self, Members};
-use crate::membership::seeds::{self, Way};
-use crate::membership::waiting::{Introduce, Waiting};
-use crate::membership::{self, JoinError};
-use crate::peers::Peers;
-use crate::readiness::{Check, Readiness};
+use crate::observe::readiness::{Check, Readiness};
+use crate::security::keyring::Keyring;
 
 /// What the way into a cluster takes.
 #[derive(Clone, Copy)]

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::shared::NodeShared;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, LeaderRecord, store};
-use crate::readiness::Check;
+use crate::observe::readiness::Check;
 
 /// Between looks at the local state of shard 1; a look costs microseconds.
 const LOOK: Duration = Duration::from_millis(100);

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::disk::space;
 use super::shared::NodeShared;
 use crate::config::Config;
-use crate::controller::run::now_ms;
+use crate::time::now_ms;
 
 /// In the data folder; a line holds hours since 1970 and bytes in use.
 const FILE: &str = "disk-history";

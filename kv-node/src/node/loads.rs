@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use super::status::processor_time;
-use crate::host::report::replica_load;
+use crate::cluster::host::report::replica_load;
 
 /// Between measurements: far below the minute that averages go by, and the kernel's hundredths of a second are nothing beside it.
 const TICK: Duration = Duration::from_secs(5);

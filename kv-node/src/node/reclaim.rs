@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use super::tenants::measure;
-use crate::tenants::reclaim::{Candidate, Schedule};
+use crate::security::tenants::reclaim::{Candidate, Schedule};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

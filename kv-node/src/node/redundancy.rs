@@ -18,7 +18,7 @@ use super::shared::NodeShared;
 use crate::catalog::edits::bootstrap::{DEFAULT_NAME, SYSTEM_REPLICAS};
 use crate::catalog::edits::voter_nodes;
 use crate::config::Config;
-use crate::readiness::Check;
+use crate::observe::readiness::Check;
 
 /// The smallest number of voters whose majority survives the failure of one.
 const VOTERS_MIN: usize = SYSTEM_REPLICAS as usize;

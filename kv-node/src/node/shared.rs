@@ -16,30 +16,30 @@ use kv_raft::clock::Clock;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::access::caller::{Caller, Standing, UNCHECKED};
-use crate::access::strangers::Strangers;
-use crate::activity::Activity;
 use crate::admission::Admission;
-use crate::audit::Audit;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, Leaders};
+use crate::cluster::controller::observed::Sight;
+use crate::cluster::editor::Editor;
+use crate::cluster::host::Host;
+use crate::cluster::peers::Peers;
 use crate::config::Config;
-use crate::controller::observed::Sight;
-use crate::controller::run::now_ms;
-use crate::editor::Editor;
+use crate::contention::lock_queue::LockQueue;
+use crate::contention::reservations::Reservations;
+use crate::contention::retry_queue::Turns;
 use crate::errors::cause;
-use crate::host::Host;
 use crate::identity::Identity;
-use crate::keyring::Keyring;
-use crate::lock_queue::LockQueue;
-use crate::peers::Peers;
-use crate::readiness::Readiness;
-use crate::reservations::Reservations;
+use crate::observe::activity::Activity;
+use crate::observe::readiness::Readiness;
 use crate::router::Situation;
-use crate::tenants::quotas::Quotas;
-use crate::tenants::ring::Ring;
-use crate::tenants::sealer::Sealer;
-use crate::turns::Turns;
+use crate::security::access::caller::{Caller, Standing, UNCHECKED};
+use crate::security::access::strangers::Strangers;
+use crate::security::audit::Audit;
+use crate::security::keyring::Keyring;
+use crate::security::tenants::quotas::Quotas;
+use crate::security::tenants::ring::Ring;
+use crate::security::tenants::sealer::Sealer;
+use crate::time::now_ms;
 
 /// Reads that wait for the disk at once. Far fewer than the threads of the runtime's pool (512), since consensus must
 /// always find one there.

@@ -16,8 +16,8 @@ use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 use super::shared::NodeShared;
-use crate::activity::otlp::{self, Export};
 use crate::config::live;
+use crate::observe::activity::otlp::{self, Export};
 
 const EVERY: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(5);

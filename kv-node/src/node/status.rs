@@ -11,9 +11,9 @@ use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, PeerStatus, Refu
 use kv_raft::transport::{PeerState, Refused};
 
 use super::shared::NodeShared;
+use crate::cluster::host::distance::too_far;
+use crate::cluster::host::report::replica_status;
 use crate::config::Config;
-use crate::host::distance::too_far;
-use crate::host::report::replica_status;
 use crate::version::VERSION;
 
 /// A peer not heard of for this long tells nothing about clocks.

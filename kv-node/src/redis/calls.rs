@@ -27,12 +27,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{Redis, unknown};
-use crate::access::caller::Caller;
 use crate::errors::internal;
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::validate::grpc_timeout;
 use crate::requests::{self};
 use crate::router::{Space, creating};
+use crate::security::access::caller::Caller;
 use crate::serve::Server;
 use crate::services::admin::AdminApi;
 

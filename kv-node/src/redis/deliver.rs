@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::rounds::Answers;
 use super::{Redis, unknown};
 use crate::catalog::ShardInfo;
+use crate::cluster::peers::{STATUS_TIMEOUT, timed};
 use crate::errors::deadline;
-use crate::peers::{STATUS_TIMEOUT, timed};
 use crate::router::RoutePlan;
 
 /// Between attempts, and between two looks whether a leader that does not answer was replaced.

@@ -29,10 +29,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{PATIENCE, Redis};
-use crate::access::caller::Caller;
 use crate::catalog::ShardInfo;
+use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
-use crate::peers::STATUS_TIMEOUT;
+use crate::security::access::caller::Caller;
 use crate::version::VERSION;
 use crate::watch::stream::{UNSENT, run};
 

@@ -10,7 +10,7 @@ use kv_values::rows::keyspace;
 use kv_values::spec::{Effect, Spec};
 
 use super::Redis;
-use crate::access::caller::{Caller, Standing};
+use crate::security::access::caller::{Caller, Standing};
 use crate::serve::Use;
 
 impl Redis {

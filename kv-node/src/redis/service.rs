@@ -25,10 +25,10 @@ use tonic::{Request, Response, Status};
 use super::Redis;
 use super::deliver::slot_of;
 use super::lanes::bytes;
-use crate::access::caller::{Caller, Standing};
-use crate::controller::run::now_ms;
 use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, Faults, GrpcTimeout, grpc_timeout};
+use crate::security::access::caller::{Caller, Standing};
+use crate::time::now_ms;
 
 /// A bundle ends with a largest transaction of the door.
 const BUNDLE_BYTES_MAX: usize = 8 * MESSAGE_BYTES_MAX;

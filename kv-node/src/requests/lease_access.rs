@@ -33,8 +33,8 @@ use kv_raft::command::{Condition, Expected, Expiry, NO_OWNER, Operation};
 use super::key_writes::KeyWrite;
 use super::scan::ranges::below;
 use super::{Changes, Write, header_mut, is_write, kind};
-use crate::access::caller::{Reach, Standing};
 use crate::catalog::access::{Access, Principal};
+use crate::security::access::caller::{Reach, Standing};
 
 /// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit set.
 const OPERATOR: u64 = 1 << 62;

@@ -16,7 +16,7 @@ use kv_proto::pb::v1::{Condition, Expiry, KeyValue, PutOperation, WriteOperation
 use kv_proto::redis_rows::{Sort, ValueId, database};
 
 use crate::errors::internal;
-use crate::tenants::sealer::{SEAL_BYTES, Sealer};
+use crate::security::tenants::sealer::{SEAL_BYTES, Sealer};
 
 /// Seals all values of a request.
 pub fn seal(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceError> {

@@ -21,8 +21,8 @@ use crate::config::Config;
 use crate::listen::Listener as _;
 use crate::listen::http::{Http, Status};
 use crate::node::disk;
+use crate::observe::readiness::{Check, Readiness};
 use crate::open_files::OpenFiles;
-use crate::readiness::{Check, Readiness};
 use crate::run::{RunError, Signals};
 
 /// A start writes some of it, and then the rows that are applied again from the log.

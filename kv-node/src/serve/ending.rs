@@ -29,11 +29,11 @@ use tokio_util::task::TaskTracker;
 
 use super::transact::Named;
 use super::{Here, Server};
+use crate::contention::lock_queue::{Age, Place};
+use crate::contention::reservations::HELD;
 use crate::errors;
-use crate::lock_queue::{Age, Place};
 use crate::requests::parts::{Verdict, judge};
 use crate::requests::{self, Keys, validate};
-use crate::reservations::HELD;
 
 /// How often a leader looks for transactions that were left behind.
 const LOOK: Duration = Duration::from_millis(100);

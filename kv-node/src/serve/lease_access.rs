@@ -17,15 +17,15 @@ use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest};
 use tokio::time::Instant;
 
 use super::Server;
-use crate::access::caller::{Caller, Standing};
-use crate::audit::chain::Event;
 use crate::catalog::CatalogView;
-use crate::controller::run::now_ms;
 use crate::errors::internal;
 use crate::requests::lease_access::{LeaseCheck, permit_operator, permit_user};
 use crate::requests::scan::cursor;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::{self, local, validate};
+use crate::security::access::caller::{Caller, Standing};
+use crate::security::audit::chain::Event;
+use crate::time::now_ms;
 
 /// Leases whose owners are read concurrently for one write.
 const CONCURRENT_READS: usize = 64;

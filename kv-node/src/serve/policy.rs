@@ -14,14 +14,14 @@ use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::v1::pipeline_call::Request;
 
 use super::Server;
-use crate::access::caller::Caller;
-use crate::audit::chain::Event;
 use crate::catalog::CatalogView;
 use crate::catalog::policies::Policy;
-use crate::controller::run::now_ms;
 use crate::requests::{self, sealed};
-use crate::tenants::quotas::Left;
-use crate::tenants::sealer::Sealer;
+use crate::security::access::caller::Caller;
+use crate::security::audit::chain::Event;
+use crate::security::tenants::quotas::Left;
+use crate::security::tenants::sealer::Sealer;
+use crate::time::now_ms;
 
 /// Deletes free space within about this time, and nodes tell each other of it.
 const SPACE: Duration = Duration::from_secs(10);
@@ -117,7 +117,7 @@ impl Server {
             return;
         }
         let secrets = self.shared.keyring.secrets();
-        let keys = (used.keys)().into_iter().map(|key| crate::audit::keyed(secrets.first(), key)).collect();
+        let keys = (used.keys)().into_iter().map(|key| crate::security::audit::keyed(secrets.first(), key)).collect();
         self.shared.audit.record(Event {
             time_ms: now_ms(),
             who: caller.name(view.access()),

@@ -12,11 +12,11 @@ use kv_raft::timeline::micros;
 use tokio::time::Instant;
 
 use super::{Served, Server};
-use crate::access::caller::UNCHECKED;
-use crate::activity::Wanted;
-use crate::activity::record::{Detailed, Record, Stages};
-use crate::activity::series::{Counted, Part};
+use crate::observe::activity::Wanted;
+use crate::observe::activity::record::{Detailed, Record, Stages};
+use crate::observe::activity::series::{Counted, Part};
 use crate::requests::{self, Keys};
+use crate::security::access::caller::UNCHECKED;
 
 impl Server {
     /// Counts and records a call that has its answer.

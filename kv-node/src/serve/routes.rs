@@ -5,8 +5,8 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse};
 
 use super::Server;
-use crate::access::caller::{Caller, Reach};
 use crate::requests::validate::{self, GrpcTimeout};
+use crate::security::access::caller::{Caller, Reach};
 
 impl Server {
     /// The shards of a keyspace with their leaders.

@@ -34,18 +34,18 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::admin::{AdminApi, Called, Subject, version_of};
-use crate::access::caller::{Caller, Standing, unknown};
-use crate::access::credentials::{
-    self, Claims, Invitation, NewKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, Shown, hash_password, is_password,
-    is_password_hash,
-};
-use crate::audit::chain::Event;
 use crate::catalog::access::admin_role;
 use crate::catalog::edits::access;
 use crate::catalog::{CatalogView, Change, Records};
 use crate::connections::places::Peer;
-use crate::controller::run::now_ms;
 use crate::errors::overloaded;
+use crate::security::access::caller::{Caller, Standing, unknown};
+use crate::security::access::credentials::{
+    self, Claims, Invitation, NewKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, Shown, hash_password, is_password,
+    is_password_hash,
+};
+use crate::security::audit::chain::Event;
+use crate::time::now_ms;
 
 /// How long a token is valid.
 const TOKEN: Duration = Duration::from_secs(3600);

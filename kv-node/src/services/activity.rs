@@ -20,13 +20,13 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
 
-use crate::activity::attempts;
-use crate::activity::explain::{Witness, explain, window};
-use crate::activity::record::RequestId;
-use crate::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
 use crate::config::live;
-use crate::controller::run::now_ms;
 use crate::node::NodeShared;
+use crate::observe::activity::attempts;
+use crate::observe::activity::explain::{Witness, explain, window};
+use crate::observe::activity::record::RequestId;
+use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
+use crate::time::now_ms;
 
 /// Records in an answer if its caller names no number, and at most.
 const LIMIT: u32 = 20;

@@ -52,9 +52,9 @@ use super::peer::lost;
 use crate::catalog::edits::{actions, keyspaces, levels, nodes};
 use crate::catalog::records::runs;
 use crate::catalog::{CatalogView, Records};
-use crate::controller::run::now_ms;
 use crate::node::NodeShared;
 use crate::node::status::node_status;
+use crate::time::now_ms;
 use crate::version::VERSION;
 
 /// A new keyspace is shown once its shards have leaders, or after this long.

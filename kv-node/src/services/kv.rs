@@ -28,10 +28,10 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::{self, MESSAGES_UNSENT, Serve, StreamLimits, Unread};
-use crate::access::caller::{Caller, Standing};
 use crate::admission::Permit;
 use crate::connections::places::Peer;
 use crate::requests::validate::{self, GrpcTimeout};
+use crate::security::access::caller::{Caller, Standing};
 use crate::serve::{Begun, Running, Served, Server, Write};
 use crate::services::malformed::described;
 use crate::time::now_ms;

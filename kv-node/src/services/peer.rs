@@ -27,18 +27,18 @@ use kv_raft::replica::{CheckOutcome, MembershipError, Replica};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::access::caller::{Caller, unknown};
-use crate::access::credentials::Invitation;
 use crate::catalog::edits::nodes;
 use crate::catalog::{CatalogView, Records, ShardInfo};
+use crate::cluster::editor::{Limits, SentOn};
+use crate::cluster::host::report::replica_status;
+use crate::cluster::membership::members;
 use crate::connections::places::Peer;
-use crate::controller::run::now_ms;
-use crate::editor::{Limits, SentOn};
-use crate::host::report::replica_status;
-use crate::membership::members;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
-use crate::tenants::ring::RingError;
+use crate::security::access::caller::{Caller, unknown};
+use crate::security::access::credentials::Invitation;
+use crate::security::tenants::ring::RingError;
+use crate::time::now_ms;
 
 /// Longest time an answer is held for a newer catalog.
 const WAIT_MAX: Duration = Duration::from_secs(30);

@@ -32,7 +32,7 @@ use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::metrics::EdgeMetrics;
+use crate::observe::metrics::EdgeMetrics;
 use crate::serve::{Begun, Served};
 use crate::{panics, requests};
 

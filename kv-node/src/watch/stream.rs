@@ -30,10 +30,10 @@ use super::index::Which;
 use super::part::Left;
 use super::watching::{self, Wants, Watching, span};
 use super::{Feeds, marker};
-use crate::access::caller::Caller;
 use crate::errors::overloaded;
 use crate::panics;
 use crate::requests::validate::{Faults, header_of};
+use crate::security::access::caller::Caller;
 
 /// Watches of one stream: each takes about a kibibyte.
 const WATCHES_MAX: usize = 16_384;

@@ -21,7 +21,7 @@ use kv_raft::data_engine::{Change, DataError, ReadView};
 use super::feed::Portion;
 use super::watching::Watching;
 use crate::errors::internal;
-use crate::tenants::sealer::Sealer;
+use crate::security::tenants::sealer::Sealer;
 
 /// Bytes of a message, but for a larger single change.
 const MESSAGE_BYTES: usize = 1 << 20;

@@ -36,11 +36,11 @@ use super::Feeds;
 use super::index::Which;
 use super::marker::{self, FIRST_PLACE};
 use super::part::{Far, Left, Part, Source};
-use crate::access::caller::{Caller, Reach};
 use crate::catalog::ShardInfo;
 use crate::errors;
 use crate::requests::scan::ranges::below;
 use crate::router::{Space, no_leader};
+use crate::security::access::caller::{Caller, Reach};
 
 /// A shard whose leader is lost has another one before that.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);

@@ -12,9 +12,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::controller::run::now_ms;
 use crate::node::NodeShared;
 use crate::node::disk;
+use crate::time::now_ms;
 
 type ShardLabel = [(&'static str, String); 1];
 type RoleLabels = [(&'static str, String); 2];

@@ -16,14 +16,14 @@ use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_redis::node;
 use tonic::Request;
 
-use crate::access::caller::{Caller, Standing, unknown};
-use crate::access::credentials::Shown;
 use crate::connections::places::Peer;
-use crate::controller::run::now_ms;
 use crate::listen::gate;
 use crate::node::shared::Counted;
 use crate::redis::{NOTIFICATIONS, Redis};
+use crate::security::access::caller::{Caller, Standing, unknown};
+use crate::security::access::credentials::Shown;
 use crate::services::admin::AdminApi;
+use crate::time::now_ms;
 
 pub(super) struct Connected {
     redis: Arc<Redis>,

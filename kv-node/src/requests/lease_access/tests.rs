@@ -7,9 +7,9 @@ use kv_proto::pb::v1::{
 };
 
 use super::*;
-use crate::access::caller::Caller;
-use crate::access::credentials::Shown;
 use crate::requests::header;
+use crate::security::access::caller::Caller;
+use crate::security::access::credentials::Shown;
 
 const SPACE: u32 = 3;
 const LEASE: LeaseId = LeaseId(0xa7);

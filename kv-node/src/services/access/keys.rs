@@ -20,10 +20,10 @@ use tonic::{Request, Response, Status};
 
 use super::tenants::refused;
 use super::{AccessApi, no_randomness};
-use crate::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 use crate::connections::places::Peer;
+use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
+use crate::security::tenants::exported::{self, Exported};
 use crate::services::admin::refuse_dry;
-use crate::tenants::exported::{self, Exported};
 
 impl AccessApi {
     pub(super) fn new_data_key(

@@ -19,11 +19,11 @@ use kv_proto::words;
 use tonic::{Request, Response, Status};
 
 use super::{AccessApi, client, no_randomness, with};
-use crate::access::caller::Caller;
 use crate::catalog::Records;
 use crate::catalog::edits::tenants;
+use crate::cluster::peers::Peers;
 use crate::connections::places::Peer;
-use crate::peers::Peers;
+use crate::security::access::caller::Caller;
 use crate::services::admin::refuse_dry;
 
 impl AccessApi {

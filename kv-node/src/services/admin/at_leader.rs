@@ -22,15 +22,15 @@ use tonic::{Code, Request, Response, Status};
 
 use super::subjects::Subject;
 use super::{AdminApi, PAUSE};
-use crate::access::caller::Caller;
-use crate::access::warrant::Warrant;
-use crate::audit::chain::Event;
 use crate::catalog::{Change, Records};
+use crate::cluster::editor::{Limits, SentOn};
+use crate::cluster::peers::timed;
 use crate::connections::places::Peer;
-use crate::controller::run::now_ms;
-use crate::editor::{Limits, SentOn};
-use crate::peers::timed;
 use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
+use crate::security::access::caller::Caller;
+use crate::security::access::warrant::Warrant;
+use crate::security::audit::chain::Event;
+use crate::time::now_ms;
 
 /// Time for an election of shard 1, then for the change itself, if the caller names none.
 const PATIENCE: Duration = Duration::from_secs(5);

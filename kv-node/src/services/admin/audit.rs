@@ -18,9 +18,9 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::AdminApi;
-use crate::audit::chain::{Check, Event, Line};
-use crate::audit::keyed;
-use crate::peers::timed;
+use crate::cluster::peers::timed;
+use crate::security::audit::chain::{Check, Event, Line};
+use crate::security::audit::keyed;
 
 /// Files of a quarter of a GiB are read in a few seconds.
 const READING: Duration = Duration::from_secs(20);

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::AdminApi;
 use crate::catalog::Records;
 use crate::catalog::edits::backups;
-use crate::controller::run::now_ms;
+use crate::time::now_ms;
 
 type Answer<T> = Result<Response<T>, Status>;
 

@@ -17,11 +17,11 @@ use kv_proto::pb::admin::v1::{KeyLoad, Keyspace, ListLoadsRequest, ShardLoad};
 use kv_proto::pb::raft::v1::FetchLoadsRequest;
 
 use super::gather::AT_ONCE;
-use crate::access::caller::{Reach, Standing};
 use crate::catalog::CatalogView;
 use crate::catalog::view::layout;
 use crate::node::NodeShared;
 use crate::node::loads::by_load;
+use crate::security::access::caller::{Reach, Standing};
 
 /// Shards in an answer if its caller names no number.
 const SHARDS: u32 = 20;

@@ -23,8 +23,8 @@ use super::{AdminApi, gather, loads};
 use crate::catalog::edits::{balance, merges, nodes, splits};
 use crate::catalog::view::layout;
 use crate::catalog::{Change, Records};
-use crate::controller::outlook::outlook;
-use crate::controller::run::now_ms;
+use crate::cluster::controller::outlook::outlook;
+use crate::time::now_ms;
 
 type Answer<T> = Result<Response<T>, Status>;
 

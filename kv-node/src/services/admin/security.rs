@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use tonic::Request;
 
 use super::{AdminApi, gather};
-use crate::access::caller::{Caller, Standing};
 use crate::catalog::view::is_member;
-use crate::controller::run::now_ms;
+use crate::security::access::caller::{Caller, Standing};
+use crate::time::now_ms;
 
 /// A node that follows the catalog knows a change within a few round trips.
 const SPREAD: Duration = Duration::from_secs(1);

@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{JoinError, PAUSE};
+use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
-use crate::peers::Peers;
 
 /// One node's time to say who it is.
 const ASK: Duration = Duration::from_secs(2);

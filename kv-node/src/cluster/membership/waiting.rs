@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, places};
-use crate::readiness::Readiness;
+use crate::observe::readiness::Readiness;
 
 /// A waiting node is let in at any moment.
 const RETRY: Duration = Duration::from_millis(500);

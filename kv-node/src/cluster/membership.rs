@@ -16,10 +16,10 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::{JoinRequest, JoinResponse};
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
-use crate::keyring::Keyring;
-use crate::peers::Peers;
+use crate::security::keyring::Keyring;
 use crate::version::VERSION;
 use kv_raft::failpoint;
 

@@ -294,7 +294,7 @@ impl goldenscript::Runner for World {
 
 /// Plays a script; fails where something else happens than it says.
 pub(super) fn run(script: &str) {
-    let path = format!("{}/src/controller/scripts/{script}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/src/cluster/controller/scripts/{script}", env!("CARGO_MANIFEST_DIR"));
     let mut world = World { silences: Silences::new(SILENCE_MAX), ..World::default() };
     goldenscript::run(&mut world, path).unwrap();
 }

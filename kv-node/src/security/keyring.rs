@@ -26,10 +26,10 @@ use kv_net::tls::secret::{ClusterSecret, SecretError};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::credentials::Invitation;
-use crate::access::jwt::Provider;
 use crate::catalog::CatalogView;
 use crate::config::Config;
+use crate::security::access::credentials::Invitation;
+use crate::security::access::jwt::Provider;
 
 /// How long the node's own certificate is valid, and how old it gets.
 const VALID: Duration = Duration::from_secs(90 * 24 * 3600);

@@ -12,9 +12,9 @@ use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::access::v1::Verb;
 
-use crate::access::credentials::{Shown, is_same};
 use crate::catalog::access::{Access, Principal};
 use crate::catalog::rights::Rights;
+use crate::security::access::credentials::{Shown, is_same};
 
 /// Who asks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -17,10 +17,10 @@ use kv_raft::replica::{Replica, ReplicaSpec, StartError};
 
 use crate::catalog::edits::bootstrap::first_records;
 use crate::catalog::store::{self, StoreError};
+use crate::cluster::host::Host;
 use crate::config::Config;
-use crate::controller::run::now_ms;
-use crate::host::Host;
 use crate::identity::Identity;
+use crate::time::now_ms;
 use crate::version::VERSION;
 
 /// The node that begins a cluster.

@@ -37,9 +37,9 @@ use crate::catalog::current::CurrentCatalog;
 use crate::catalog::edits::splits;
 use crate::catalog::store;
 use crate::catalog::{Records, view};
+use crate::cluster::host::Host;
+use crate::cluster::peers::Peers;
 use crate::config::{Config, live};
-use crate::host::Host;
-use crate::peers::Peers;
 pub use crate::time::now_ms;
 
 /// Between rounds while nothing is to do; balance and the end of an outage are noticed this late.

@@ -20,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 use super::JoinError;
 use crate::catalog::CatalogView;
 use crate::catalog::current::CurrentCatalog;
+use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
-use crate::peers::Peers;
 
 /// What to do about a process that is not taken for its node.
 const EMPTY: &str = "start it with an empty data folder, and it joins as a new node";

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::catalog::store::{self, StoreError};
 use crate::catalog::{CatalogView, Change, Leaders, Records};
-use crate::host::Host;
+use crate::cluster::host::Host;
 
 /// Decisions that lost a race this often tell of a bug, not of a busy catalog.
 const TRIES: usize = 16;

@@ -1,0 +1,5 @@
+//! Observability: request records and traces, readiness, and metrics.
+
+pub mod activity;
+pub mod readiness;
+pub mod metrics;
