@@ -16,7 +16,7 @@ use kv_proto::ids::{ClientId, LeaseId, Sequence};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
-use crate::order::{Order, bincode_config};
+use crate::admin_command::{Order, bincode_config};
 use crate::transaction::{Prepared, Step, TransactionId};
 
 /// Format of encoded batches: the first byte of each. Changing the encoding takes a new number and an ADR.

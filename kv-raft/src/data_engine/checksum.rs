@@ -14,11 +14,11 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use tokio::sync::Notify;
 
 use super::DataEngine;
-use super::collect::HeldSafepoint;
 use super::error::DataError;
 use super::format1;
-use super::holding::{Holding, Progress};
-use super::parts::Part;
+use super::layout::parts::Part;
+use super::mvcc::gc::HeldSafepoint;
+use super::replica_state::{Holding, Progress};
 use super::rows::MembershipRow;
 use super::store::{Pinned, Store};
 

@@ -16,8 +16,8 @@ use rocksdb::ReadOptions;
 
 use super::error::DataError;
 use super::keys;
+use super::layout::parts::Part;
 use super::options::Table;
-use super::parts::Part;
 use super::read::ReadView;
 use super::rows::damaged;
 

@@ -19,10 +19,10 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::{DBRawIterator, Direction, ReadOptions, Snapshot};
 
 use super::error::DataError;
-use super::holding::Progress;
 use super::keys;
+use super::layout::parts::Part;
 use super::options::Table;
-use super::parts::Part;
+use super::replica_state::Progress;
 use super::rows::{damaged, read_changed_keys};
 use super::store::Store;
 

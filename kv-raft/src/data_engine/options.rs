@@ -11,8 +11,8 @@ use rocksdb::{
     Options,
 };
 
-use super::collect::{CollectorFactory, Ended, Safepoints};
 use super::keys;
+use super::mvcc::gc::{CollectorFactory, Ended, Safepoints};
 use crate::background;
 
 /// How much the engine may use.

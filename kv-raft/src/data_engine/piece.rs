@@ -13,13 +13,13 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::{Direction, ReadOptions};
 
 use super::error::DataError;
-use super::holding::Progress;
 use super::journal::{JournalEntry, JournalReader};
-use super::parts::Part;
+use super::layout::parts::Part;
+use super::replica_state::Progress;
 use super::rows::{damaged, write_changed_key};
 use super::store::{Pinned, Store};
 use super::{DataEngine, keys};
-use crate::order::{Piece, PieceJournal};
+use crate::admin_command::{Piece, PieceJournal};
 
 /// Bytes of the latest state in a piece, unless one key has more: so much is copied while nobody is served.
 const LATEST_BYTES: usize = 2 << 20;

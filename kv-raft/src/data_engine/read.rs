@@ -16,17 +16,17 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use rocksdb::{DBPinnableSlice, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
-use super::areas::Areas;
 use super::error::DataError;
-use super::held::Held;
-use super::holding::{Holding, Progress};
 use super::keys;
-use super::locks::Access;
+use super::layout::areas::Areas;
+use super::layout::parts::Part;
 use super::options::Table;
-use super::parts::Part;
+use super::replica_state::{Holding, Progress};
 use super::rows::{self, read_version, to_shared, to_versioned};
 use super::session_clock::SessionClock;
 use super::store::Store;
+use super::txn::locks::Access;
+use super::txn::prepared::Held;
 use crate::command::Versioned;
 use crate::types::LogId;
 

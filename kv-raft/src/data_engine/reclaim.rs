@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 
-use super::parts::Part;
+use super::layout::parts::Part;
 use super::{DataEngine, DataError};
 
 /// Counters that show whether a replica may have gained garbage between two readings.

@@ -14,15 +14,15 @@ use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
-use super::collect::Safepoints;
+use super::changes::buffer::TailSpace;
 use super::error::{DataError, OpenError};
 use super::keys;
+use super::layout::migrate::{FORMAT, migrate, put_format};
 use super::levels::Levels;
-use super::migrate::{FORMAT, migrate, put_format};
+use super::mvcc::gc::Safepoints;
 use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
-use super::tail::TailSpace;
-use super::unwritten::UnwrittenBytes;
+use super::write_buffer::UnwrittenBytes;
 use crate::failure::Failure;
 use crate::{direct, failpoint};
 

@@ -21,13 +21,13 @@ use kv_proto::ids::ShardId;
 
 use super::acknowledged::Acknowledged;
 use super::buffer::Buffer;
-use super::kept::Kept;
+use super::entry_index::{At, Live};
 use super::options::Sizes;
-use super::places::{At, Live};
 use super::queue::{Action, Change};
 use super::read::{Files, Stretch};
 use super::record;
 use super::segment::{self, Active};
+use super::shard_index::Kept;
 use crate::codec;
 use crate::failpoint;
 

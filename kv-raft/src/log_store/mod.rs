@@ -30,8 +30,8 @@ mod store;
 mod writer;
 
 mod disk;
-mod kept;
-mod places;
+mod shard_index;
+mod entry_index;
 mod read;
 mod replay;
 

@@ -14,8 +14,8 @@ use bytes::{Buf as _, Bytes};
 use kv_proto::ids::ShardId;
 use parking_lot::Mutex;
 
+use super::entry_index::{At, Places};
 use super::error::LogError;
-use super::places::{At, Places};
 use super::record::{self, Operation, RECORD_HEADER_BYTES, Record};
 use super::segment::{Reader, Segment};
 use crate::codec;

@@ -18,10 +18,10 @@ use kv_proto::ids::{ReplicaId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use super::entry_index::Places;
 use super::error::LogError;
-use super::kept::Kept;
-use super::places::Places;
 use super::record::Pointers;
+use super::shard_index::Kept;
 use crate::codec;
 use crate::types::{Entry, LogId, Vote};
 

@@ -26,11 +26,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::entry::not_confirmed;
 use super::{ProposeError, Replica};
+use crate::admin_command::Order;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch};
 use crate::data_engine::DataError;
 use crate::data_engine::checksum::NewestView;
 use crate::failpoint;
-use crate::order::Order;
 use crate::transport::{self, Checked};
 use crate::types::ReplicaState;
 

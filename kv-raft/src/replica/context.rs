@@ -162,7 +162,7 @@ impl RaftContext {
         let (log, data) = (&self.shared.log, &self.shared.data);
         let held: BTreeSet<ShardId> = data.replicas().into_iter().map(|record| record.shard).collect();
         let orphans: BTreeMap<_, _> = log.shards().into_iter().filter(|(shard, _)| !held.contains(shard)).collect();
-        let expected = unborn::expected(log, data, &orphans).await?;
+        let expected = orphan_logs::expected(log, data, &orphans).await?;
         for (shard, replica) in orphans.into_iter().filter(|(shard, _)| !expected.contains(shard)) {
             // The data of any other replica is there before its log, and its destruction is noted before the log goes.
             if data.tombstone(shard)?.is_none_or(|destroyed| destroyed < replica) {

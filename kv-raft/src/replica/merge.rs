@@ -10,9 +10,9 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 
 use super::split::TRIES;
 use super::{MembershipError, Replica};
+use crate::admin_command::Order;
 use crate::data_engine::DataError;
 use crate::failpoint;
-use crate::order::Order;
 
 /// A larger piece does not go from the one leader to the other, and from there to the followers.
 const PIECE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);

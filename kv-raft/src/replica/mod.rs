@@ -15,23 +15,23 @@ mod maintenance;
 
 mod purge;
 
-mod unborn;
+mod orphan_logs;
 
 mod proposals;
 mod entry;
 
-mod answers;
+mod completions;
 
 mod reads;
 
 mod inbound;
 mod locks;
 
-mod sleep;
+mod hibernation;
 
 mod elections;
 
-mod handover;
+mod leader_transfer;
 
 mod merge;
 mod split;
@@ -70,8 +70,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use self::answers::{ProposeResult, ProposeResults};
 pub use self::checks::CheckOutcome;
+pub use self::completions::{ProposeResult, ProposeResults};
 pub use self::context::{ContextParts, RaftContext, Room};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::reads::ReadMode;
@@ -79,17 +79,17 @@ pub use self::reads::ReadMode;
 use self::checks::Checks;
 use self::context::Shared;
 use self::elections::Candidacy;
-use self::handover::Handover;
+use self::hibernation::Sleep;
+use self::leader_transfer::Handover;
 use self::load::Load;
 use self::proposals::Proposals;
 use self::quorum::Silence;
 use self::reads::Reads;
 use self::retention::Wanted;
-use self::sleep::Sleep;
 use crate::data_engine::{CreateError, DataEngine, DataError, Leased, Locks, NewReplica, NextExpiry, ReplicaRecord};
 use crate::failpoint;
-use crate::held::Holds;
 use crate::log_store::{LogEngine, LogStore};
+use crate::pins::Holds;
 use crate::state_machine::StateMachine;
 use crate::transport::{Network, Outbound, ReplicaAddress};
 use crate::types::{LeaderInfo, Member, ShardRaft};

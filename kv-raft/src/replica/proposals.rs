@@ -22,8 +22,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant as Deadline;
 
-use super::answers::{Caller, Callers, ProposeResult, ProposeResults};
 use super::batching_delay::BatchingDelay;
+use super::completions::{Caller, Callers, ProposeResult, ProposeResults};
 use super::{ProposeError, Replica};
 use crate::command::{EncodedCommand, Reply};
 use crate::metrics::Stage;

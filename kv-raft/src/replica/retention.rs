@@ -14,8 +14,8 @@ use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 
 use super::Replica;
+use crate::admin_command::Order;
 use crate::clock::millis;
-use crate::order::Order;
 
 /// A shard that was written to within this time is not idle.
 const IDLE_MS: u64 = 60_000;

@@ -14,9 +14,9 @@ use kv_proto::levels::LEASES;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{MembershipError, ProposeError, ReadError, Replica};
+use crate::admin_command::{Order, Split};
 use crate::data_engine::DataError;
 use crate::failpoint;
-use crate::order::{Order, Split};
 
 /// How long it is waited for a moment at which no transaction over several shards is going on.
 const UNLOCKED_WITHIN: Duration = Duration::from_millis(500);

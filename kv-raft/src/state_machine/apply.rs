@@ -21,12 +21,12 @@ use super::overlay::Overlay;
 use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
+use crate::admin_command::Order;
 use crate::command::{Command, Ends, LEASED, Operation, Replies, Reply};
 use crate::data_engine::rows::Stamp;
 use crate::data_engine::{
     Areas, Changed, DataEngine, DataError, Held, Holding, LatestRow, Noted, Part, Progress, Store, Table, keys, rows,
 };
-use crate::order::Order;
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// A replica's state as far as applying changes it.

@@ -14,11 +14,11 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::WriteBatch;
 
 use super::apply::Core;
+use crate::admin_command::{Piece, PieceJournal};
 use crate::command::Ends;
 use crate::data_engine::rows::{CutRow, Stamp, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
 use crate::data_engine::{Cuts, DataError, Part, Progress, Table, keys};
-use crate::order::{Piece, PieceJournal};
 
 /// The most pieces whose carried journal entries stay readable. Each costs journal readers an iterator, and the applied row a timestamp.
 pub(super) const CARRIED_PIECES_MAX: usize = 512;

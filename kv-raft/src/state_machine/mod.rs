@@ -47,14 +47,14 @@ use self::apply::{Chunk, Core, load_transactions};
 pub use self::sink::{ReceivedSnapshot, SnapshotSink};
 pub use self::snapshot::{SnapshotBuilder, SnapshotData, SnapshotView};
 pub use self::source::{SnapshotFile, SnapshotSource};
+use crate::admin_command::Order;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch, Replies};
 use crate::data_engine::checksum::{CheckView, NewestView};
 use crate::data_engine::{DataEngine, DataError};
 use crate::failpoint;
-use crate::held::Holds;
 use crate::log_store;
 use crate::metrics::{RaftMetrics, Stage};
-use crate::order::Order;
+use crate::pins::Holds;
 use crate::transaction::Unfinished;
 use crate::types::{LeaderId, LogId, Member, ShardRaft, SnapshotMeta, StoredMembership};
 

@@ -28,7 +28,7 @@ use crate::data_engine::{
     format1, keys,
 };
 use crate::failpoint;
-use crate::held::{Held, Holds};
+use crate::pins::{Held, Holds};
 use crate::types::{LogId, ShardRaft, SnapshotMeta, StoredMembership};
 
 /// What openraft hands around as a snapshot: cheap, holds no data in memory. Small, since every replica has queues with

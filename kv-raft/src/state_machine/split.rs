@@ -18,10 +18,10 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::WriteBatch;
 
 use super::apply::Core;
+use crate::admin_command::{Order, Split};
 use crate::clock::millis;
 use crate::data_engine::{DataError, Holding, Past, Progress, Table, keys, safepoint};
 use crate::failpoint;
-use crate::order::{Order, Split};
 use crate::types::{BIRTH, Birth, LogId, StoredMembership};
 
 impl Core {

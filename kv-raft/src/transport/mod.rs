@@ -23,7 +23,7 @@ mod snapshot;
 
 mod link;
 
-mod hellos;
+mod handshake;
 
 mod registry;
 
@@ -48,7 +48,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use self::hellos::Refused;
+pub use self::handshake::Refused;
 pub(crate) use self::link::CallError;
 pub(crate) use self::messages::{
     Checked, Hibernate, decode_agreement, decode_append, decode_checked, decode_hibernate, decode_index,
@@ -65,7 +65,7 @@ pub(crate) use self::registry::{Inbound, Origin};
 pub use self::service::Service;
 pub use self::starts::{GIVEN_UP, Memory, Past};
 
-use self::hellos::RefusedLately;
+use self::handshake::RefusedLately;
 use self::link::Link;
 use self::peers::Peers;
 use self::snapshot::Transfers;
@@ -180,7 +180,7 @@ impl Transport {
             cancel: CancellationToken::new(),
         });
         inner.tasks.spawn(sweep(Arc::clone(&inner)));
-        inner.tasks.spawn(hellos::remember(Arc::clone(&inner)));
+        inner.tasks.spawn(handshake::remember(Arc::clone(&inner)));
         Self { inner }
     }
 

@@ -9,9 +9,9 @@ use super::merge::{halves, join};
 use super::snapshots::{current, receive};
 use super::split::{CHILD, KEY, cut, order};
 use super::*;
+use crate::admin_command::{Order, Split};
 use crate::command::Ends;
 use crate::data_engine::{Changes, DataError};
-use crate::order::{Order, Split};
 use crate::state_machine::SnapshotData;
 
 pub(super) type Versions = BTreeMap<(Timestamp, Bytes), Option<Bytes>>;

@@ -3,9 +3,9 @@
 use super::crash::copy_folder;
 use super::split::{CHILD, KEY, cut, keys_of, order};
 use super::*;
+use crate::admin_command::{Order, Piece};
 use crate::command::{Ends, Expiry, Reply};
 use crate::data_engine::DataError;
-use crate::order::{Order, Piece};
 
 /// Has the second half cede to the first, which is at this range epoch; whatever of it is left is thawed.
 pub(super) async fn join(engine: &DataEngine, halves: &mut [StateMachine; 2], at: [u64; 2], epochs: [u64; 2]) -> Piece {

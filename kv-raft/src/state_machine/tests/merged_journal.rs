@@ -6,8 +6,8 @@ use super::changes::{Versions, cut_with_past, noted};
 use super::snapshots::{current, receive};
 use super::split::{CHILD, KEY, order};
 use super::*;
+use crate::admin_command::{Order, Piece, PieceJournal, Split};
 use crate::data_engine::DataError;
-use crate::order::{Order, Piece, PieceJournal, Split};
 use crate::state_machine::SnapshotData;
 use crate::state_machine::merge::CARRIED_PIECES_MAX;
 

@@ -7,9 +7,9 @@ use super::super::SnapshotData;
 use super::crash::copy_folder;
 use super::snapshots::{current, receive, rows_under};
 use super::*;
+use crate::admin_command::{Order, Split};
 use crate::command::{Expiry, Reply};
 use crate::data_engine::{DataError, ScanSpec, Table};
-use crate::order::{Order, Split};
 use crate::types::BIRTH;
 
 pub(super) const CHILD: ShardId = ShardId(8);

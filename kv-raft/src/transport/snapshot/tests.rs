@@ -37,7 +37,7 @@ use crate::data_engine::{DataEngine, DataOptions, NewReplica};
 use crate::failure::Failure;
 use crate::metrics::RaftMetrics;
 use crate::state_machine::{LogWait, SnapshotData, SnapshotSink, StateMachine};
-use crate::transport::hellos::RefusedLately;
+use crate::transport::handshake::RefusedLately;
 use crate::transport::network::ReplicaAddress;
 use crate::transport::peers::Peers;
 use crate::transport::registry::{Inbound, Origin};

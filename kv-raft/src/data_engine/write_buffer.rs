@@ -26,8 +26,8 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rocksdb::{ColumnFamily, WriteBatch};
 
 use super::error::DataError;
-use super::holding::{Holding, Progress};
 use super::options::Table;
+use super::replica_state::{Holding, Progress};
 use super::rows::Stamp;
 use super::store::Store;
 use super::{keys, rows};

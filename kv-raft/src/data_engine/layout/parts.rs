@@ -7,9 +7,9 @@
 use kv_proto::ids::ExtentId;
 use kv_proto::timestamp::Timestamp;
 
-use super::holding::Progress;
 use super::keys::{self, ID_BYTES};
-use super::options::Table;
+use crate::data_engine::options::Table;
+use crate::data_engine::replica_state::Progress;
 
 /// Rows of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bincode::{Decode, Encode};
 use kv_proto::timestamp::Timestamp;
 
-use super::error::DataError;
 use super::rows::{self, damaged};
-use super::session_clock::SessionClock;
+use crate::data_engine::error::DataError;
+use crate::data_engine::session_clock::SessionClock;
 
 pub(crate) fn encode<T: Encode>(row: &T) -> Vec<u8> {
     bincode::encode_to_vec(row, bincode::config::standard()).expect("a vector takes any row")

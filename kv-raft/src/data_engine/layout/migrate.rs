@@ -7,16 +7,16 @@
 
 use rocksdb::{IteratorMode, WriteBatch};
 
-use super::error::DataError;
-use super::options::Table;
-use super::store::Store;
 use super::{format1, keys, rows};
+use crate::data_engine::error::DataError;
+use crate::data_engine::options::Table;
+use crate::data_engine::store::Store;
 
 /// Version of what [`keys`] and [`rows`] lay out.
-pub(super) const FORMAT: u32 = 2;
+pub(in crate::data_engine) const FORMAT: u32 = 2;
 
 /// Brings the folder to today's format. Blocking.
-pub(super) fn migrate(store: &Store, found: u32) -> Result<(), DataError> {
+pub(in crate::data_engine) fn migrate(store: &Store, found: u32) -> Result<(), DataError> {
     if found == FORMAT {
         return Ok(());
     }
@@ -29,7 +29,7 @@ pub(super) fn migrate(store: &Store, found: u32) -> Result<(), DataError> {
     Ok(())
 }
 
-pub(super) fn put_format(store: &Store, batch: &mut WriteBatch) {
+pub(in crate::data_engine) fn put_format(store: &Store, batch: &mut WriteBatch) {
     batch.put_cf(store.table(Table::Meta), keys::META_FORMAT, FORMAT.to_be_bytes());
 }
 

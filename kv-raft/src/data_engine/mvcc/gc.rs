@@ -15,8 +15,8 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use super::keys;
-use crate::held::{Held, Holds};
+use crate::data_engine::keys;
+use crate::pins::{Held, Holds};
 
 /// By the id of an extent or a journal.
 type ById = BTreeMap<u64, Timestamp>;

@@ -13,9 +13,9 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 
 use super::errors::StartError;
+use crate::admin_command::Order;
 use crate::data_engine::DataEngine;
 use crate::log_store::{LogEngine, LogError};
-use crate::order::Order;
 
 /// Of shards that have a log here and no data, those that will be born again; what makes them is noted as committed.
 pub(super) async fn expected(

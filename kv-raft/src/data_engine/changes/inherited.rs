@@ -11,9 +11,9 @@ use std::sync::Arc;
 use kv_proto::ids::JournalId;
 use kv_proto::timestamp::Timestamp;
 
-use super::extents::{Extents, Journal};
-use super::keys;
-use super::rows::PastRow;
+use crate::data_engine::keys;
+use crate::data_engine::layout::extents::{Extents, Journal};
+use crate::data_engine::rows::PastRow;
 
 /// See the module. The oldest first.
 #[derive(Clone, Debug, Default)]

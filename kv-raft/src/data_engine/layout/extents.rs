@@ -17,12 +17,12 @@ use kv_proto::key_range::KeyRange;
 use parking_lot::Mutex;
 use rocksdb::{ReadOptions, WriteBatch};
 
-use super::error::DataError;
 use super::keys;
-use super::options::Table;
 use super::parts::Part;
 use super::rows::damaged;
-use super::store::Store;
+use crate::data_engine::error::DataError;
+use crate::data_engine::options::Table;
+use crate::data_engine::store::Store;
 
 /// Ids reserved at once: one flush per this many replicas created or snapshots received.
 const RESERVED_AT_ONCE: u64 = 64;

@@ -8,10 +8,10 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
-use super::error::DataError;
 use super::locks::{Access, Locked};
-use super::rows;
 use crate::command::{Command, Condition, Expected, Operation};
+use crate::data_engine::error::DataError;
+use crate::data_engine::rows;
 use crate::transaction::{Commit, Prepared, Step, TransactionId, Unfinished, decode_participants, encode_participants};
 
 /// What a shard holds of one transaction.

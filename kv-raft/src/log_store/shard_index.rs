@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::places::{At, Live, Places};
+use super::entry_index::{At, Live, Places};
 use super::record::Pointers;
 use crate::types::LogId;
 

@@ -23,9 +23,9 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
-use super::error::DataError;
-use super::session_clock::SessionClock;
 use crate::command::{Ends, NO_OWNER, Versioned};
+use crate::data_engine::error::DataError;
+use crate::data_engine::session_clock::SessionClock;
 use crate::types::{Birth, LeaderId, LogId, Member, Membership, StoredMembership};
 
 /// Of a version that ceases to exist by itself.

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use kv_proto::ids::ExtentId;
 use kv_proto::key_range::KeyRange;
 
-use super::error::DataError;
 use super::extents::{Extent, Extents};
 use super::rows::{AreaRow, damaged};
+use crate::data_engine::error::DataError;
 
 /// See the module.
 #[derive(Clone, Debug)]

@@ -11,14 +11,14 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use rocksdb::{DB, DBRawIteratorWithThreadMode, Direction, ReadOptions, Snapshot};
 
-use super::error::DataError;
-use super::journal::{JournalEntry, JournalReader};
-use super::keys;
-use super::options::Table;
-use super::read::ReadView;
-use super::rows::to_versioned;
-use super::tail::{Change, Changes};
+use super::buffer::{Change, Changes};
 use crate::command::Versioned;
+use crate::data_engine::error::DataError;
+use crate::data_engine::journal::{JournalEntry, JournalReader};
+use crate::data_engine::keys;
+use crate::data_engine::options::Table;
+use crate::data_engine::read::ReadView;
+use crate::data_engine::rows::to_versioned;
 
 /// Keys that are looked at for a page, whether they are of the range or not: a page ends within a moment.
 const LOOKED_MAX: usize = 1 << 16;

@@ -6,7 +6,7 @@
 
 use kv_proto::timestamp::Timestamp;
 
-use super::rows::CutRow;
+use crate::data_engine::rows::CutRow;
 
 /// Beyond this, those that come share one place, which keeps a little more than they ask for.
 const CUTS_MAX: usize = 64;

@@ -21,12 +21,12 @@ use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::error::DataError;
-use super::holding::{Holding, Progress};
-use super::keys::ID_BYTES;
-use super::unwritten::LatestRow;
-use super::{DataEngine, rows};
 use crate::command::Versioned;
+use crate::data_engine::error::DataError;
+use crate::data_engine::keys::ID_BYTES;
+use crate::data_engine::replica_state::{Holding, Progress};
+use crate::data_engine::write_buffer::LatestRow;
+use crate::data_engine::{DataEngine, rows};
 
 /// Changes are kept for so long at least, as far as there is room. After the last follower went, another one may go on where it was, also
 /// at another node.
