@@ -4,6 +4,11 @@
 //!
 //! Not here: retries and routes (kv-client).
 
+pub(crate) mod trust;
+pub(crate) mod logins;
+pub(crate) mod options;
+pub(crate) mod signals;
+
 use std::cell::RefCell;
 use std::time::Duration;
 
@@ -19,11 +24,10 @@ use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::shards::{Kinds, kinds};
 
-use crate::args::{Global, Promise};
-use crate::exit::{Exit, Explain as _, Failure};
-use crate::output::Output;
-use crate::stop::{self, JobSignals, Session};
-use crate::trust;
+use crate::context::options::{Global, Promise};
+use crate::context::signals::{JobSignals, Session};
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::output::Output;
 
 /// How long a snapshot of now can be read: a scan of much data takes its time.
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(600);
@@ -98,7 +102,7 @@ impl Context {
 
     /// Does the work until it is done or somebody ends it.
     pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        self.unless(stop::requested(self.session), work).await
+        self.unless(signals::requested(self.session), work).await
     }
 
     /// Does the work until it is done or `stop` is ready.

@@ -1,0 +1,430 @@
+//! The command line: options that hold for every command, and the commands.
+//!
+//! Invariants: the same parser reads a shell's command line and a line of the interactive mode.
+//!
+//! Not here: what a command does (the module of its noun).
+
+use std::ffi::{OsStr, OsString};
+
+use clap::builder::Resettable;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::parser::ValueSource;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap_complete::Shell;
+
+use crate::commands::backup;
+use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
+use crate::commands::data::{batch, cas, consumer, expiry, lease, lock, put_get_del, redis, scan, txn, watch};
+use crate::commands::diagnose::{bench, doctor, slow, status};
+use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
+use crate::commands::transfer::{export, import, mirror, replicate};
+use crate::context::options::{Global, deepest, secret_use_by_flags};
+use crate::context::trust;
+use crate::version::VERSION;
+
+/// Reads, writes and runs a kv cluster.
+///
+/// Without a command on a terminal it becomes interactive.
+#[derive(Clone, Debug, Parser)]
+#[command(name = "kvctl", version = VERSION, max_term_width = 100, disable_help_subcommand = true, after_help = EXIT_CODES)]
+#[command(mut_args = ignore_case, mut_subcommands = ignore_case_in_command)]
+pub(crate) struct Cli {
+    /// For every command.
+    #[command(flatten)]
+    pub(crate) global: Global,
+    /// What to do.
+    #[command(subcommand)]
+    pub(crate) command: Option<Command>,
+}
+
+/// Makes an option that takes one of several words accept them in any letter case.
+fn ignore_case(argument: clap::Arg) -> clap::Arg {
+    let is_enumerated = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
+    argument.ignore_case(is_enumerated)
+}
+
+/// Applies [`ignore_case`] to the options of a command and of all its subcommands.
+fn ignore_case_in_command(command: clap::Command) -> clap::Command {
+    command.mut_args(ignore_case).mut_subcommands(ignore_case_in_command)
+}
+
+/// A word too many is most likely the rest of a value that has a blank in it.
+fn with_tip(mut error: clap::Error) -> clap::Error {
+    let surplus = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    if error.kind() == ErrorKind::UnknownArgument && !surplus.starts_with('-') {
+        let tip = "a value with blanks in it needs quotes around it".to_owned();
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
+impl Cli {
+    /// Reads a command line that begins with the program's name.
+    pub(crate) fn read(words: &[OsString]) -> Result<Self, clap::Error> {
+        let mut matches = Self::of_process().try_get_matches_from(words).map_err(|error| {
+            // Among what was typed clap lists what variables set: only without them does it say how the line should be.
+            let typed = Self::typed().try_get_matches_from(words).err();
+            with_tip(typed.filter(|_| error.use_stderr()).unwrap_or(error))
+        })?;
+        let names = |id| deepest(&matches).value_source(id) != Some(ValueSource::DefaultValue);
+        let (names_keyspace, names_endpoints) = (names("keyspace"), names("endpoints"));
+        let has_keyspace_option = deepest(&matches).value_source("keyspace") == Some(ValueSource::CommandLine);
+        let secret_use = secret_use_by_flags(&matches);
+        let mut cli = Self::from_arg_matches_mut(&mut matches)?;
+        cli.global.names_keyspace = names_keyspace;
+        cli.global.has_keyspace_option = has_keyspace_option;
+        cli.global.names_endpoints = names_endpoints;
+        if let Some(Command::Login(login)) = &mut cli.command {
+            // Who it is from now on, not before.
+            let user = cli.global.user.take();
+            login.name = login.name.take().or(user);
+            cli.global.logs_in = true;
+        }
+        cli.global.secret_use = secret_use.unwrap_or_else(|| trust::secret_use_by_variables(&cli.global));
+        Ok(cli)
+    }
+
+    /// The parser of what is typed and of what variables say. Those that are empty say nothing: what starts containers passes on
+    /// those that nobody set.
+    fn of_process() -> clap::Command {
+        let is_empty =
+            |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.to_string_lossy().trim().is_empty());
+        Self::command().mut_args(|argument| {
+            let says_nothing = argument.get_env().is_some_and(is_empty);
+            if says_nothing { argument.env(Resettable::Reset) } else { argument }
+        })
+    }
+
+    /// The parser of what is typed, whatever the environment says.
+    pub(crate) fn typed() -> clap::Command {
+        Self::command().mut_args(|argument| argument.env(Resettable::Reset))
+    }
+}
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  done
+  1  the answer is no: key not found, condition not met, refused, an action that failed
+  2  the command line or the request is wrong
+  3  unavailable or timed out; nothing was applied
+  4  outcome unknown: the write may or may not be applied
+  5  doctor, health or a check found problems; an import is incomplete
+  6  a local file or stream cannot be read or written
+  130  Ctrl-C; a write under way may or may not be applied, and the message says so
+  143  the same by SIGTERM (129: SIGHUP, 131: SIGQUIT)";
+
+/// What to do.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Write a key
+    Put(put_get_del::PutArgs),
+    /// Read a key
+    Get(put_get_del::GetArgs),
+    /// Delete keys
+    Del(put_get_del::DelArgs),
+    /// Write or delete a key if it is as expected
+    Cas(cas::CasArgs),
+    /// How long a key still exists
+    Ttl(expiry::KeyArgs),
+    /// Have a key cease to exist after a time or at a moment
+    Expire(expiry::ExpireArgs),
+    /// Have a key exist until it is deleted
+    Persist(expiry::KeyArgs),
+    /// List keys
+    Scan(scan::ScanArgs),
+    /// Run a command of Redis, show keys with their types, or check another server
+    Redis(redis::RedisArgs),
+    /// Print changes of keys as they are committed
+    Watch(watch::WatchArgs),
+    /// Programs that share changes and go on where they were
+    #[command(subcommand, visible_alias = "consumers")]
+    Consumer(consumer::ConsumerCommand),
+    /// Run a command while a lock is held, or show who holds it
+    Lock(lock::LockArgs),
+    /// Run a command once this process is elected, or show the leader
+    Elect(lock::ElectArgs),
+    /// Leases: keys that live as long as somebody renews them
+    #[command(subcommand, visible_alias = "leases")]
+    Lease(lease::LeaseCommand),
+    /// Run many writes from a file
+    Batch(batch::BatchArgs),
+    /// Write a keyspace, as it is at one moment, to a file: JSON lines, CSV or SQLite
+    Export(export::ExportArgs),
+    /// Write the entries of a file: JSON lines, CSV of any kind, SQLite, or a dump of Redis or etcd; or the keys of a running Redis, or a PostgreSQL table
+    Import(Box<import::ImportArgs>),
+    /// Run the commands of a file as one transaction: all at one moment, or none
+    Txn(txn::TxnArgs),
+    /// Copies of the cluster in a folder or an S3-compatible store, and back
+    #[command(subcommand, visible_alias = "backups")]
+    Backup(backup::BackupCommand),
+    /// Have a table in PostgreSQL follow a keyspace
+    ///
+    /// The table is what the keyspace was at one moment, and soon after at the next. This goes on until it is stopped, and the next one from there.
+    Mirror(mirror::MirrorArgs),
+    /// Keyspaces that follow those of another cluster, and take over from it
+    #[command(subcommand)]
+    Replicate(replicate::ReplicateCommand),
+    /// Keyspaces
+    #[command(subcommand, visible_alias = "keyspaces")]
+    Keyspace(keyspace::KeyspaceCommand),
+    /// Nodes
+    #[command(subcommand, visible_alias = "nodes")]
+    Node(node::NodeCommand),
+    /// Shards, their replicas and leaders
+    #[command(subcommand, visible_alias = "shards")]
+    Shard(shard::ShardCommand),
+    /// How the load is spread over the nodes, and what the cluster does about it
+    #[command(subcommand)]
+    Balance(balance::BalanceCommand),
+    /// Long actions, such as moving a replica
+    #[command(subcommand, visible_alias = "actions")]
+    Action(action::ActionCommand),
+    /// Log in to a cluster that asks who you are, and keep that for the next commands
+    Login(login::LoginArgs),
+    /// Forget a login
+    Logout,
+    /// Who you are to the cluster, and what you may do
+    Whoami,
+    /// Users of the cluster
+    #[command(subcommand, visible_alias = "users")]
+    User(user::UserCommand),
+    /// Roles, which say what users may do
+    #[command(subcommand, visible_alias = "roles")]
+    Role(role::RoleCommand),
+    /// Keys by which programs act as users
+    #[command(subcommand)]
+    Key(api_key::KeyCommand),
+    /// Whether the cluster asks callers who they are
+    #[command(subcommand)]
+    Security(authentication::SecurityCommand),
+    /// Groups of keyspaces with limits, and keys of their own
+    #[command(subcommand, visible_alias = "tenants")]
+    Tenant(tenant::TenantCommand),
+    /// Who did what, and whether that record was changed
+    #[command(subcommand)]
+    Audit(audit::AuditCommand),
+    /// Make the secret of a new cluster, or show what others may know of one
+    ClusterSecret(cluster_secret::SecretArgs),
+    /// The feature level, and finishing an upgrade
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
+    /// The cluster at a glance, and what a replica costs
+    Status(status::StatusArgs),
+    /// Whether requests can be served (exit code 0 or 5)
+    Health,
+    /// What is wrong and what to do about it (exit code 0 or 5)
+    Doctor(doctor::DoctorArgs),
+    /// The slowest requests of the last hour
+    Slow(slow::SlowArgs),
+    /// Why a request took as long as it did
+    Explain(slow::ExplainArgs),
+    /// Settings, and changing them while nodes run
+    Settings(settings::SettingsArgs),
+    /// Measure throughput and latency under a load
+    Bench(Box<bench::BenchArgs>),
+    /// Print a completion script for a shell
+    Completions {
+        /// Which shell
+        shell: Shell,
+    },
+    /// Interactive mode with history and completion
+    ///
+    /// Lines are kept with their values in ~/.local/state/kvctl/history, but for those that begin with a blank. KVCTL_HISTORY names another
+    /// file, or off.
+    Shell,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::context::options::{Promise, TIMEOUT_MAX};
+    use crate::io::output::Format;
+
+    fn parse(line: &str) -> Result<Cli, clap::Error> {
+        Cli::try_parse_from(line.split_whitespace())
+    }
+
+    #[test]
+    fn the_definition_contradicts_itself_nowhere() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn no_option_panics_on_a_duration_that_overflows() {
+        fn check(command: &clap::Command) {
+            for option in command.get_arguments().filter(|option| option.get_action().takes_values()) {
+                let value = clap::Arg::new("value").value_parser(option.get_value_parser().clone());
+                let words = ["kvctl", "18446744073709551615s 1000ms"];
+                let parsed = clap::Command::new("kvctl").arg(value).try_get_matches_from(words);
+                let is_duration = option.get_value_names().unwrap_or_default().iter().any(|name| name == "DURATION");
+                assert!(parsed.is_err() || !is_duration, "{} of {}", option.get_id(), command.get_name());
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
+    }
+
+    #[test]
+    fn no_command_takes_the_name_of_an_option_for_every_command() {
+        fn check(command: &clap::Command, global: &[String]) {
+            for own in command.get_subcommands() {
+                for argument in own.get_arguments() {
+                    let id = argument.get_id().to_string();
+                    assert!(!global.contains(&id), "{id} of {} would be the global one", own.get_name());
+                }
+                check(own, global);
+            }
+        }
+        let command = Cli::command();
+        let global: Vec<String> = command.get_arguments().map(|argument| argument.get_id().to_string()).collect();
+        check(&command, &global);
+    }
+
+    #[test]
+    fn enumerated_values_ignore_letter_case() {
+        fn check(command: &clap::Command) {
+            for option in command.get_arguments().filter(|option| option.get_action().takes_values()) {
+                let is_enumerated = !option.get_possible_values().is_empty();
+                assert_eq!(option.is_ignore_case_set(), is_enumerated, "{} of {}", option.get_id(), command.get_name());
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
+        for line in [
+            "kvctl get a -o JSON --color Never --key-encoding UTF8 --value-encoding Base64",
+            "kvctl get a --consistency Linearizable",
+            "kvctl get a --consistency STALE:5s",
+            "kvctl get a --consistency Snapshot:NOW",
+            "kvctl import a --format CSV",
+            "kvctl mirror postgres://db --as JSONB",
+            "kvctl backup restore a --at Latest",
+            "kvctl role create a --grant READ,Write:users",
+            "kvctl node drain 1 --force QUORUM",
+            "kvctl node remove 1 --force Not-Drained",
+            "kvctl completions Bash",
+        ] {
+            let parsed = |line: &str| format!("{:?}", parse(line).unwrap());
+            assert_eq!(parsed(line), parsed(&line.to_lowercase()));
+        }
+    }
+
+    #[test]
+    fn the_local_cluster_is_the_default() {
+        let cli = parse("kvctl get a --endpoints 127.0.0.1:1,127.0.0.1:2").unwrap();
+        assert_eq!(cli.global.endpoints, ["127.0.0.1:1", "127.0.0.1:2"]);
+        if std::env::var_os("KV_ENDPOINTS").is_none() {
+            assert_eq!(parse("kvctl get a").unwrap().global.endpoints.len(), 3);
+        }
+    }
+
+    #[test]
+    fn options_may_stand_before_and_after_the_command() {
+        for line in ["kvctl -o json -k users get a", "kvctl get a -k users -o json"] {
+            let cli = parse(line).unwrap();
+            assert_eq!((cli.global.keyspace.as_str(), cli.global.format()), ("users", Format::Json));
+        }
+    }
+
+    #[test]
+    fn consistency_is_read_with_its_argument() {
+        let promises = [
+            ("lease", Promise::Lease),
+            ("stale", Promise::Stale(None)),
+            ("stale:500ms", Promise::Stale(Some(Duration::from_millis(500)))),
+            ("snapshot:77", Promise::Snapshot(77)),
+            ("snapshot:now", Promise::Now),
+        ];
+        for (text, promise) in promises {
+            assert_eq!(parse(&format!("kvctl get a --consistency {text}")).unwrap().global.consistency, promise);
+        }
+        assert!(parse("kvctl get a --consistency eventual").is_err());
+        assert!(parse("kvctl get a --consistency stale:soon").is_err());
+        assert!(parse("kvctl get a --consistency stale:0s").is_err());
+    }
+
+    #[test]
+    fn a_timeout_is_positive_and_bounded() {
+        for text in ["0s", "61s", "soon"] {
+            assert!(parse(&format!("kvctl get a --timeout {text}")).is_err(), "{text}");
+        }
+        assert_eq!(parse("kvctl get a --timeout 60s").unwrap().global.timeout, TIMEOUT_MAX);
+    }
+
+    #[test]
+    fn every_command_that_the_manual_names_parses() {
+        let lines = "\
+            put a b|put a --value-file f|put a -|get a|get a --out f|del a b c|cas a --expect x --set y
+            cas a --absent --set y|cas a --version 7 --delete|cas a --exists --set y|scan|scan --prefix u --limit 5
+            watch|watch a|watch --prefix u -n 3 --idle 1s --keys-only|watch a --from x|scan --start a --end b --keys-only --cursor abc|batch f|batch - --atomic|keyspace list
+            keyspace create users --range --split m --replicas 3|keyspace create u --shards 12 --retention 1h
+            keyspace delete users --yes|node list|node status|node status 2|node drain 3|node undrain 3
+            node token|node token --valid 10m|node remove 3 --force not-drained|shard list|shard describe 4|shard move 4 --from 1 --to 2
+            shard check 4|shard transfer-leader 4 --to 2|shard transfer-leader 4|shard add-learner 4 --node 3
+            shard promote 4 --node 3|shard change-voters 4 --nodes 1,2,3|shard remove-replica 4 --node 3 --no-wait
+            action list|action list --running|action cancel 7|action wait 7|upgrade status|upgrade finish|status|status --cost --interval 10s
+            export f.csv|export - --format jsonl --prefix a|export f --format sqlite --start a --end b --overwrite
+            import f.csv --dry-run|import - --format tsv --from-line 7 --prefix copy/ --if-absent|import f.csv --separator ; --columns key,value
+            import f.csv --key-column Email --value-column Name --encoding windows-1252|import f.db --table users --key-column id|import f.rdb --database 2|import f --format etcd
+            redis LRANGE q 0 -1|redis -n 3 ZCOUNT z -inf +inf|redis show k -n 1 --limit 5|redis -n 1 keys|redis keys a*|redis check redis://h --sample 9
+            import redis://h|import redis://h/1 --follow --overwrite|import redis://h --cut-over --pause 1m --incomplete|import f.rdb --typed --add
+            health|doctor|completions bash|shell|login ann|logout|whoami|cluster-secret|cluster-secret --out f
+            cluster-secret --show f|user list|user create ann --role admin|user create app --no-password|user update ann --password
+            user update ann --add-role r --remove-role s|user delete ann|role list|role create r --grant read,write:orders:app/
+            role grant r read:orders|role revoke r read|role delete r|key list|key create app --note n --expires 90d|key delete 0a
+            tenant list|tenant create acme --ops 100 --bytes 1GiB --sealed|tenant update acme --ops 0|tenant rotate acme
+            tenant erase acme --confirm acme|tenant delete acme|keyspace create k --tenant acme --audit writes --max-age 30d
+            keyspace update k --audit all|keyspace update k --retention 1h|keyspace update k --split off|keyspace update k --split auto --split-size 2GiB --leader-zones a,b
+            shard split 4|shard split 4 --at m --epoch 3 --no-wait|shard split 4 --dry-run|shard top|shard top users --limit 5
+            shard move 4 --from 1 --to 2 --dry-run|shard add-learner 4 --node 3 --dry-run|shard promote 4 --node 3 --dry-run
+            shard change-voters 4 --nodes 1,2 --dry-run|shard remove-replica 4 --node 3 --dry-run|node drain 3 --dry-run
+            consumer list|consumer show mails|consumer read mails -p order/ --parts 4 -n 3 --idle 1s -- sh -c true|consumer read mails --from x
+            consumer reset mails|consumer reset mails --from x|consumer delete mails
+            node undrain 3 --dry-run|node remove 3 --dry-run|node set 3 --zone a --weight 0.5 --dry-run|node set 3 --zone=
+            lease grant 30s --owner o|lease list|lease keep-alive 0a --once|lease revoke 0a|put a b --lease 0a
+            backup create d|backup create s3://b/p --only a,b --incremental --rate 20MiB|backup create d --resume|backup list d
+            backup verify d|backup verify d --backup x|backup restore d|backup restore d --backup x --only a --rename a=b --overwrite --dry-run --rate 1GB
+            backup archive d --only a --interval 10s|backup restore d --at 2026-03-01T14:05:00Z|backup restore d --at 10m
+            mirror postgres://u@h/d|mirror postgres://h --table s.t --as json --interval 5s
+            replicate run --from a:1,b:2 --only a,b --interval 5s --conflicts overwrite --overwrite|replicate status|replicate status --only a
+            replicate run --from a:1 --from-tls-ca f --from-token t|replicate switch --from-context c|replicate promote --only a --force --yes
+            backup prune d --keep 30d|backup delete d x|balance plan|balance pause|balance resume|security status|audit query|audit query ann --since 1h --limit 5|audit query --key a|audit verify|security start|security require|security open";
+        for line in lines.split(['|', '\n']) {
+            parse(&format!("kvctl {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+
+    #[test]
+    fn what_contradicts_itself_is_refused() {
+        let lines = [
+            "put a",
+            "put a b --value-file f",
+            "cas a --set y",
+            "cas a --absent",
+            "cas a --absent --exists --set y",
+            "cas a --absent --set y --delete",
+            "scan --prefix a --start b",
+            "scan --limit 0",
+            "export f --prefix a --start b",
+            "import f --value-column b",
+            "import f --separator ab",
+            "import redis://h --pause 1m",
+            "import redis://h --add --cut-over",
+            "redis -n 16 PING",
+            "keyspace create u --range --shards 3 --hash",
+            "shard move 4 --to 2 --from x",
+            "node drain",
+            "node set 3",
+            "node set 3 --weight 0",
+            "node set 3 --weight 101",
+            "node set 3 --weight nan",
+            "node set 3 --weight 0.333",
+            "shard top --limit 0",
+            "keyspace update k",
+        ];
+        for line in lines {
+            assert!(parse(&format!("kvctl {line}")).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Words of Redis and etcdctl, and what does the same here.
+//!
+//! Not here: commands of this tool that are misspelt, which clap finds by itself.
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+/// Each word begins a command there.
+const WORDS: &[(&[&str], &str)] = &[
+    (&["set", "write"], "put KEY VALUE"),
+    (&["setex", "psetex"], "put KEY VALUE --ttl 10s"),
+    (&["setnx"], "cas KEY --absent --set VALUE"),
+    (&["mset"], "batch FILE --atomic, with a line `put KEY VALUE` for each key"),
+    (
+        &["incr", "incrby", "decr", "decrby", "append", "getset"],
+        "get KEY -o json, then cas KEY --version N --set VALUE",
+    ),
+    (&["read", "mget", "exists", "strlen"], "get KEY"),
+    (&["delete", "unlink", "rm", "remove"], "del KEY..."),
+    (&["keys", "ls", "list"], "scan --keys-only --match 'user:*'"),
+    (&["dbsize", "count"], "scan --keys-only"),
+    (&["pttl", "expiretime"], "ttl KEY"),
+    (&["pexpire", "expireat", "pexpireat"], "expire KEY 10s"),
+    (&["multi", "exec", "eval"], "txn FILE"),
+    (&["select", "use"], "-k KEYSPACE before or behind any command; in the interactive mode also use KEYSPACE"),
+    (&["flushdb", "flushall"], "keyspace delete NAME"),
+    (&["save", "bgsave", "snapshot"], "backup create TARGET"),
+    (&["restore"], "backup restore TARGET"),
+    (&["dump"], "export FILE"),
+    (&["load"], "import FILE"),
+    (&["ping", "endpoint"], "health"),
+    (&["info", "cluster"], "status"),
+    (&["member", "members"], "node list"),
+    (&["alarm", "check"], "doctor"),
+    (&["move-leader"], "shard transfer-leader SHARD"),
+    (&["redis-benchmark", "benchmark"], "bench put"),
+];
+
+/// Names the command that was most likely meant, instead of those that are spelt alike.
+pub(crate) fn translated(mut error: clap::Error) -> clap::Error {
+    let said = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let is_first = said(ContextKind::Usage).contains("kvctl [OPTIONS]");
+    if error.kind() != ErrorKind::InvalidSubcommand || !is_first {
+        return error;
+    }
+    let typed = said(ContextKind::InvalidSubcommand);
+    let word = typed.to_lowercase();
+    let tip = match here(&word) {
+        Some(ours) => format!("here that is: {ours}"),
+        None if word != typed => "commands are written in small letters".to_owned(),
+        None => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
+}
+
+fn here(word: &str) -> Option<&'static str> {
+    WORDS.iter().find(|(words, _)| words.contains(&word)).map(|(_, ours)| *ours)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::args::Cli;
+
+    fn said(line: &str) -> String {
+        let error = Cli::typed().try_get_matches_from(line.split(' ')).unwrap_err();
+        translated(error).to_string()
+    }
+
+    #[test]
+    fn words_of_other_stores_lead_to_the_command_that_does_the_same() {
+        for line in ["kvctl set a b", "kvctl SET a b", "kvctl -k users set a b"] {
+            let text = said(line);
+            assert!(text.contains("here that is: put KEY VALUE\n") && !text.contains("'get'"), "{text}");
+        }
+        assert!(said("kvctl keys *").contains("scan --keys-only"));
+        assert!(said("kvctl GET a").contains("small letters"));
+        assert!(said("kvctl stauts").contains("'status'"), "a misspelt word of ours");
+        assert!(!said("kvctl node members").contains("here that is"), "it is about nodes");
+    }
+
+    #[test]
+    fn no_word_is_one_of_ours_and_what_it_leads_to_is() {
+        let ours: Vec<String> = Cli::typed().get_subcommands().map(|command| command.get_name().to_owned()).collect();
+        for (words, command) in WORDS {
+            assert!(words.iter().all(|word| !ours.iter().any(|ours| ours == word)), "{words:?}");
+            let first = command.split([' ', ',']).next().unwrap();
+            assert!(first == "-k" || ours.iter().any(|ours| ours == first), "{command}");
+        }
+    }
+}

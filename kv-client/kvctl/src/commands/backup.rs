@@ -1,0 +1,547 @@
+//! `backup`: copies of the cluster in a folder or an S3-compatible store, and back.
+//!
+//! Not here: how they are made and read (kv-backup); changes as they come (archive).
+
+pub(crate) mod archive;
+pub(crate) mod schedule;
+pub(crate) mod restore_report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytesize::ByteSize;
+use clap::Subcommand;
+use kv_backup::create::{self, create};
+use kv_backup::error::BackupError;
+use kv_backup::key_counts::KeyCounts;
+use kv_backup::listing::{self, Listed, Wanted, chain, elsewhere, find};
+use kv_backup::manifest::Manifest;
+use kv_backup::progress::Progress;
+use kv_backup::prune::prune;
+use kv_backup::restore::{self, At, Report, restore_with_report};
+use kv_backup::target::{Startup, Target};
+use kv_backup::users::{Returned, Users};
+use kv_backup::verify::verify;
+use kv_proto::timestamp::Timestamp;
+use kv_view::human;
+use serde_json::{Value, json};
+
+use crate::commands::backup::archive::ArchiveArgs;
+use crate::commands::backup::restore_report::{restored_json, restored_table, statement};
+use crate::commands::backup::schedule::ScheduleCommand;
+use crate::context::Context;
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::output::{Grid, Output, Text, Tone, toned};
+use crate::io::progress;
+use crate::io::values;
+
+/// Between two looks at how far it is.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// `backup`.
+#[derive(Clone, Debug, Subcommand)]
+#[command(after_help = TARGETS)]
+pub(crate) enum BackupCommand {
+    /// Copy the cluster, or some keyspaces, as they are at this moment
+    Create(CreateArgs),
+    /// Show the backups of a target
+    List(TargetArg),
+    /// Read all files of a backup and check them
+    Verify(VerifyArgs),
+    /// Write a backup into the cluster
+    Restore(RestoreArgs),
+    /// Copy every change as it comes, until stopped, so that any moment can be restored
+    Archive(ArchiveArgs),
+    /// Delete backups and archived changes that only older moments need
+    Prune {
+        #[command(flatten)]
+        target: TargetArg,
+        /// Every moment since then can still be restored; the latest backup stays
+        #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+        keep: Duration,
+    },
+    /// Have the cluster make backups by itself
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
+    /// Delete a backup; later ones that complete it are of no use then
+    Delete {
+        #[command(flatten)]
+        target: TargetArg,
+        /// Its name, as the list shows it
+        id: String,
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+pub(crate) const TARGETS: &str = "\
+A TARGET is a directory, or s3://BUCKET/PREFIX with the settings of the AWS tools: AWS_ACCESS_KEY_ID and
+AWS_SECRET_ACCESS_KEY, AWS_PROFILE or a role; AWS_REGION; AWS_ENDPOINT_URL for stores other than Amazon's.";
+
+/// Where backups lie.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct TargetArg {
+    /// A folder, or s3://BUCKET/PREFIX
+    #[arg(value_name = "TARGET")]
+    pub(crate) target: String,
+}
+
+/// `backup create`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CreateArgs {
+    #[command(flatten)]
+    target: TargetArg,
+    /// Only these keyspaces
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Only what changed since the last backup, of keyspaces with retention; of others everything
+    #[arg(long)]
+    incremental: bool,
+    /// Also users with the hashes of their passwords and keys, roles and tenants: whoever can read the target can read them
+    #[arg(long)]
+    users: bool,
+    /// Go on with the last backup, which was cut short
+    #[arg(long, conflicts_with_all = ["only", "incremental", "users"])]
+    resume: bool,
+    /// Copy no more than this each second, such as 20MiB
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<u64>,
+}
+
+/// `backup verify`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct VerifyArgs {
+    #[command(flatten)]
+    target: TargetArg,
+    /// Its name, as the list shows it; the latest unless named
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// The latest that has these keyspaces
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "backup")]
+    only: Vec<String>,
+}
+
+/// `backup restore`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    target: TargetArg,
+    /// Its name, as the list shows it; the latest unless named
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// The moment to restore by the archive: 2026-03-01T14:05:00Z, 10m (ago), or latest
+    #[arg(long, value_name = "TIME", value_parser = moment, default_value = "backup", hide_default_value = true)]
+    at: At,
+    /// Only these keyspaces, as the backup calls them
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Give a keyspace another name; repeatable
+    #[arg(long, value_name = "OLD=NEW", value_parser = renaming)]
+    rename: Vec<(String, String)>,
+    /// Also users, roles and tenants; those that are there stay, unless --overwrite
+    #[arg(long)]
+    users: bool,
+    /// Write over keys that are there; others stay
+    #[arg(long)]
+    overwrite: bool,
+    /// Check all files and names, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Write no more than this each second, such as 20MiB
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<u64>,
+}
+
+/// Bytes alone would be taken for what they are not.
+pub(crate) fn rate(text: &str) -> Result<u64, String> {
+    let is_bare = text.trim().bytes().all(|byte| byte.is_ascii_digit());
+    let size = text.parse::<ByteSize>().ok().filter(|size| !is_bare && size.as_u64() >= 1000);
+    size.map(|size| size.as_u64()).ok_or_else(|| "a size with its unit, such as 20MiB".to_owned())
+}
+
+/// All that was committed in that millisecond, or second, is in it.
+fn moment(text: &str) -> Result<At, String> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "backup" => return Ok(At::Backup),
+        "latest" => return Ok(At::Latest),
+        _ => {}
+    }
+    let now = SystemTime::now();
+    let time = time(text.trim(), now).ok_or_else(|| {
+        "a time such as 2026-03-01T14:05:00Z or 2026-03-01T15:05:00+01:00, how long ago, such as 10m, or latest"
+            .to_owned()
+    })?;
+    if time > now + Duration::from_secs(1) {
+        let now = humantime::format_rfc3339_seconds(now);
+        return Err(format!(
+            "that moment is still to come: it is {now}. Times are in UTC unless they end as in +01:00"
+        ));
+    }
+    let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let next = u64::try_from(ms).unwrap_or_default() + 1;
+    Ok(At::Moment(Timestamp(Timestamp::from_millis(next).0 - 1)))
+}
+
+fn time(text: &str, now: SystemTime) -> Option<SystemTime> {
+    if let Ok(ago) = kv_proto::duration::parse(text.trim_end_matches(" ago")) {
+        return now.checked_sub(ago);
+    }
+    // An offset stands at the end, as in +01:00.
+    let offset = text.len().checked_sub(6).and_then(|at| text.split_at_checked(at));
+    let (text, ahead) = match offset {
+        Some((time, offset)) if offset.starts_with(['+', '-']) && time.contains(':') => {
+            let (hours, minutes) = offset.get(1..)?.split_once(':')?;
+            let minutes = hours.parse::<i64>().ok()? * 60 + minutes.parse::<i64>().ok()?;
+            (time, if offset.starts_with('-') { -minutes } else { minutes })
+        }
+        Some(_) | None => (text, 0),
+    };
+    let time = humantime::parse_rfc3339_weak(text).ok()?;
+    let time = if text.contains('.') { time } else { time + Duration::from_millis(999) };
+    let shift = Duration::from_secs(ahead.unsigned_abs() * 60);
+    if ahead > 0 { time.checked_sub(shift) } else { time.checked_add(shift) }
+}
+
+fn renaming(text: &str) -> Result<(String, String), String> {
+    let names = text.split_once('=').filter(|(old, new)| !old.is_empty() && !new.is_empty());
+    names.map(|(old, new)| (old.to_owned(), new.to_owned())).ok_or_else(|| "OLD=NEW".to_owned())
+}
+
+impl Context {
+    /// `backup ...`.
+    pub(crate) async fn backup(&self, command: &BackupCommand) -> Result<Exit, Failure> {
+        match command {
+            BackupCommand::Create(args) => self.create_backup(args).await,
+            BackupCommand::List(target) => {
+                let target = self.open_target_with(target, false, Startup::FailFast, Output::note_wait)?;
+                let (listed, counts): (Vec<Listed>, Vec<KeyCounts>) =
+                    KeyCounts::list(&target).await.map_err(failed)?.into_iter().unzip();
+                let hint = if listed.is_empty() { elsewhere(&target).await.map_err(failed)? } else { None };
+                let backups = listed.iter().zip(&counts).map(|(one, counts)| listed_json(one, counts));
+                let json = json!({ "backups": backups.collect::<Vec<_>>() });
+                self.output.show(json, |look| {
+                    let nothing =
+                        hint.map_or_else(|| "no backups".to_owned(), |hint| format!("no backups here; {hint}"));
+                    if listed.is_empty() { nothing } else { table(&listed, &counts).render(look) }
+                })?;
+                Ok(Exit::Ok)
+            }
+            BackupCommand::Verify(args) => self.verify_backup(args).await,
+            BackupCommand::Restore(args) => self.restore_backup(args).await,
+            BackupCommand::Archive(args) => self.archive(args).await,
+            BackupCommand::Schedule(command) => self.schedule(command).await,
+            BackupCommand::Prune { target, keep } => {
+                let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+                let from = Timestamp::from_millis(human::now_ms().saturating_sub(keep_ms));
+                let pruned = prune(&self.open_target(target, false)?, from, None).await.map_err(failed)?;
+                let json = json!({ "deleted": pruned.backups, "archive_files_deleted": pruned.files });
+                self.output.show(json, |_| {
+                    let backups = human::count(pruned.backups.len(), "backup");
+                    format!("{backups} and {} of the archive deleted", human::count(pruned.files, "file"))
+                })?;
+                Ok(Exit::Ok)
+            }
+            BackupCommand::Delete { target, id, yes } => {
+                let target = self.open_target(target, false)?;
+                let listed = listing::list(&target).await.map_err(failed)?;
+                if !listed.iter().any(|listed| name(listed) == id) {
+                    return Err(Failure::no("NOT_FOUND", format!("{target} has no backup {id}")));
+                }
+                if !yes {
+                    let completes = listed.iter().filter(|listed| base(listed) == Some(id)).map(name);
+                    let lost: Vec<_> =
+                        completes.map(|name| format!(" Backup {name} is of no use without it.")).collect();
+                    self.confirm(&format!("Delete backup {id}?{} Type yes:", lost.concat())).await?;
+                }
+                listing::delete(&target, id).await.map_err(failed)?;
+                self.output.show(json!({ "deleted": id }), |_| format!("backup {id} is deleted"))?;
+                Ok(Exit::Ok)
+            }
+        }
+    }
+
+    fn open_target(&self, target: &TargetArg, is_written: bool) -> Result<Target, Failure> {
+        self.open_target_with(target, is_written, job_startup(), Output::note_wait)
+    }
+
+    /// Opens a target that calls `report` while it waits for its store.
+    pub(crate) fn open_target_with(
+        &self,
+        target: &TargetArg,
+        is_written: bool,
+        startup: Startup,
+        report: fn(&Output, &str),
+    ) -> Result<Target, Failure> {
+        let output = self.output;
+        Target::open_with_reporter(&target.target, is_written, startup, move |message| report(&output, message))
+            .map_err(failed)
+    }
+
+    /// The keyspaces that a command is of: those it names, or the one chosen for all commands.
+    pub(crate) fn chosen(&self, only: &[String]) -> Result<Vec<String>, Failure> {
+        match (self.global.names_keyspace, only) {
+            (true, []) => Ok(vec![self.global.keyspace.clone()]),
+            (true, [one]) if *one == self.global.keyspace => Ok(only.to_vec()),
+            (true, _) => Err(Failure::usage("either --only, or a keyspace chosen by -k or KV_KEYSPACE")),
+            (false, _) => Ok(only.to_vec()),
+        }
+    }
+
+    async fn create_backup(&self, args: &CreateArgs) -> Result<Exit, Failure> {
+        let target = self.open_target(&args.target, true)?;
+        let progress = Progress::new(args.rate);
+        let keyspaces = self.chosen(&args.only)?;
+        let (is_incremental, resume, users) = (args.incremental, args.resume, args.users);
+        let options = create::Options { keyspaces, is_incremental, resume, users, ..create::Options::default() };
+        self.if_stopped(Failure::interrupted("interrupted").advise(GO_ON));
+        let made = self.showing(&progress, "copied", create(&self.client, &target, &options, &progress)).await;
+        let manifest = made.map_err(|error| {
+            let may_go_on = matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. });
+            let failure = failed(error);
+            if may_go_on && !progress.is_new() { failure.advise(GO_ON) } else { failure }
+        })?;
+        let counts = key_counts(&target, &manifest.id).await;
+        self.output.show(json!({ "backup": manifest_json(&manifest, &counts) }), |_| {
+            let noun = if counts.total(&manifest) == Some(1) { "key" } else { "keys" };
+            let keys = format!("{} {noun}", key_count(&manifest, &counts));
+            let size = human::size(manifest.bytes());
+            format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
+        })?;
+        Ok(Exit::Ok)
+    }
+
+    async fn verify_backup(&self, args: &VerifyArgs) -> Result<Exit, Failure> {
+        let (target, progress) = (self.open_target(&args.target, false)?, Progress::new(None));
+        let keyspaces = self.chosen(&args.only)?;
+        let wanted =
+            Wanted { id: args.backup.as_deref(), keyspaces: &keyspaces, of_any_cluster: true, ..Wanted::default() };
+        let manifest = find(&target, wanted).await.map_err(failed)?;
+        let id = manifest.id.clone();
+        let chain = chain(&target, manifest).await.map_err(failed)?;
+        self.showing(&progress, "checked", verify(&target, &chain, |_| true, &progress)).await.map_err(failed)?;
+        let json = json!({ "backup": id, "is_whole": true, "entries": progress.entries(), "bytes": progress.bytes() });
+        self.output.show(json, |_| format!("backup {id} is whole"))?;
+        Ok(Exit::Ok)
+    }
+
+    async fn restore_backup(&self, args: &RestoreArgs) -> Result<Exit, Failure> {
+        let target = self.open_target(&args.target, false)?;
+        let progress = Progress::new(args.rate);
+        let keyspaces = self.chosen(&args.only)?;
+        let before = if let At::Moment(at) = args.at { Some(at) } else { None };
+        let wanted = Wanted { id: args.backup.as_deref(), keyspaces: &keyspaces, before, of_any_cluster: false };
+        let manifest = find(&target, wanted).await.map_err(failed)?;
+        let id = manifest.id.clone();
+        let users = if args.users { Some(Users::read(&target, &manifest).await.map_err(failed)?) } else { None };
+        let options = restore::Options {
+            keyspaces,
+            renamed: args.rename.iter().cloned().collect::<BTreeMap<_, _>>(),
+            at: args.at,
+            overwrite: args.overwrite,
+            is_dry_run: args.dry_run,
+            users,
+        };
+        self.if_stopped(Failure::interrupted("interrupted").advise(AGAIN));
+        let done = restore_with_report(&self.client, &target, manifest, &options, &progress);
+        let report = self.showing(&progress, "restored", done).await.map_err(|error| {
+            let failure = failed(error);
+            if progress.has_written() && !failure.is_about_the_caller() { failure.advise(AGAIN) } else { failure }
+        })?;
+        let Report { keyspaces: restored, warnings, recreated, .. } = &report;
+        let returned = match options.users.filter(|_| !args.dry_run) {
+            Some(users) => {
+                let original = restored.iter().filter(|one| !recreated.contains(&one.from));
+                let names = original.map(|one| (one.from.clone(), one.to.clone())).collect();
+                let returned = users.restore(&self.client, &names, args.overwrite).await;
+                returned.map_err(|error| failed(error).or_advise(AGAIN))?
+            }
+            None => Returned::default(),
+        };
+        let json = json!({
+            "backup": id,
+            "dry_run": args.dry_run,
+            "keyspaces": restored.iter().map(|one| restored_json(&report, one)).collect::<Vec<_>>(),
+            "users": returned.users,
+            "roles": returned.roles,
+            "kept": returned.kept,
+            "warnings": warnings,
+        });
+        self.output.show(json, |look| {
+            let would = if args.dry_run { "would be restored" } else { "is restored" };
+            format!("backup {id} {would}\n\n{}{}", restored_table(&report).render(look), statement(&returned))
+        })?;
+        for warning in warnings {
+            self.output.note(&format!("warning: {warning}"));
+        }
+        Ok(self.report_unrestored(&progress.incomplete_keys()))
+    }
+
+    /// Shows how far some work is until it is done.
+    async fn showing<T>(&self, progress: &Progress, done: &str, work: impl Future<Output = T>) -> T {
+        let bar = progress::Progress::share(&self.output, 100);
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                result = &mut work => return result,
+                () = tokio::time::sleep(LOOK) => {}
+            }
+            let (bytes, entries) = (progress.bytes(), human::entries(progress.entries()));
+            // How much there is was only estimated.
+            let percent = (bytes * 100).checked_div(progress.whole()).unwrap_or(0).min(99);
+            bar.set(percent, format!("{entries} {done}, {}", human::size(bytes)));
+        }
+    }
+}
+
+const GO_ON: &str = "kvctl backup create TARGET --resume goes on with it, as long as the cluster keeps its moment";
+
+const AGAIN: &str = "some keys may be there already: the same command with --overwrite completes it";
+
+/// Unless a user watches it, a job waits for a store that is down at its start.
+pub(crate) fn job_startup() -> Startup {
+    if std::io::stderr().is_terminal() { Startup::FailFast } else { Startup::Wait }
+}
+
+pub(crate) fn failed(error: BackupError) -> Failure {
+    let text = error.to_string();
+    match error {
+        BackupError::Cluster { doing, error } => error.read(&doing),
+        BackupError::Store { .. } => Failure::local("use", Path::new("the target"), &std::io::Error::other(text)),
+        BackupError::Target(why) => Failure::usage(why),
+        BackupError::Damaged { .. } => Failure::no("DAMAGED", text).ending(Exit::Problems),
+        BackupError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
+        BackupError::TooSlow(_) => Failure::no("SNAPSHOT_UNAVAILABLE", text).advise(
+            "a keyspace with more retention keeps it longer; or back up fewer keyspaces at a time, without --rate",
+        ),
+    }
+}
+
+/// That a backup is of.
+fn cluster(listed: &Listed) -> Option<&str> {
+    match listed {
+        Listed::Done(manifest) => Some(&manifest.cluster_id),
+        Listed::Unfinished { .. } | Listed::Damaged { .. } => None,
+    }
+}
+
+/// What a backup completes.
+fn base(listed: &Listed) -> Option<&str> {
+    match listed {
+        Listed::Done(manifest) => manifest.base.as_deref(),
+        Listed::Unfinished { .. } | Listed::Damaged { .. } => None,
+    }
+}
+
+fn name(listed: &Listed) -> &str {
+    match listed {
+        Listed::Done(manifest) => &manifest.id,
+        Listed::Unfinished { id } | Listed::Damaged { id, .. } => id,
+    }
+}
+
+/// Of its keyspaces.
+fn names(manifest: &Manifest) -> String {
+    manifest.keyspaces.keys().map(|name| values::show(name.as_bytes())).collect::<Vec<_>>().join(", ")
+}
+
+/// Counts are only shown, so a failure to read them fails no command.
+async fn key_counts(target: &Target, id: &str) -> KeyCounts {
+    KeyCounts::read(target, id).await.unwrap_or_default()
+}
+
+/// The number of users' keys, or the number of all rows as an upper bound if the backup has no count.
+fn key_count(manifest: &Manifest, counts: &KeyCounts) -> String {
+    counts.total(manifest).map_or_else(|| format!("at most {}", human::grouped(manifest.entries())), human::grouped)
+}
+
+fn manifest_json(manifest: &Manifest, counts: &KeyCounts) -> Value {
+    let keyspaces = manifest.keyspaces.iter().map(|(name, keyspace)| {
+        json!({
+            "name": name,
+            "keys": counts.of_keyspace(name),
+            "entries": keyspace.entries,
+            "bytes": keyspace.bytes,
+            "digest": Some(&keyspace.digest).filter(|digest| !digest.is_empty()),
+            "sealed": keyspace.sealed_for.is_some(),
+            "incremental": keyspace.is_incremental,
+        })
+    });
+    json!({
+        "id": manifest.id,
+        "state": "done",
+        "cluster_id": manifest.cluster_id,
+        "timestamp": manifest.at.to_string(),
+        "ended_ms": manifest.ended_ms,
+        "base": manifest.base,
+        "keys": counts.total(manifest),
+        "entries": manifest.entries(),
+        "bytes": manifest.bytes(),
+        "users": manifest.users.is_some(),
+        "keyspaces": keyspaces.collect::<Vec<_>>(),
+    })
+}
+
+fn listed_json(listed: &Listed, counts: &KeyCounts) -> Value {
+    match listed {
+        Listed::Done(manifest) => manifest_json(manifest, counts),
+        Listed::Unfinished { id } => json!({ "id": id, "state": "unfinished" }),
+        Listed::Damaged { id, why } => json!({ "id": id, "state": "damaged", "why": why }),
+    }
+}
+
+fn table(listed: &[Listed], counts: &[KeyCounts]) -> Grid {
+    let clusters = listed.iter().filter_map(cluster).collect::<BTreeSet<_>>().len();
+    let mut grid = Grid::new(&["BACKUP", "STATE", ">KEYS", ">SIZE", "CLUSTER=-", "_COMPLETES=-", "_KEYSPACES=-"]);
+    for (listed, counts) in listed.iter().zip(counts) {
+        let nothing = || Text::from(human::NOTHING);
+        let rest = |state, tone| {
+            vec![name(listed).into(), toned(state, tone), nothing(), nothing(), nothing(), nothing(), nothing()]
+        };
+        grid.row(match listed {
+            Listed::Done(manifest) => vec![
+                manifest.id.as_str().into(),
+                toned("done", Tone::Good),
+                key_count(manifest, counts).into(),
+                human::size(manifest.bytes()).into(),
+                if clusters > 1 { manifest.cluster_id.as_str().into() } else { nothing() },
+                manifest.base.as_deref().unwrap_or(human::NOTHING).into(),
+                names(manifest).into(),
+            ],
+            Listed::Unfinished { .. } => rest("unfinished", Tone::Warn),
+            Listed::Damaged { .. } => rest("damaged", Tone::Bad),
+        });
+    }
+    grid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_is_read_as_people_write_it() {
+        let ms = |text| match moment(text) {
+            Ok(At::Moment(at)) => at.millis(),
+            other => panic!("{text}: {other:?}"),
+        };
+        let second = ms("2026-03-01T14:05:00Z");
+        assert_eq!(second % 1000, 999, "all of that second is in it");
+        for same in ["2026-03-01 14:05:00", "2026-03-01T15:05:00+01:00", "2026-03-01 09:05:00-05:00"] {
+            assert_eq!(ms(same), second, "{same}");
+        }
+        assert_eq!(ms("2026-03-01T14:05:00.123Z") + 876, second);
+        assert!(ms("10m") < ms("9m ago"));
+        assert_eq!((moment("latest"), moment("backup")), (Ok(At::Latest), Ok(At::Backup)));
+        assert!(moment("9999-01-01T00:00:00Z").unwrap_err().contains("still to come"));
+        assert!(moment("yesterday").is_err() && moment("14:05").is_err());
+    }
+
+    #[test]
+    fn a_rate_has_its_unit() {
+        assert_eq!((rate("20MiB"), rate("1 MB")), (Ok(20 << 20), Ok(1_000_000)));
+        assert!(["5", "5B", "x", ""].into_iter().all(|text| rate(text).is_err()));
+    }
+}

@@ -1,0 +1,13 @@
+//! Commands that administer keyspaces, nodes, shards, settings and upgrades.
+
+pub(crate) mod keyspace;
+pub(crate) mod upgrade;
+pub(crate) mod settings;
+pub(crate) mod balance;
+pub(crate) mod node;
+pub(crate) mod node_view;
+pub(crate) mod shard;
+pub(crate) mod shard_view;
+pub(crate) mod shard_top;
+pub(crate) mod dry_run;
+pub(crate) mod action;

@@ -1,0 +1,352 @@
+//! `action`: long actions, and waiting for them with a bar.
+//!
+//! Invariants: Ctrl-C ends the waiting, never the action, and says so.
+//!
+//! Not here: the commands that start actions (shard, node).
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use kv_proto::pb::admin::v1::{Action, ActionState, CancelActionRequest};
+use kv_view::actions::{ActionView, kind_name, state_name};
+use kv_view::human;
+use kv_view::shards::{Cut, Kinds};
+use serde_json::json;
+
+use crate::context::Context;
+use crate::io::exit::{Exit, Failure};
+use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::progress::Progress;
+use crate::io::values::{self, Encoding};
+
+/// How often the cluster is asked how far an action is.
+const POLL: Duration = Duration::from_millis(300);
+
+/// Characters of the key where a new shard begins.
+const KEY_SHOWN: usize = 80;
+
+/// `action`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum ActionCommand {
+    /// List actions, newest first
+    #[command(visible_alias = "ls")]
+    List {
+        /// Only those still running
+        #[arg(long)]
+        running: bool,
+    },
+    /// End an action before its next step
+    Cancel {
+        /// As `action list` shows it
+        action: u64,
+    },
+    /// Wait until an action has ended
+    Wait {
+        /// As `action list` shows it
+        action: u64,
+    },
+}
+
+/// For commands that start an action.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(crate) struct Waiting {
+    /// Return as soon as the action has begun
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+impl Context {
+    /// `action ...`.
+    pub(crate) async fn action(&self, command: &ActionCommand) -> Result<Exit, Failure> {
+        match command {
+            ActionCommand::List { running } => {
+                let mut actions = self.actions(*running).await?;
+                actions.sort_by_key(|action| std::cmp::Reverse(action.action_id));
+                let kinds = self.kinds_of(&actions).await;
+                let json = json!({ "actions": actions.iter().map(|action| ActionView::of(action, &kinds)).collect::<Vec<_>>() });
+                self.output.show(json, |look| {
+                    if actions.is_empty() {
+                        return "no actions".to_owned();
+                    }
+                    let new_shard = |action: &Action| new_shard(action, &kinds, self.global.key_encoding);
+                    table(&actions, new_shard, human::now_ms()).render(look)
+                })?;
+                Ok(Exit::Ok)
+            }
+            ActionCommand::Cancel { action } => {
+                let request = CancelActionRequest { action_id: *action };
+                let doing = format!("cancel action {action}");
+                let response = self.write(&doing, self.admin().cancel_action(request)).await?;
+                let ended = response.action.unwrap_or_default();
+                self.show_action(&ended, format!("action {action} ends before its next step")).await
+            }
+            ActionCommand::Wait { action } => {
+                let known = self.actions(false).await?.into_iter().find(|known| known.action_id == *action);
+                let known = known.ok_or_else(|| {
+                    Failure::no("NOT_FOUND", format!("action {action} does not exist"))
+                        .advise("kvctl action list shows the actions")
+                })?;
+                self.finish_action(known, Waiting::default()).await
+            }
+        }
+    }
+
+    /// Waits for an action that was just begun, unless told not to, and prints how it ended.
+    pub(crate) async fn finish_action(&self, action: Action, waiting: Waiting) -> Result<Exit, Failure> {
+        if waiting.no_wait {
+            let id = action.action_id;
+            return self
+                .show_action(&action, format!("action {id} has begun; kvctl action wait {id} follows it"))
+                .await;
+        }
+        let ended = self.wait_for_all(vec![action]).await?;
+        let Some(action) = ended.into_iter().next() else { return Ok(Exit::Ok) };
+        let took = human::duration(Duration::from_millis(action.ended_ms.saturating_sub(action.started_ms)));
+        self.show_action(&action, format!("{} is done, after {took}", title(&action))).await
+    }
+
+    /// With the new shard, if it is a split.
+    async fn show_action(&self, action: &Action, text: String) -> Result<Exit, Failure> {
+        let kinds = self.kinds_of(std::slice::from_ref(action)).await;
+        let new_shard = new_shard(action, &kinds, self.global.key_encoding);
+        let text = new_shard.map_or_else(|| text.clone(), |new_shard| format!("{text}\n{new_shard}"));
+        self.output.show(json!({ "action": ActionView::of(action, &kinds) }), |_| text)?;
+        Ok(Exit::Ok)
+    }
+
+    /// Says what a change would begin.
+    pub(crate) async fn show_planned(&self, doing: &str, action: &Action) -> Result<Exit, Failure> {
+        let kinds = self.kinds_of(std::slice::from_ref(action)).await;
+        let new_shard = new_shard(action, &kinds, self.global.key_encoding);
+        let doing = new_shard.map_or_else(|| doing.to_owned(), |new_shard| format!("{doing}: {new_shard}"));
+        self.show_dry_run(&doing, "action", ActionView::of(action, &kinds))
+    }
+
+    /// What it takes to say where splits cut. An action is shown without that rather than not at all.
+    async fn kinds_of(&self, actions: &[Action]) -> Kinds {
+        let any = actions.iter().any(|action| !action.split_key.is_empty());
+        if any { self.kinds().await.unwrap_or_default() } else { Kinds::default() }
+    }
+
+    /// Until all have ended; fails if one did not end well.
+    pub(crate) async fn wait_for_all(&self, actions: Vec<Action>) -> Result<Vec<Action>, Failure> {
+        let ids: Vec<u64> = actions.iter().map(|action| action.action_id).collect();
+        let progress = Progress::share(&self.output, 100 * actions.len() as u64);
+        self.if_stopped(interrupted(&ids));
+        let mut actions = actions;
+        while actions.iter().any(is_running) {
+            let done: u64 = actions.iter().map(|action| u64::from(share(action))).sum();
+            progress.set(done, what_now(&actions));
+            tokio::time::sleep(POLL).await;
+            match self.actions(false).await {
+                Ok(all) => {
+                    // An action that the cluster has forgotten ended long ago.
+                    for action in &mut actions {
+                        match all.iter().find(|other| other.action_id == action.action_id) {
+                            Some(newer) => action.clone_from(newer),
+                            None => action.state = ActionState::Done.into(),
+                        }
+                    }
+                }
+                Err(failure) if failure.exit == Exit::Unavailable => {
+                    progress.set(0, "waiting for the cluster to answer")
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        drop(progress);
+        match actions.iter().find(|action| action.state() != ActionState::Done) {
+            Some(bad) => Err(ended_badly(bad)),
+            None => Ok(actions),
+        }
+    }
+}
+
+fn interrupted(ids: &[u64]) -> Failure {
+    let (list, one) = (human::list(ids), ids.len() == 1);
+    let first = ids.first().copied().unwrap_or_default();
+    Failure::interrupted(format!(
+        "no longer waiting; {} {list} {} on",
+        if one { "action" } else { "actions" },
+        if one { "goes" } else { "go" }
+    ))
+    .advise(format!("kvctl action wait {first} follows it again, kvctl action cancel {first} ends it"))
+}
+
+fn ended_badly(action: &Action) -> Failure {
+    let (reason, how) = match action.state() {
+        ActionState::Cancelled => ("CANCELLED", "was cancelled"),
+        ActionState::Failed | ActionState::Unspecified | ActionState::Running | ActionState::Done => {
+            ("FAILED", "failed")
+        }
+    };
+    let why = if action.progress.is_empty() { String::new() } else { format!(": {}", action.progress) };
+    Failure::no(reason, format!("{} {how}{why}", title(action)))
+        .advise(format!("kvctl shard describe {} shows what stands", action.shard_id))
+}
+
+fn is_running(action: &Action) -> bool {
+    matches!(action.state(), ActionState::Running | ActionState::Unspecified)
+}
+
+fn share(action: &Action) -> u32 {
+    if is_running(action) { action.percent.min(100) } else { 100 }
+}
+
+fn what_now(actions: &[Action]) -> String {
+    let running: Vec<&Action> = actions.iter().filter(|action| is_running(action)).collect();
+    match running.split_first() {
+        None => String::new(),
+        Some((only, [])) => format!("{}: {}", title(only), only.progress),
+        Some((first, rest)) => format!("{}: {} (and {} more)", title(first), first.progress, rest.len()),
+    }
+}
+
+fn title(action: &Action) -> String {
+    format!("action {} ({} of shard {})", action.action_id, kind_name(action.kind()), action.shard_id)
+}
+
+fn tone(state: ActionState) -> Tone {
+    match state {
+        ActionState::Running => Tone::Warn,
+        ActionState::Done => Tone::Good,
+        ActionState::Failed => Tone::Bad,
+        ActionState::Cancelled | ActionState::Unspecified => Tone::Dim,
+    }
+}
+
+/// `shard 9 begins at user:5000`, of a split that was not given up.
+fn new_shard(action: &Action, kinds: &Kinds, encoding: Encoding) -> Option<String> {
+    if matches!(action.state(), ActionState::Failed | ActionState::Cancelled) {
+        return None;
+    }
+    let name = match action.new_shard_id {
+        0 => "a new shard".to_owned(),
+        shard => format!("shard {shard}"),
+    };
+    Some(match Cut::of(&action.split_key, kinds) {
+        Some(Cut::Slot(slot)) => format!("{name} begins at slot {slot}"),
+        Some(Cut::Key(key)) => format!("{name} begins at {}", values::shorten(&encoding.show(&key), KEY_SHOWN)),
+        None if action.new_shard_id == 0 => return None,
+        None => format!("{name} is new"),
+    })
+}
+
+fn table(actions: &[Action], new_shard: impl Fn(&Action) -> Option<String>, now_ms: u64) -> Grid {
+    let columns = [">ACTION", "KIND", ">SHARD", "NODES", "STATE", ">%", ">AGE", "_PROGRESS=-", "_SPLIT=-", "_WHY=-"];
+    let mut grid = Grid::new(&columns);
+    for action in actions {
+        let state = state_name(action.state());
+        // Of an action that has ended, progress may say no more than the state.
+        let told = |text: &str| Text::from(if text.is_empty() || text == state { human::NOTHING } else { text });
+        grid.row(vec![
+            Text::from(action.action_id),
+            kind_name(action.kind()).into(),
+            action.shard_id.into(),
+            nodes(action).into(),
+            toned(state, tone(action.state())),
+            share(action).into(),
+            human::age(now_ms, action.started_ms).into(),
+            told(&action.progress),
+            told(&new_shard(action).unwrap_or_default()),
+            told(&action.reason),
+        ]);
+    }
+    grid
+}
+
+fn nodes(action: &Action) -> String {
+    match (action.from_node_id, action.to_node_id) {
+        (0, 0) if action.voter_node_ids.is_empty() => human::NOTHING.to_owned(),
+        (0, 0) => action.voter_node_ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+        (from, 0) => format!("-{from}"),
+        (0, to) => format!("+{to}"),
+        (from, to) => format!("{from}->{to}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kv_proto::ids::KeyspaceId;
+    use kv_proto::keys::{self, Layout};
+    use kv_proto::pb::admin::v1::KeyspaceKind;
+    use kv_proto::slot::Slot;
+
+    use kv_proto::pb::admin::v1::ActionKind;
+
+    use super::*;
+    use crate::io::output::Look;
+
+    fn action(id: u64, state: ActionState) -> Action {
+        Action {
+            action_id: id,
+            kind: ActionKind::MoveReplica.into(),
+            shard_id: 4,
+            from_node_id: 1,
+            to_node_id: 2,
+            state: state.into(),
+            progress: "catching up".into(),
+            percent: 40,
+            started_ms: 1000,
+            ..Action::default()
+        }
+    }
+
+    #[test]
+    fn the_table_says_what_moves_where_and_how_far_it_is() {
+        let expected = "\
+ACTION  KIND          SHARD  NODES  STATE      %  AGE  PROGRESS
+     8  move replica      4  1->2   running   40  12s  catching up
+     7  move replica      4  1->2   done     100  12s  catching up";
+        let actions = [action(8, ActionState::Running), action(7, ActionState::Done)];
+        assert_eq!(table(&actions, |_| None, 13_000).render(Look::default()), expected);
+    }
+
+    #[test]
+    fn a_narrow_terminal_shows_how_far_an_action_is_what_it_splits_and_why() {
+        let kinds = Kinds::from([(2, KeyspaceKind::Hash), (3, KeyspaceKind::Range)]);
+        let split = |id, split_key: Bytes| Action {
+            kind: ActionKind::Split.into(),
+            from_node_id: 0,
+            to_node_id: 0,
+            split_key,
+            new_shard_id: 9,
+            progress: "done".into(),
+            reason: "shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on".into(),
+            ..action(id, ActionState::Done)
+        };
+        let by_slot = split(8, keys::encode_at(KeyspaceId(2), Slot::new(8192), b""));
+        let by_key = split(7, keys::encode(KeyspaceId(3), Layout::Range, b"user:5000"));
+        let new_shard = |action: &Action| new_shard(action, &kinds, Encoding::Utf8);
+        let expected = "\
+ACTION  KIND          SHARD  NODES  STATE      %  AGE
+     9  move replica      4  1->2   running   40  12s
+    progress: catching up
+     8  split             4  -      done     100  12s
+    split: shard 9 begins at slot 8192
+    why: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on
+     7  split             4  -      done     100  12s
+    split: shard 9 begins at user:5000
+    why: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on";
+        let look = Look { width: Some(60), colour: false };
+        let actions = [action(9, ActionState::Running), by_slot.clone(), by_key.clone()];
+        assert_eq!(table(&actions, new_shard, 13_000).render(look), expected);
+        let json = serde_json::json!(ActionView::of(&by_slot, &kinds));
+        assert_eq!((&json["new_shard"], &json["split_slot"]), (&json!(9), &json!(8192)));
+        assert_eq!(serde_json::json!(ActionView::of(&by_key, &kinds))["split_key"], "user:5000");
+    }
+
+    #[test]
+    fn an_action_that_failed_ends_with_one_and_says_why() {
+        let failure = ended_badly(&action(8, ActionState::Failed));
+        assert_eq!(failure.exit, Exit::No);
+        assert_eq!(failure.to_string(), "action 8 (move replica of shard 4) failed: catching up");
+    }
+
+    #[test]
+    fn ctrl_c_says_that_the_action_goes_on() {
+        assert_eq!(interrupted(&[8]).to_string(), "no longer waiting; action 8 goes on");
+        assert_eq!(interrupted(&[8, 9]).to_string(), "no longer waiting; actions 8 and 9 go on");
+    }
+}

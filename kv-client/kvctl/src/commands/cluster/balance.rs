@@ -1,0 +1,151 @@
+//! `balance`: how the load is spread over the nodes, what the cluster does about it next and why, and holding it back.
+//!
+//! Not here: which shards make the load (top).
+
+use clap::Subcommand;
+use kv_proto::pb::admin::v1::{BalanceStep, GetBalanceRequest, GetBalanceResponse, NodeLoad, SetBalanceRequest};
+use kv_view::human;
+use kv_view::loads::BalanceView;
+use serde_json::json;
+
+use crate::context::Context;
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::layout;
+use crate::io::output::{Grid, Look, Text};
+
+/// `balance`.
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub(crate) enum BalanceCommand {
+    /// Show the load of each node, and what the cluster does about it next
+    Plan,
+    /// Have the cluster move and cut nothing by itself for balance; lost and drained nodes are replaced all the same
+    Pause,
+    /// Have the cluster spread its load by itself again
+    Resume,
+}
+
+impl Context {
+    /// `balance ...`.
+    pub(crate) async fn balance(&self, command: BalanceCommand) -> Result<Exit, Failure> {
+        let (paused, doing, done) = match command {
+            BalanceCommand::Plan => {
+                let found = self.admin().get_balance(GetBalanceRequest {}).await;
+                let found = found.map_err(|error| error.read("look at the balance"))?;
+                self.output.show(json!(BalanceView::of(&found)), |look| plan(&found, look))?;
+                return Ok(Exit::Ok);
+            }
+            BalanceCommand::Pause => (true, "pause balancing", "balancing is paused; kvctl balance resume ends that"),
+            BalanceCommand::Resume => {
+                (false, "resume balancing", "the cluster spreads its load by itself; kvctl balance plan shows how")
+            }
+        };
+        let set = self.write(doing, self.admin().set_balance(SetBalanceRequest { paused })).await?;
+        self.output.show(json!({ "paused": set.paused }), |_| done.to_owned())?;
+        Ok(Exit::Ok)
+    }
+}
+
+fn plan(found: &GetBalanceResponse, look: Look) -> String {
+    let mut text =
+        format!("{}\n\n{}", nodes(&found.nodes).render(look), layout::wrap(&account(found), look.width, 0).join("\n"));
+    if !found.steps.is_empty() {
+        text.push_str("\n\n");
+        text.push_str(&steps(&found.steps).render(look));
+    }
+    text
+}
+
+/// What comes next, in a sentence.
+fn account(found: &GetBalanceResponse) -> String {
+    let any = !found.steps.is_empty();
+    if found.paused {
+        let otherwise = if any { " Otherwise this would come next:" } else { "" };
+        return format!("Balancing is paused until `kvctl balance resume`.{otherwise}");
+    }
+    match (found.waiting.trim_end_matches('.'), any) {
+        ("", false) => "The load is spread well enough: there is nothing to do.".to_owned(),
+        ("", true) => "This comes next:".to_owned(),
+        (why, false) => format!("The cluster waits: {why}."),
+        (why, true) => format!("The cluster waits: {why}. Then this comes next:"),
+    }
+}
+
+fn nodes(loads: &[NodeLoad]) -> Grid {
+    let mut grid = Grid::new(&[">NODE", ">USE", ">CORES", ">DISK", ">REPLICAS", ">LEADERS"]);
+    for load in loads {
+        let (used, total) = (human::size(load.disk_used_bytes), human::size(load.disk_total_bytes));
+        grid.row(vec![
+            load.node_id.into(),
+            human::percent(load.r#use).into(),
+            format!("{:.1} of {}", load.cores_used, load.cores).into(),
+            format!("{used} of {total}").into(),
+            load.replicas.into(),
+            load.leaders.into(),
+        ]);
+    }
+    grid
+}
+
+fn steps(steps: &[BalanceStep]) -> Grid {
+    let mut grid = Grid::new(&[">STEP", "WHAT", "_WHY=-"]);
+    for (number, step) in (1_u32..).zip(steps) {
+        let why = if step.why.is_empty() { human::NOTHING } else { &step.why };
+        grid.row(vec![number.into(), Text::from(&step.what), why.into()]);
+    }
+    grid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found() -> GetBalanceResponse {
+        let load = |node_id, r#use, cores_used| NodeLoad {
+            node_id,
+            r#use,
+            cores_used,
+            cores: 4,
+            disk_used_bytes: 12 << 30,
+            disk_total_bytes: 100 << 30,
+            replicas: 12,
+            leaders: 6,
+        };
+        let step = BalanceStep {
+            what: "hand the leadership of shard 4 from node 1 to node 2".into(),
+            why: "node 1 uses 82 % of what it can take, node 2 21 %".into(),
+        };
+        GetBalanceResponse {
+            nodes: vec![load(1, 0.82, 3.28), load(2, 0.21, 0.84)],
+            steps: vec![step],
+            ..GetBalanceResponse::default()
+        }
+    }
+
+    #[test]
+    fn the_plan_compares_the_nodes_and_gives_each_step_its_reason() {
+        let expected = "\
+NODE   USE     CORES                   DISK  REPLICAS  LEADERS
+   1  82 %  3.3 of 4  12.0 GiB of 100.0 GiB        12        6
+   2  21 %  0.8 of 4  12.0 GiB of 100.0 GiB        12        6
+
+This comes next:
+
+STEP  WHAT
+   1  hand the leadership of shard 4 from node 1 to node 2
+    why: node 1 uses 82 % of what it can take, node 2 21 %";
+        assert_eq!(plan(&found(), Look { width: Some(80), colour: false }), expected);
+    }
+
+    #[test]
+    fn without_steps_it_says_why() {
+        let said = |paused, waiting: &str, has_steps: bool| {
+            let steps = if has_steps { found().steps } else { Vec::new() };
+            account(&GetBalanceResponse { paused, waiting: waiting.into(), steps, ..found() })
+        };
+        assert_eq!(said(false, "", false), "The load is spread well enough: there is nothing to do.");
+        assert_eq!(said(false, "shard 4 was moved 2m ago", false), "The cluster waits: shard 4 was moved 2m ago.");
+        assert!(said(false, "shard 4 was moved 2m ago", true).ends_with("ago. Then this comes next:"));
+        assert_eq!(said(true, "", false), "Balancing is paused until `kvctl balance resume`.");
+        assert!(said(true, "", true).ends_with("Otherwise this would come next:"));
+    }
+}

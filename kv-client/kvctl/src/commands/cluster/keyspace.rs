@@ -1,0 +1,410 @@
+//! `keyspace`: list, create, update, delete.
+//!
+//! Not here: the shards of a keyspace (shard).
+
+use std::io::{IsTerminal as _, Write as _};
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use clap::Subcommand;
+use kv_client::latest::access::AuditLevel;
+use kv_proto::pb::admin::v1::{
+    CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
+    ListKeyspacesRequest, SplitMode, UpdateKeyspaceRequest,
+};
+use kv_view::human;
+use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
+use serde_json::json;
+
+use crate::context::Context;
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::input::Input;
+use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::progress::Progress;
+use crate::io::values;
+
+/// How often the cluster is asked whether a keyspace is ready or erased.
+const POLL: Duration = Duration::from_millis(200);
+
+/// An answer to a question is a word.
+const ANSWER_BYTES_MAX: usize = 1024;
+
+/// `keyspace`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum KeyspaceCommand {
+    /// List keyspaces
+    #[command(visible_alias = "ls")]
+    List,
+    /// Create a keyspace
+    Create(CreateArgs),
+    /// Change a keyspace while it is used
+    Update {
+        /// Its name
+        name: String,
+        #[command(flatten)]
+        changes: Changes,
+    },
+    /// Delete a keyspace with all its data
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Its name
+        name: String,
+        /// Do not ask
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+/// What `keyspace update` changes.
+#[derive(Clone, Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct Changes {
+    /// Record who reads or writes its keys: writes, all or off
+    #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
+    audit: Option<Audited>,
+    /// Keys that are written from now on cease to exist so long after it, at the latest; 0s: never by themselves
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    max_age: Option<Duration>,
+    /// Whether the cluster cuts its shards by itself: auto or off
+    #[arg(long, value_name = "MODE", hide_possible_values = true)]
+    split: Option<Splitting>,
+    /// Shards are cut once they hold so much, as in 2GiB; 0: the cluster's default
+    #[arg(long, value_name = "SIZE")]
+    split_size: Option<ByteSize>,
+    /// How long overwritten versions are kept, for snapshot reads and for watches that were away; 0s: not at all
+    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    retention: Option<Duration>,
+    /// Zones that its leaders should be in; '' means anywhere
+    #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
+    leader_zones: Option<Vec<String>>,
+}
+
+impl Changes {
+    fn request(&self, name: &str) -> UpdateKeyspaceRequest {
+        let zones = |zones: &Vec<String>| LeaderZones {
+            zones: zones.iter().map(|zone| zone.trim().to_owned()).filter(|zone| !zone.is_empty()).collect(),
+        };
+        UpdateKeyspaceRequest {
+            name: name.to_owned(),
+            audit: self.audit.map_or(0, |level| AuditLevel::from(level).into()),
+            max_age_seconds: self.max_age.map(|age| age.as_secs()),
+            split: self.split.map_or(0, |mode| SplitMode::from(mode).into()),
+            split_bytes: self.split_size.map(|size| size.as_u64()),
+            leader_zones: self.leader_zones.as_ref().map(zones),
+            retention_seconds: self.retention.map(|retention| retention.as_secs()),
+            ..UpdateKeyspaceRequest::default()
+        }
+    }
+}
+
+/// `--split`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Splitting {
+    /// As size and load ask for
+    Auto,
+    /// Only by `shard split`
+    Off,
+}
+
+impl From<Splitting> for SplitMode {
+    fn from(mode: Splitting) -> Self {
+        match mode {
+            Splitting::Auto => Self::Auto,
+            Splitting::Off => Self::Off,
+        }
+    }
+}
+
+/// `keyspace create`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CreateArgs {
+    /// Its name
+    name: String,
+    /// Spread keys evenly by hash; scans go in hash order (this is the default)
+    #[arg(long, conflicts_with = "range")]
+    hash: bool,
+    /// Keep keys in order; scans go in key order
+    #[arg(long)]
+    range: bool,
+    /// Voters per shard: 1, 3, 5 or 7; 0 takes the cluster's default
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    replicas: u32,
+    /// Shards to begin with; 0 takes the cluster's default
+    #[arg(long, default_value_t = 0, value_name = "N", conflicts_with = "range")]
+    shards: u32,
+    /// For --range: the first key of another shard, in --key-encoding; repeatable
+    #[arg(long, value_name = "KEY", requires = "range")]
+    split: Vec<String>,
+    /// How long overwritten versions are kept, for snapshot reads and for watches that were away
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    retention: Duration,
+    /// Whose it is, for good: the tenant's limits hold for it, and its values are sealed if the tenant's are
+    #[arg(long, value_name = "TENANT")]
+    tenant: Option<String>,
+    /// Record who reads or writes its keys: writes, all or off
+    #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
+    audit: Option<Audited>,
+    /// Keys cease to exist so long after they were written, at the latest; 0s: never by themselves
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    max_age: Duration,
+    /// Return before the keyspace is ready
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// `--audit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Audited {
+    /// Nothing
+    Off,
+    /// What changes keys
+    Writes,
+    /// Reads as well
+    All,
+}
+
+impl From<Audited> for AuditLevel {
+    fn from(level: Audited) -> Self {
+        match level {
+            Audited::Off => Self::Off,
+            Audited::Writes => Self::Writes,
+            Audited::All => Self::All,
+        }
+    }
+}
+
+impl Context {
+    /// `keyspace ...`.
+    pub(crate) async fn keyspace(&self, command: &KeyspaceCommand) -> Result<Exit, Failure> {
+        match command {
+            KeyspaceCommand::List => {
+                let keyspaces = self.keyspaces().await?;
+                let json = json!({ "keyspaces": keyspaces.iter().map(KeyspaceView::of).collect::<Vec<_>>() });
+                self.output.show(json, |look| table(&keyspaces).render(look))?;
+                Ok(Exit::Ok)
+            }
+            KeyspaceCommand::Create(args) => self.create_keyspace(args).await,
+            KeyspaceCommand::Update { name, changes } => {
+                let doing = format!("change keyspace {}", values::show(name.as_bytes()));
+                let changed = self.write(&doing, self.admin().update_keyspace(changes.request(name))).await?;
+                let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
+                self.output.show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| {
+                    format!("keyspace {name} is changed")
+                })?;
+                Ok(Exit::Ok)
+            }
+            KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
+        }
+    }
+
+    /// As the cluster lists them.
+    pub(crate) async fn keyspaces(&self) -> Result<Vec<KeyspaceListing>, Failure> {
+        let response = self.admin().list_keyspaces(ListKeyspacesRequest {}).await;
+        Ok(response.map_err(|error| error.read("list keyspaces"))?.keyspaces)
+    }
+
+    async fn create_keyspace(&self, args: &CreateArgs) -> Result<Exit, Failure> {
+        let mut split_keys = args.split.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
+        split_keys.sort();
+        let shards = if split_keys.is_empty() { args.shards } else { u32::try_from(split_keys.len() + 1).unwrap_or(0) };
+        let request = CreateKeyspaceRequest {
+            name: args.name.clone(),
+            kind: if args.range { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
+            replicas: args.replicas,
+            retention_seconds: args.retention.as_secs(),
+            shards,
+            split_keys,
+            tenant: args.tenant.clone().unwrap_or_default(),
+            audit: args.audit.map_or(0, |level| AuditLevel::from(level).into()),
+            max_age_seconds: args.max_age.as_secs(),
+        };
+        let name = values::show(args.name.as_bytes());
+        let doing = format!("create keyspace {name}");
+        let response = self.write(&doing, self.admin().create_keyspace(request)).await?;
+        let mut listing = KeyspaceListing { keyspace: response.keyspace, shards };
+        if !args.no_wait {
+            self.if_stopped(
+                Failure::interrupted(
+                    "no longer waiting; the keyspace was created, and its shards will be ready in a moment",
+                )
+                .advise("kvctl keyspace list shows its state"),
+            );
+            listing = self.await_ready(listing).await?;
+        }
+        let state = state_name(listing.keyspace.as_ref().map_or(KeyspaceState::Unspecified, Keyspace::state));
+        self.output
+            .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {name} is {state}"))?;
+        Ok(Exit::Ok)
+    }
+
+    /// Waits until all its shards have leaders.
+    pub(crate) async fn await_ready(&self, mut listing: KeyspaceListing) -> Result<KeyspaceListing, Failure> {
+        let id = listing.keyspace.as_ref().map_or(0, |keyspace| keyspace.keyspace_id);
+        let progress = Progress::endless(&self.output);
+        let deadline = tokio::time::Instant::now() + self.global.timeout.max(Duration::from_secs(30));
+        while listing.keyspace.as_ref().is_some_and(|keyspace| keyspace.state() == KeyspaceState::Creating) {
+            if tokio::time::Instant::now() > deadline {
+                return Err(Failure::unavailable("the keyspace was created, but its shards are not ready yet")
+                    .advise("kvctl keyspace list shows its state, kvctl doctor what holds it up"));
+            }
+            progress.set(0, "waiting for its shards to elect leaders");
+            tokio::time::sleep(POLL).await;
+            let mut keyspaces = match self.keyspaces().await {
+                Ok(keyspaces) => keyspaces.into_iter(),
+                Err(failure) if failure.exit == Exit::Unavailable => continue,
+                Err(failure) => return Err(failure),
+            };
+            let is_it = |other: &KeyspaceListing| other.keyspace.as_ref().is_some_and(|k| k.keyspace_id == id);
+            listing = keyspaces.find(is_it).unwrap_or_default();
+        }
+        Ok(listing)
+    }
+
+    /// Waits until the controller has erased a deleted keyspace. Until then, creating a keyspace of the same name fails.
+    async fn await_erased(&self, deleted: &Keyspace) {
+        let is_same = |other: &Keyspace| other.name == deleted.name && other.keyspace_id == deleted.keyspace_id;
+        let is_it = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(is_same);
+        while self.keyspaces().await.is_ok_and(|keyspaces| keyspaces.iter().any(is_it)) {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Asks on the terminal before data is deleted; without one, `--yes` is needed.
+    pub(crate) async fn confirm(&self, question: &str) -> Result<(), Failure> {
+        self.confirm_that(question, ("this deletes data", "nothing was deleted")).await
+    }
+
+    /// The same before anything else that has a danger; says what was not done if the answer is no.
+    pub(crate) async fn confirm_that(&self, question: &str, (danger, not_done): (&str, &str)) -> Result<(), Failure> {
+        if !std::io::stdin().is_terminal() {
+            return Err(Failure::usage(format!("{danger}: add --yes to do it without being asked")));
+        }
+        self.if_stopped(Failure::interrupted(format!("interrupted: {not_done}")));
+        match ask(question).await {
+            Ok(answer) if answer.trim_ascii() == b"yes" => Ok(()),
+            Ok(_) | Err(_) => Err(Failure::no("NOT_CONFIRMED", not_done)),
+        }
+    }
+
+    async fn delete_keyspace(&self, name: &str, yes: bool) -> Result<Exit, Failure> {
+        let shown = values::show(name.as_bytes());
+        if !yes {
+            self.confirm(&format!("Delete keyspace {shown} with all its data? Type yes:")).await?;
+        }
+        let request = DeleteKeyspaceRequest { name: name.to_owned() };
+        let doing = format!("delete keyspace {shown}");
+        let response = self.write(&doing, self.admin().delete_keyspace(request)).await?;
+        if let Some(keyspace) = &response.keyspace {
+            self.if_stopped(Failure::interrupted("no longer waiting; the keyspace is being deleted"));
+            // The deletion stands even if the wait times out.
+            let _ = tokio::time::timeout(self.global.timeout, self.await_erased(keyspace)).await;
+        }
+        let listing = KeyspaceListing { keyspace: response.keyspace, shards: 0 };
+        self.output
+            .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {shown} is deleted"))?;
+        Ok(Exit::Ok)
+    }
+}
+
+/// A question on the terminal, and what is answered.
+async fn ask(question: &str) -> std::io::Result<Vec<u8>> {
+    let mut error = std::io::stderr();
+    write!(error, "{question} ").and_then(|()| error.flush())?;
+    let answer = Input::standard()?.take(Some(b'\n'), ANSWER_BYTES_MAX).await?;
+    if !answer.ends_with(b"\n") {
+        // After Ctrl-D the cursor is still behind the question.
+        writeln!(error)?;
+    }
+    Ok(answer)
+}
+
+fn state_name(state: KeyspaceState) -> &'static str {
+    match state {
+        KeyspaceState::Creating => "being created",
+        KeyspaceState::Ready => "ready",
+        KeyspaceState::Deleting => "being deleted",
+        KeyspaceState::Unspecified => "unknown",
+    }
+}
+
+/// When its shards are cut by themselves: `auto`, `at 2.0 GiB`, `off`.
+fn splitting(keyspace: &Keyspace) -> String {
+    match (keyspace.split(), keyspace.split_bytes) {
+        (SplitMode::Off, _) => "off".to_owned(),
+        (SplitMode::Auto | SplitMode::Unspecified, 0) => "auto".to_owned(),
+        (SplitMode::Auto | SplitMode::Unspecified, bytes) => format!("at {}", human::size(bytes)),
+    }
+}
+
+fn table(keyspaces: &[KeyspaceListing]) -> Grid {
+    let mut grid = Grid::new(&[
+        "NAME",
+        "KIND",
+        ">SHARDS",
+        ">REPLICAS",
+        ">RETENTION",
+        "STATE",
+        "SPLIT=auto",
+        "LEADERS IN=-",
+        ">ID?",
+    ]);
+    for listing in keyspaces {
+        let keyspace = listing.keyspace.clone().unwrap_or_default();
+        let retention = match keyspace.retention_seconds {
+            0 => "none".to_owned(),
+            seconds => human::duration(Duration::from_secs(seconds)),
+        };
+        let tone = if keyspace.state() == KeyspaceState::Ready { Tone::Good } else { Tone::Warn };
+        let zones: Vec<String> = keyspace.leader_zones.iter().map(|zone| values::show(zone.as_bytes())).collect();
+        grid.row(vec![
+            Text::from(values::show(keyspace.name.as_bytes())),
+            kind_name(keyspace.kind()).into(),
+            listing.shards.into(),
+            keyspace.replicas.into(),
+            retention.into(),
+            toned(state_word(keyspace.state()), tone),
+            splitting(&keyspace).into(),
+            if zones.is_empty() { human::NOTHING.into() } else { zones.join(", ").into() },
+            keyspace.keyspace_id.into(),
+        ]);
+    }
+    grid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::output::Look;
+
+    #[test]
+    fn the_table_shows_kind_shards_and_state() {
+        let keyspace = |name: &str, kind: KeyspaceKind, retention_seconds| Keyspace {
+            keyspace_id: 2,
+            name: name.into(),
+            kind: kind.into(),
+            replicas: 3,
+            retention_seconds,
+            state: KeyspaceState::Ready.into(),
+            epoch: 1,
+            ..Keyspace::default()
+        };
+        let list = [
+            KeyspaceListing { keyspace: Some(keyspace("default", KeyspaceKind::Hash, 0)), shards: 6 },
+            KeyspaceListing { keyspace: Some(keyspace("orders", KeyspaceKind::Range, 86_400)), shards: 1 },
+        ];
+        let expected = "\
+NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  ID
+default  hash        6         3       none  ready   2
+orders   range       1         3      1d 0h  ready   2";
+        assert_eq!(table(&list).render(Look::default()), expected);
+
+        let mut list = list;
+        list[0].keyspace.as_mut().unwrap().split_bytes = 2 << 30;
+        list[1].keyspace.as_mut().unwrap().leader_zones = vec!["eu-1".into(), "eu-2".into()];
+        let expected = "\
+NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  SPLIT       LEADERS IN  ID
+default  hash        6         3       none  ready  at 2.0 GiB  -            2
+orders   range       1         3      1d 0h  ready  auto        eu-1, eu-2   2";
+        assert_eq!(table(&list).render(Look::default()), expected);
+    }
+}

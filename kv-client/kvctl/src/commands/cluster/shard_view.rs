@@ -1,0 +1,334 @@
+//! How shards are shown: range, leader, replicas, lag.
+//!
+//! Not here: which shards and what is done to them (shard).
+
+use kv_proto::pb::admin::v1::{Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
+use kv_view::human;
+use kv_view::shards::{Kinds, lacks_quorum, leader_of, range, role, status_of, worst_lag};
+
+use crate::io::output::{self, Grid, Look, Text, Tone, toned};
+use crate::io::values;
+
+/// The role as people read it: a leader that no majority answers leads nobody.
+fn role_text(listing: &ShardListing, role: &str) -> Text {
+    if role == "leader" && lacks_quorum(listing) {
+        return toned("leader, no quorum", Tone::Bad);
+    }
+    toned(role, role_tone(role))
+}
+
+fn role_tone(role: &str) -> Tone {
+    match role {
+        "leader" => Tone::Good,
+        "down" => Tone::Bad,
+        "candidate" => Tone::Warn,
+        _ => Tone::Plain,
+    }
+}
+
+/// How the leader is marked: `?` if no majority answers it.
+fn leader_mark(listing: &ShardListing) -> &'static str {
+    if lacks_quorum(listing) { "?" } else { "*" }
+}
+
+/// Nodes of the replicas: `1* 2 3`, with `*` the leader, `?` one that no majority answers, `+` a learner, `!` down.
+fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
+    let mut sorted: Vec<&Replica> = shard.replicas.iter().collect();
+    sorted.sort_by_key(|replica| replica.node_id);
+    let mut any_down = false;
+    let words: Vec<String> = sorted
+        .into_iter()
+        .map(|replica| {
+            let role = role(listing, replica);
+            any_down |= role == "down";
+            let mark = match role {
+                "leader" => leader_mark(listing),
+                "down" => "!",
+                _ if replica.role() == ReplicaRole::Learner => "+",
+                _ => "",
+            };
+            format!("{}{mark}", replica.node_id)
+        })
+        .collect();
+    toned(words.join(" "), if any_down { Tone::Bad } else { Tone::Plain })
+}
+
+fn state(listing: &ShardListing) -> Text {
+    let state = kv_view::shards::state(listing);
+    let tone = match state {
+        "serving" => Tone::Good,
+        "asleep" => Tone::Dim,
+        "creating" => Tone::Warn,
+        _ => Tone::Bad,
+    };
+    toned(state, tone)
+}
+
+/// What the marks among the nodes mean that a healthy shard does not have.
+pub(crate) fn legend(shards: &[ShardListing]) -> Option<String> {
+    let known = [("?", "leads, but no majority answers it"), ("+", "a learner"), ("!", "down")];
+    let nodes: String = shards
+        .iter()
+        .map(|listing| replicas(listing, &listing.shard.clone().unwrap_or_default()).text().to_owned())
+        .collect();
+    let found = known.into_iter().filter(|(mark, _)| nodes.contains(mark));
+    let found: Vec<String> = found.map(|(mark, means)| format!("{mark} {means}")).collect();
+    (!found.is_empty()).then(|| format!("Nodes: * leads, {}", found.join(", ")))
+}
+
+/// `shard list`.
+pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
+    let mut grid = Grid::new(&[
+        ">SHARD",
+        "KEYSPACE",
+        "RANGE",
+        ">LEADER",
+        "NODES",
+        "STATE",
+        ">LAG",
+        ">SIZE",
+        ">TERM?",
+        ">APPLIED?",
+        ">EPOCH?",
+    ]);
+    for listing in shards {
+        let shard = listing.shard.clone().unwrap_or_default();
+        let leader = leader_of(listing);
+        let told = |value: Option<String>| value.unwrap_or_else(|| human::NOTHING.to_owned());
+        grid.row(vec![
+            shard.shard_id.into(),
+            values::show(listing.keyspace.as_bytes()).into(),
+            range(&shard, kinds).into(),
+            told(leader.map(|leader| format!("{}{}", leader.node_id, if leader.no_quorum { "?" } else { "" }))).into(),
+            replicas(listing, &shard),
+            state(listing),
+            told(worst_lag(listing).map(human::grouped)).into(),
+            told(leader.map(|leader| human::size_on_disk(leader.data_bytes))).into(),
+            told(leader.map(|leader| leader.term.to_string())).into(),
+            told(leader.map(|leader| human::grouped(leader.applied_index))).into(),
+            shard.epoch.into(),
+        ]);
+    }
+    grid
+}
+
+/// `shard describe`.
+pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, look: Look) -> String {
+    let shard = listing.shard.clone().unwrap_or_default();
+    let preferred = shard.replicas.iter().find(|replica| replica.replica_id == shard.preferred_leader_replica_id);
+    let facts = [
+        ("Shard", shard.shard_id.to_string()),
+        ("Keyspace", values::show(listing.keyspace.as_bytes())),
+        ("Range", range(&shard, kinds)),
+        ("Epoch", shard.epoch.to_string()),
+        (
+            "Leader",
+            leader_of(listing).map_or_else(
+                || "none".to_owned(),
+                |leader| {
+                    let unheard = if leader.no_quorum { ", which no majority answers" } else { "" };
+                    format!("node {} in term {}{unheard}", leader.node_id, leader.term)
+                },
+            ),
+        ),
+        ("State", state(listing).text().to_owned()),
+        ("Prefers", preferred.map_or_else(|| human::NOTHING.to_owned(), |replica| format!("node {}", replica.node_id))),
+    ];
+    let mut text = output::facts(&facts.map(|(name, value)| (name, value, Tone::Plain)), look);
+    text.push('\n');
+    text.push_str(&replica_table(listing, &shard).render(look));
+    text
+}
+
+fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
+    let mut grid = Grid::new(&[
+        ">NODE",
+        ">REPLICA",
+        "VOTES",
+        "ROLE",
+        ">TERM",
+        ">LAST",
+        ">COMMITTED?",
+        ">APPLIED",
+        ">FLUSHED?",
+        ">PURGED?",
+        ">LAG",
+        ">SIZE",
+        "ASLEEP?",
+    ]);
+    for replica in &shard.replicas {
+        let status = status_of(listing, replica);
+        let role = role(listing, replica);
+        let lag = kv_view::shards::lag_of(listing, replica.replica_id);
+        let number = |read: fn(&ReplicaStatus) -> u64| {
+            Text::from(status.map_or_else(|| human::NOTHING.to_owned(), |status| human::grouped(read(status))))
+        };
+        grid.row(vec![
+            replica.node_id.into(),
+            replica.replica_id.into(),
+            if replica.role() == ReplicaRole::Voter { "yes" } else { "no" }.into(),
+            role_text(listing, role),
+            number(|status| status.term),
+            number(|status| status.last_index),
+            number(|status| status.committed_index),
+            number(|status| status.applied_index),
+            number(|status| status.durable_index),
+            number(|status| status.purged_index),
+            lag.map_or_else(|| human::NOTHING.to_owned(), human::grouped).into(),
+            status.map_or_else(|| human::NOTHING.to_owned(), |status| human::size_on_disk(status.data_bytes)).into(),
+            status.map_or(human::NOTHING, |status| if status.hibernated { "yes" } else { "no" }).into(),
+        ]);
+    }
+    grid
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::ids::KeyspaceId;
+    use kv_proto::pb::admin::v1::ReplicaLag;
+
+    use bytes::Bytes;
+    use kv_proto::keys;
+    use kv_proto::pb::admin::v1::KeyspaceKind;
+    use kv_view::shards::ShardView;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn to_json(listing: &ShardListing, kinds: &Kinds) -> Value {
+        json!(ShardView::of(listing, kinds))
+    }
+
+    fn range_json(shard: &Shard, kinds: &Kinds) -> Value {
+        to_json(&ShardListing { shard: Some(shard.clone()), ..Default::default() }, kinds)["range"].clone()
+    }
+
+    fn listing() -> ShardListing {
+        let ranges = keys::split_by_slots(KeyspaceId(2), 2);
+        let record = |id, role: ReplicaRole| Replica { replica_id: id, node_id: id, role: role.into() };
+        let shard = Shard {
+            shard_id: 4,
+            keyspace_id: 2,
+            start: ranges[0].start().clone(),
+            end: ranges[0].end().clone(),
+            epoch: 3,
+            replicas: vec![
+                record(1, ReplicaRole::Voter),
+                record(2, ReplicaRole::Voter),
+                record(3, ReplicaRole::Voter),
+                record(4, ReplicaRole::Learner),
+            ],
+            preferred_leader_replica_id: 2,
+            ..Shard::default()
+        };
+        let status = |id: u64, role: &str| ReplicaStatus {
+            replica_id: id,
+            node_id: id,
+            role: role.into(),
+            term: 7,
+            last_index: 1200,
+            committed_index: 1200,
+            applied_index: 1200,
+            data_bytes: 5 << 20,
+            ..ReplicaStatus::default()
+        };
+        let mut leader = status(1, "leader");
+        leader.followers = [(2, 0), (3, 900), (4, 12)]
+            .map(|(replica_id, lag)| ReplicaLag { replica_id, matched_index: 1200 - lag, lag })
+            .into();
+        let replicas = vec![leader, status(2, "follower"), status(3, "down"), status(4, "learner")];
+        ShardListing { shard: Some(shard), keyspace: "default".into(), replicas }
+    }
+
+    fn kinds() -> Kinds {
+        Kinds::from([(2, KeyspaceKind::Hash), (3, KeyspaceKind::Range)])
+    }
+
+    #[test]
+    fn the_list_marks_leader_learner_and_what_is_down() {
+        let expected = "\
+SHARD  KEYSPACE  RANGE         LEADER  NODES       STATE    LAG     SIZE  TERM  APPLIED  EPOCH
+    4  default   slots 0-8191       1  1* 2 3! 4+  serving  900  5.0 MiB     7    1,200      3";
+        assert_eq!(table(&[listing()], &kinds()).render(Look::default()), expected);
+    }
+
+    #[test]
+    fn the_description_shows_each_replica() {
+        let text = describe(&listing(), &kinds(), Look { width: Some(80), colour: false });
+        let expected = "\
+Shard     4
+Keyspace  default
+Range     slots 0-8191
+Epoch     3
+Leader    node 1 in term 7
+State     serving
+Prefers   node 2
+
+NODE  REPLICA  VOTES  ROLE      TERM   LAST  APPLIED  LAG     SIZE
+   1        1  yes    leader       7  1,200    1,200    -  5.0 MiB
+   2        2  yes    follower     7  1,200    1,200    0  5.0 MiB
+   3        3  yes    down         -      -        -  900        -
+   4        4  no     learner      7  1,200    1,200   12  5.0 MiB";
+        assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn a_leader_that_no_majority_answers_is_not_shown_as_serving() {
+        let mut listing = listing();
+        listing.replicas[0].no_quorum = true;
+        listing.replicas[0].hibernated = true;
+        listing.replicas[1].role = "down".into();
+        let expected = "\
+SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TERM  APPLIED  EPOCH
+    4  default   slots 0-8191      1?  1? 2! 3! 4+  no quorum  900  5.0 MiB     7    1,200      3";
+        assert_eq!(table(&[listing.clone()], &kinds()).render(Look::default()), expected);
+        let text = describe(&listing, &kinds(), Look::default());
+        assert!(
+            text.contains("Leader    node 1 in term 7, which no majority answers\nState     no quorum\n"),
+            "{text}"
+        );
+        assert!(text.contains("leader, no quorum"), "{text}");
+        let json = to_json(&listing, &kinds());
+        assert_eq!(
+            (&json["no_quorum"], &json["state"], &json["leader_node"]),
+            (&json!(true), &json!("no quorum"), &json!(1))
+        );
+        let roles: Vec<_> =
+            (0..2).map(|at| (&json["replicas"][at]["role"], &json["replicas"][at]["no_quorum"])).collect();
+        assert_eq!(roles, [(&json!("leader"), &json!(true)), (&json!("down"), &Value::Null)]);
+    }
+
+    #[test]
+    fn a_leader_cut_off_does_not_hide_the_one_that_serves() {
+        let mut listing = listing();
+        listing.replicas[0].no_quorum = true;
+        listing.replicas[1].role = "leader".into();
+        listing.replicas[1].term = 8;
+        assert!(table(&[listing.clone()], &kinds()).render(Look::default()).contains(" 1 2* 3! 4+  serving"));
+        assert_eq!(to_json(&listing, &kinds())["no_quorum"], false);
+    }
+
+    #[test]
+    fn bounds_of_a_range_keyspace_are_shown_as_keys() {
+        let cut = keys::split_by_keys(KeyspaceId(3), &[Bytes::from("m")]).unwrap();
+        let shard = |index: usize| Shard {
+            keyspace_id: 3,
+            start: cut[index].start().clone(),
+            end: cut[index].end().clone(),
+            ..Shard::default()
+        };
+        assert_eq!(range(&shard(0), &kinds()), "below m");
+        assert_eq!(range(&shard(1), &kinds()), "from m");
+        assert_eq!(range_json(&shard(1), &kinds()), json!({ "start": "m", "end": "" }));
+    }
+
+    #[test]
+    fn two_replicas_that_both_claim_to_lead_are_told_apart_by_term() {
+        let mut listing = listing();
+        listing.replicas[1].role = "leader".into();
+        listing.replicas[1].term = 8;
+        let json = to_json(&listing, &kinds());
+        assert_eq!(json["leader_node"], 2);
+        assert_eq!(json["replicas"][0]["role"], "follower");
+    }
+}

@@ -1,0 +1,14 @@
+//! Commands that read, write and watch keys, and the leases, locks and consumer groups built on them.
+
+pub(crate) mod batch;
+pub(crate) mod txn;
+pub(crate) mod cas;
+pub(crate) mod expiry;
+pub(crate) mod scan;
+pub(crate) mod consumer;
+pub(crate) mod watch;
+pub(crate) mod lock;
+pub(crate) mod lease;
+pub(crate) mod put_get_del;
+pub(crate) mod redis;
+pub(crate) mod job;

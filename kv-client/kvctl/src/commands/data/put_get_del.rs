@@ -1,0 +1,234 @@
+//! `put`, `get`, `del`.
+//!
+//! Invariants: a value goes to a pipe or file byte for byte, to a terminal only if it is harmless there.
+//!
+//! Not here: conditional writes (cas), many keys (scan, batch).
+
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use kv_backup::redis_values::release_pages;
+use kv_client::{Entry, TimeToLive};
+use kv_proto::redis_rows::database;
+use kv_view::human;
+use serde_json::{Map, Value, json};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::context::Context;
+use crate::context::signals::Session;
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::lifetime::{self, Lifetime};
+use crate::io::output::{Format, Grid, Text};
+use crate::io::values::{self, Encoding, ValueSource};
+
+/// `put`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(override_usage = "kvctl put [OPTIONS] <KEY> <VALUE | - | --value-file FILE>")]
+pub(crate) struct PutArgs {
+    /// The key, in --key-encoding
+    key: String,
+    #[command(flatten)]
+    value: ValueSource,
+    #[command(flatten)]
+    lifetime: Lifetime,
+}
+
+/// `get`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct GetArgs {
+    /// The key, in --key-encoding
+    key: String,
+    /// Write the value to this file, byte for byte; `-` for standard output
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+/// `del`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DelArgs {
+    /// The keys, in --key-encoding
+    #[arg(required = true, value_name = "KEY")]
+    keys: Vec<String>,
+}
+
+/// Writes a file, which only its owner can read if it is new.
+async fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = tokio::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).await?;
+    file.write_all(bytes).await?;
+    file.flush().await
+}
+
+impl Context {
+    /// `put`.
+    pub(crate) async fn put(&self, args: &PutArgs) -> Result<Exit, Failure> {
+        let (key, value) = (self.key(&args.key)?, args.value.read(self.global.value_encoding).await?);
+        let shown = self.show_key(&key);
+        self.check_row_write(&key, Some(&value)).map_err(Failure::usage)?;
+        self.check_lease(args.lifetime.lease).await?;
+        let put = self.here().put(key.clone(), value);
+        let put = match args.lifetime {
+            Lifetime { until: Some(moment), .. } => put.expires_at(moment),
+            Lifetime { ttl: Some(ttl), .. } => put.ttl(ttl),
+            Lifetime { lease: Some(lease), .. } => put.lease(lease),
+            Lifetime { ttl: None, until: None, lease: None } => put,
+        };
+        let version = self.write(&format!("put {shown}"), put).await?;
+        let mut json = Map::new();
+        values::put_json(&mut json, "key", &key);
+        json.insert("version".into(), version.0.to_string().into());
+        self.output.show(json.into(), |_| format!("{shown} written as version {}", version.0))?;
+        Ok(Exit::Ok)
+    }
+
+    /// `get`.
+    pub(crate) async fn get(&self, args: &GetArgs) -> Result<Exit, Failure> {
+        let key = self.key(&args.key)?;
+        let shown = self.show_key(&key);
+        let get = self.here().get(key).consistency(self.consistency().await?);
+        let found = get.with_ttl().await.map_err(|error| error.read(&format!("get {shown}")))?;
+        let Some((entry, ttl)) = found else {
+            return Err(Failure::no("KEY_NOT_FOUND", format!("key {shown} not found")));
+        };
+        let is_piped = self.global.output.unwrap_or(Format::Value) == Format::Value && !std::io::stdout().is_terminal();
+        if args.out.is_some() || is_piped {
+            self.check_plain_value(&entry.key, &entry.value)?;
+        }
+        match &args.out {
+            Some(file) if file.as_os_str() == "-" => self.output.raw(&entry.value)?,
+            Some(file) => self.save(file, &entry, ttl).await?,
+            None => self.show_entry(&entry, ttl)?,
+        }
+        if self.is_stray_collection(&entry.value) {
+            self.note_stray_collections();
+        }
+        Ok(Exit::Ok)
+    }
+
+    async fn save(&self, file: &Path, entry: &Entry, ttl: TimeToLive) -> Result<(), Failure> {
+        write_private(file, &entry.value).await.map_err(|error| Failure::local("write", file, &error))?;
+        let mut json = timed_json(entry, ttl, false);
+        json.insert("file".into(), file.display().to_string().into());
+        json.insert("bytes".into(), entry.value.len().into());
+        let text = format!("{} in {}", human::size(entry.value.len() as u64), file.display());
+        self.output.show(json.into(), |_| text)
+    }
+
+    fn show_entry(&self, entry: &Entry, ttl: TimeToLive) -> Result<(), Failure> {
+        match self.global.output.unwrap_or(Format::Value) {
+            Format::Json => self.output.show(timed_json(entry, ttl, true).into(), |_| String::new()),
+            Format::Table => {
+                let ttl = lifetime::left(ttl);
+                let (mut names, mut row) = (vec!["KEY", "VALUE", ">VERSION", "WRITTEN"], self.entry_row(entry));
+                names.extend(ttl.is_some().then_some(">TTL"));
+                row.extend(ttl.map(Text::from));
+                let mut grid = Grid::new(&names);
+                grid.row(row);
+                self.output.show(Value::Null, |look| grid.render(look))
+            }
+            Format::Value => self.show_value(entry),
+        }
+    }
+
+    fn show_value(&self, entry: &Entry) -> Result<(), Failure> {
+        let encoding = self.global.value_encoding;
+        if encoding != Encoding::Utf8 {
+            return self.output.raw(format!("{}\n", encoding.show(&entry.value)).as_bytes());
+        }
+        if !std::io::stdout().is_terminal() {
+            // Of many values each ends with its line, so that they can be told apart.
+            let end: &[u8] = if self.session == Session::None { b"" } else { b"\n" };
+            return self.output.raw(&[&entry.value, end].concat());
+        }
+        if let Some(instead) = self.typed_instead(&entry.value) {
+            return self.output.raw(format!("{instead}\n").as_bytes());
+        }
+        match std::str::from_utf8(&entry.value) {
+            Ok(text) if values::is_harmless_text(text) => {
+                self.output.raw(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)).as_bytes())
+            }
+            Ok(_) | Err(_) => {
+                self.output.raw(format!("{}\n", values::show(&entry.value)).as_bytes())?;
+                self.output.note("not plain text: shown escaped; --out FILE saves it byte for byte");
+                Ok(())
+            }
+        }
+    }
+
+    /// Key, value, version and when it was written.
+    fn entry_row(&self, entry: &Entry) -> Vec<Text> {
+        vec![
+            self.show_key(&entry.key).into(),
+            self.typed_instead(&entry.value).unwrap_or_else(|| self.global.value_encoding.show(&entry.value)).into(),
+            entry.version.0.into(),
+            written(entry.version.0).into(),
+        ]
+    }
+
+    /// `del`.
+    pub(crate) async fn del(&self, args: &DelArgs) -> Result<Exit, Failure> {
+        let keys = args.keys.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
+        keys.iter().try_for_each(|key| self.check_row_write(key, None)).map_err(Failure::usage)?;
+        let is_database = database(&self.global.keyspace).is_some();
+        let (mut lines, mut list, mut absent) = (Vec::new(), Vec::new(), 0);
+        for key in keys {
+            let shown = self.show_key(&key);
+            let former = if is_database { self.here().get(key.clone()).await.ok().flatten() } else { None };
+            let deleted = self.write(&format!("delete {shown}"), self.here().delete(key.clone())).await?;
+            if let Some(head) = former {
+                // If this fails, as for a role that is limited to a prefix, the hourly sweep finds the pages.
+                let _ = release_pages(&self.here(), &head).await;
+            }
+            let mut json = Map::new();
+            values::put_json(&mut json, "key", &key);
+            json.insert("existed".into(), deleted.existed.into());
+            json.insert("version".into(), deleted.version.0.to_string().into());
+            list.push(Value::Object(json));
+            absent += usize::from(!deleted.existed);
+            lines.push(if deleted.existed { format!("{shown} deleted") } else { format!("{shown} did not exist") });
+        }
+        let all_absent = absent == lines.len();
+        self.output.show(json!({ "deleted": list }), |_| lines.join("\n"))?;
+        Ok(if all_absent { Exit::No } else { Exit::Ok })
+    }
+}
+
+/// When a version was written: the clock part of its commit timestamp.
+pub(crate) fn written(version: u64) -> String {
+    human::moment(version >> 16)
+}
+
+/// An entry with what is left of its time.
+pub(crate) fn timed_json(entry: &Entry, ttl: TimeToLive, with_value: bool) -> Map<String, Value> {
+    let mut json = entry_json(entry, with_value);
+    lifetime::put_json(&mut json, ttl);
+    json
+}
+
+/// As documented in docs/kvctl.md.
+pub(crate) fn entry_json(entry: &Entry, with_value: bool) -> Map<String, Value> {
+    let mut json = Map::new();
+    values::put_json(&mut json, "key", &entry.key);
+    if with_value {
+        values::put_json(&mut json, "value", &entry.value);
+    }
+    json.insert("version".into(), entry.version.0.to_string().into());
+    json.insert("written_ms".into(), (entry.version.0 >> 16).into());
+    json
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_version_too_large_for_a_float_is_a_string_in_json() {
+        let version = Timestamp((1_700_000_000_000 << 16) + 1);
+        let entry = Entry { key: "k".into(), value: vec![0xff].into(), version };
+        let json = Value::Object(entry_json(&entry, true)).to_string();
+        let expected = r#"{"key":"k","value_base64":"/w==","version":"111411200000000001","written_ms":1700000000000}"#;
+        assert_eq!(json, expected);
+        assert_eq!(written(version.0), "2023-11-14T22:13:20.000Z");
+    }
+}

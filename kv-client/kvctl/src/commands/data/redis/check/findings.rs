@@ -1,0 +1,93 @@
+//! What would not work, counted by topic, with what to do about each.
+
+use std::collections::BTreeMap;
+
+use kv_view::human;
+use serde_json::{Value, json};
+
+use crate::io::output::{Grid, Look, Tone, toned};
+
+/// Named of each topic.
+const EXAMPLES: usize = 3;
+
+/// A kind of thing that would not work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Topic {
+    /// For programs.
+    pub(super) id: &'static str,
+    pub(super) what: &'static str,
+    /// What is counted of it; empty if nothing is.
+    pub(super) unit: &'static str,
+    pub(super) advice: &'static str,
+}
+
+impl Topic {
+    pub(super) const KEY: Self =
+        Self::of_keys("key_size", "keys above 4 KiB", "shorten them, by a hash of the long part");
+    pub(super) const STRING: Self =
+        Self::of_keys("string_size", "strings above 1 MiB", "compress them, or cut them into several keys");
+    pub(super) const ELEMENT: Self =
+        Self::of_keys("element_size", "elements above 1 MiB - 64 bytes", "compress them, or cut them into several");
+    pub(super) const TYPE: Self =
+        Self::of_keys("module_type", "types of modules", "keep them in strings or hashes, or leave them on Redis");
+    pub(super) const DATABASE: Self =
+        Self::of_keys("database", "databases above 15", "move their keys to a free database from 0 to 15");
+    pub(super) const EXPIRING_FIELDS: Self =
+        Self::of_keys("expiring_fields", "hashes with fields that expire", "give such fields keys of their own");
+    pub(super) const EVICTION: Self = Self {
+        id: "eviction",
+        what: "an eviction policy",
+        unit: "",
+        advice: "nothing is evicted here: give keys an expiry, or their keyspace a --max-age",
+    };
+    pub(super) const FUNCTIONS: Self =
+        Self { id: "functions", what: "libraries of functions", unit: "", advice: "send their code by EVAL" };
+    pub(super) const CLUSTER: Self = Self {
+        id: "cluster",
+        what: "cluster mode",
+        unit: "",
+        advice: "check each primary, and import a dump of each with --typed --add: only single servers are followed",
+    };
+
+    const fn of_keys(id: &'static str, what: &'static str, advice: &'static str) -> Self {
+        Self { id, what, unit: "key", advice }
+    }
+}
+
+/// How many of each topic, and the first ones.
+#[derive(Debug, Default)]
+pub(super) struct Findings(BTreeMap<Topic, (u64, Vec<String>)>);
+
+impl Findings {
+    pub(super) fn add(&mut self, topic: Topic, count: u64, example: impl FnOnce() -> String) {
+        let (all, examples) = self.0.entry(topic).or_default();
+        *all = all.saturating_add(count);
+        examples.extend((examples.len() < EXAMPLES).then(example));
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let one = |(topic, (count, examples)): (&Topic, &(u64, Vec<String>))| json!({ "id": topic.id, "what": topic.what, "count": count, "examples": examples, "advice": topic.advice });
+        self.0.iter().map(one).collect()
+    }
+
+    pub(super) fn render(&self, look: Look) -> String {
+        let mut grid = Grid::new(&["WOULD NOT WORK", ">COUNT", "SUCH AS", "_ADVICE=-"]);
+        for (topic, (count, examples)) in &self.0 {
+            let count = match topic.unit {
+                "" => human::grouped(*count),
+                unit => human::count(usize::try_from(*count).unwrap_or(usize::MAX), unit),
+            };
+            grid.row(vec![
+                toned(topic.what, Tone::Warn),
+                count.into(),
+                examples.join(", ").into(),
+                topic.advice.into(),
+            ]);
+        }
+        grid.render(look)
+    }
+}

@@ -1,0 +1,142 @@
+//! What a server sends to its replicas, as commands that a client may send.
+//!
+//! Not here: commands newer than Redis 7.2 (equivalents), sending them (writer), why moments are changed (held).
+
+use bytes::Bytes;
+
+use super::equivalents::{Translation, translate};
+use super::held::Held;
+use crate::commands::data::redis::replies::{Words, words};
+
+/// What a command of the source means here.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// It changes no key.
+    None,
+    Select(u64),
+    Multi,
+    Exec,
+    FlushDatabase,
+    FlushAll,
+    /// Function libraries were loaded. They belong to no database.
+    LoadFunctions,
+    /// A command for the database that was selected.
+    Write(Words),
+}
+
+/// Tells them apart; names are in capitals afterwards.
+pub(super) fn classify(mut words: Words) -> Change {
+    let Some(name) = words.first_mut() else { return Change::None };
+    *name = name.to_ascii_uppercase().into();
+    match &*name.clone() {
+        b"PING" | b"REPLCONF" | b"PUBLISH" | b"SPUBLISH" | b"SCRIPT" => Change::None,
+        b"SELECT" => Change::Select(words.get(1).and_then(|number| parsed(number)).unwrap_or(u64::MAX)),
+        b"MULTI" => Change::Multi,
+        b"EXEC" => Change::Exec,
+        b"FLUSHDB" => Change::FlushDatabase,
+        b"FLUSHALL" => Change::FlushAll,
+        b"FUNCTION" => match words.get(1).map(|word| word.to_ascii_uppercase()).as_deref() {
+            Some(b"DELETE" | b"FLUSH") => Change::None,
+            Some(_) | None => Change::LoadFunctions,
+        },
+        _ => Change::Write(words),
+    }
+}
+
+/// The commands to send in the place of a write, with their expiry times held back.
+pub(super) fn rewritten(words: Words, database: u64, held: &mut Held, now_ms: u64) -> Translation {
+    let Translation { commands, losses } = translate(words);
+    let commands = commands.into_iter().map(|words| with_held_expiry(words, database, held, now_ms)).collect();
+    Translation { commands, losses }
+}
+
+fn with_held_expiry(words: Words, database: u64, held: &mut Held, now_ms: u64) -> Words {
+    let [name, key, rest @ ..] = words.as_slice() else { return words };
+    let mut hold =
+        |unit: &[u8], amount: &Bytes| Some(held.hold(database, key, moment(unit, amount, now_ms)?).to_string());
+    let changed = match (&**name, rest) {
+        // Conditions are left out: a command is sent on only if they held. Times from now come from servers before Redis 7.
+        (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT", [amount, ..]) => {
+            hold(name, amount).map(|at| words!["PEXPIREAT", key, at])
+        }
+        (b"SETEX" | b"PSETEX", [amount, value]) => hold(name, amount).map(|at| words!["SET", key, value, "PXAT", at]),
+        (b"SET", [value, unit, amount]) => {
+            hold(unit, amount).map(|at| vec![name.clone(), key.clone(), value.clone(), "PXAT".into(), at.into()])
+        }
+        (b"RENAME" | b"RENAMENX" | b"COPY", [to, ..]) => {
+            held.pass_on(database, key, to);
+            None
+        }
+        (b"DEL" | b"UNLINK", _) => {
+            words.iter().skip(1).for_each(|key| held.forget(database, key));
+            None
+        }
+        _ => None,
+    };
+    changed.unwrap_or(words)
+}
+
+/// In milliseconds since 1970; None if the word names no unit of expiry.
+fn moment(unit: &[u8], amount: &[u8], now_ms: u64) -> Option<u64> {
+    let (factor, from) = match unit.to_ascii_uppercase().as_slice() {
+        b"EX" | b"EXPIRE" | b"SETEX" => (1000, now_ms),
+        b"PX" | b"PEXPIRE" | b"PSETEX" => (1, now_ms),
+        b"EXAT" | b"EXPIREAT" => (1000, 0),
+        b"PXAT" | b"PEXPIREAT" => (1, 0),
+        _ => return None,
+    };
+    Some(from.saturating_add_signed(parsed::<i64>(amount)?.saturating_mul(factor)))
+}
+
+/// Whether a write of this database also reads or changes another one.
+pub(super) fn spans_databases(words: &[Bytes], database: u64) -> bool {
+    match words.first().map(|name| &**name) {
+        Some(b"MOVE" | b"SWAPDB") => true,
+        Some(b"COPY") => {
+            let mut options = words.iter().skip(3).zip(words.iter().skip(4));
+            options.any(|(option, number)| option.eq_ignore_ascii_case(b"DB") && parsed(number) != Some(database))
+        }
+        Some(_) | None => false,
+    }
+}
+
+fn parsed<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
+    std::str::from_utf8(word).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sent(line: &'static str) -> String {
+        let words = rewritten(line.split(' ').map(Bytes::from).collect(), 0, &mut Held::default(), 5000);
+        let words = words.commands.concat();
+        words.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn every_way_to_expire_becomes_a_moment_that_is_held_back() {
+        let at = Held::default().hold(0, b"k", 7000);
+        for line in ["SET k v ex 2", "SET k v NX PXAT 7000", "SETEX k 2 v", "PSETEX k 2000 v", "MSETEX 1 k v XX EXAT 7"]
+        {
+            assert_eq!(sent(line), format!("SET k v PXAT {at}"));
+        }
+        for line in ["EXPIRE k 2", "PEXPIREAT k 7000 GT", "EXPIREAT k 7"] {
+            assert_eq!(sent(line), format!("PEXPIREAT k {at}"));
+        }
+        assert_eq!(sent("SET k ex KEEPTTL"), "SET k ex KEEPTTL");
+    }
+
+    #[test]
+    fn an_exact_trim_loses_its_limit_and_a_field_of_that_name_stays() {
+        assert_eq!(sent("XADD s MAXLEN = 5 LIMIT 100 1-1 limit 3"), "XADD s MAXLEN = 5 1-1 limit 3");
+        assert_eq!(sent("XADD s 1-1 limit 3"), "XADD s 1-1 limit 3");
+    }
+
+    #[test]
+    fn a_copy_spans_databases_only_if_it_names_another() {
+        assert!(spans_databases(&["COPY", "a", "b", "REPLACE", "db", "4"].map(Bytes::from), 3));
+        assert!(!spans_databases(&["COPY", "a", "b", "DB", "3", "REPLACE"].map(Bytes::from), 3));
+        assert!(!spans_databases(&["COPY", "db", "db"].map(Bytes::from), 3));
+    }
+}

@@ -1,0 +1,238 @@
+//! Commands on their way into the databases: in batches, in order, each applied once.
+//!
+//! Invariants: a database is claimed before anything is written to it; a command that is answered with an error is in the report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kv_client::latest::access::{GetCallerRequest, GetCallerResponse, Grant, Verb};
+use kv_client::{Outcome, Redis, RedisError, Reply, ServiceError};
+use kv_proto::limits::{BATCH_BYTES_MAX, TIMEOUT_MS_MAX};
+
+use super::parts::{BYTES_MAX, WORDS_MAX, bytes_of, in_parts};
+use super::report::Report;
+use crate::commands::data::redis::replies::{DATABASES, Scan, Words, failure, words};
+use crate::context::Context;
+use crate::io::exit::Failure;
+use crate::io::values;
+
+/// In one request.
+const COMMANDS_MAX: usize = 480;
+
+/// As long as a request can be sent again: a failure costs the whole import.
+const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
+
+/// What becomes of the keys that a database has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Existing {
+    Refused,
+    Deleted,
+    Kept,
+}
+
+/// What waits to be sent to one database.
+#[derive(Default)]
+struct Batch {
+    commands: Vec<Words>,
+    words: usize,
+    bytes: usize,
+}
+
+/// Writes to all databases.
+pub(super) struct Writer<'a> {
+    context: &'a Context,
+    only: Option<u64>,
+    pub(super) existing: Existing,
+    /// One for each database that was claimed.
+    batches: BTreeMap<u64, Batch>,
+    pub(super) report: Report,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(context: &'a Context, only: Option<u64>, existing: Existing) -> Self {
+        Self { context, only, existing, batches: BTreeMap::new(), report: Report::default() }
+    }
+
+    /// Whether it was asked for.
+    pub(super) fn wants(&self, database: u64) -> bool {
+        self.only.is_none_or(|only| only == database)
+    }
+
+    /// Whether it was asked for, and there is one of its number here.
+    pub(super) fn takes(&self, database: u64) -> bool {
+        self.wants(database) && database < DATABASES.into()
+    }
+
+    pub(super) fn claimed(&self) -> Vec<u64> {
+        self.batches.keys().copied().collect()
+    }
+
+    pub(super) fn redis(&self, database: u64) -> Redis {
+        self.context.client.redis(u32::try_from(database).unwrap_or(u32::MAX)).timeout(TIMEOUT)
+    }
+
+    /// Refuses databases that have keys, unless it was told what becomes of those.
+    pub(super) async fn check_all(&self, databases: &BTreeSet<u64>) -> Result<(), Failure> {
+        for database in databases.iter().filter(|database| self.takes(**database)) {
+            let redis = self.redis(*database).timeout(self.context.global.timeout);
+            if Scan::new(&redis, "*").next().await?.is_some() && self.existing == Existing::Refused {
+                return Err(Failure::no("NOT_EMPTY", format!("database {database} of this cluster is not empty"))
+                    .advise(format!(
+                        "`kvctl redis -n {database} keys` lists its keys; --overwrite deletes them first"
+                    )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns of each database in which the user cannot see all keys, because only visible keys are refused or deleted.
+    pub(super) async fn warn_of_hidden_keys(&self, databases: &BTreeSet<u64>) {
+        if self.existing == Existing::Kept {
+            return;
+        }
+        // The requests that follow report why the cluster does not answer.
+        let Ok(caller) = self.context.admin().get_caller(GetCallerRequest {}).await else { return };
+        for database in databases.iter().filter(|database| self.takes(**database)) {
+            if !may_read_all(&caller, &format!("redis{database}")) {
+                let warning = format!(
+                    "the user may not read all of database {database}: keys that it cannot read are neither noticed nor deleted"
+                );
+                self.context.output.note(&warning);
+            }
+        }
+    }
+
+    /// Makes them ready to be written to: all, or none.
+    pub(super) async fn claim_all(&mut self, mut databases: BTreeSet<u64>) -> Result<(), Failure> {
+        databases.retain(|database| self.takes(*database) && !self.batches.contains_key(database));
+        self.check_all(&databases).await?;
+        for database in databases {
+            self.batches.insert(database, Batch::default());
+            if self.existing == Existing::Deleted {
+                self.empty(database).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all keys of a database, if it was claimed. FLUSHDB would have to do that in one batch.
+    pub(super) async fn empty(&mut self, database: u64) -> Result<(), Failure> {
+        let Some(waiting) = self.batches.get_mut(&database) else { return Ok(()) };
+        *waiting = Batch::default();
+        let redis = self.redis(database);
+        let mut scan = Scan::new(&redis, "*");
+        while let Some(keys) = scan.next().await? {
+            for keys in keys.chunks(COMMANDS_MAX) {
+                self.send(database, keys.iter().map(|key| words!["DEL", key]).collect()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Commands that are applied at one moment if one request can hold them; else in order.
+    pub(super) async fn add(&mut self, database: u64, together: Vec<Words>) -> Result<(), Failure> {
+        if !self.batches.contains_key(&database) {
+            self.claim_all(BTreeSet::from([database])).await?;
+        }
+        let parts: Vec<Words> = together.into_iter().flat_map(in_parts).collect();
+        self.make_room(database, &parts).await?;
+        for part in parts {
+            if bytes_of(&part) > BATCH_BYTES_MAX {
+                self.miss(database, &part, "it is larger than 4 MiB");
+                continue;
+            }
+            self.make_room(database, std::slice::from_ref(&part)).await?;
+            let batch = self.batches.entry(database).or_default();
+            batch.words += part.len();
+            batch.bytes += bytes_of(&part);
+            batch.commands.push(part);
+        }
+        Ok(())
+    }
+
+    async fn make_room(&mut self, database: u64, more: &[Words]) -> Result<(), Failure> {
+        let batch = self.batches.entry(database).or_default();
+        let fits = batch.commands.len() + more.len() <= COMMANDS_MAX
+            && batch.words + more.iter().map(Vec::len).sum::<usize>() <= WORDS_MAX
+            && batch.bytes + more.iter().map(|words| bytes_of(words)).sum::<usize>() <= BYTES_MAX;
+        if fits { Ok(()) } else { self.flush_one(database).await }
+    }
+
+    /// Sends all that waits.
+    pub(super) async fn flush(&mut self) -> Result<(), Failure> {
+        for database in self.claimed() {
+            self.flush_one(database).await?;
+        }
+        Ok(())
+    }
+
+    async fn flush_one(&mut self, database: u64) -> Result<(), Failure> {
+        let batch = std::mem::take(self.batches.entry(database).or_default());
+        self.send(database, batch.commands).await
+    }
+
+    /// Halves what is refused as a whole, until the halves are small enough or the command at fault is alone.
+    async fn send(&mut self, database: u64, commands: Vec<Words>) -> Result<(), Failure> {
+        let mut rest = vec![commands.as_slice()];
+        while let Some(commands) = rest.pop() {
+            match (self.redis(database).transaction(commands.iter().cloned()).await, commands) {
+                (Ok(replies), _) => {
+                    for (command, reply) in commands.iter().zip(replies) {
+                        if let Reply::Error(text) = reply {
+                            self.miss(database, command, &text);
+                        }
+                    }
+                }
+                (Err(error), _) if !is_about_the_commands(&error) => {
+                    let failure = failure(&error, &format!("writing to database {database}"));
+                    // Other advice gives way to that on how to begin again.
+                    return Err(if failure.is_about_the_caller() { failure } else { failure.advise("") });
+                }
+                (Err(error), [one]) => self.miss(database, one, &error.to_string()),
+                (Err(_), _) => {
+                    let (first, second) = commands.split_at(commands.len() / 2);
+                    rest.extend([second, first]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes a command that was not applied.
+    pub(super) fn miss(&mut self, database: u64, command: &Words, why: &str) {
+        let word = |at: usize| command.get(at).map(|word| values::show(word)).unwrap_or_default();
+        let (name, key) = match word(0).as_str() {
+            name @ ("XGROUP" | "BITOP") => (name.to_owned(), command.get(2)),
+            // The script of `equivalents`, whose arguments name the command that it replaces.
+            "EVAL" if matches!(word(5).as_str(), "XDELEX" | "XACKDEL") => (word(5), command.get(3)),
+            name => (name.to_owned(), command.get(1)),
+        };
+        let why = match why {
+            _ if why.starts_with("ERR unknown command") => "there is no such command here",
+            // The source has accepted the command.
+            "ERR syntax error" => "it has an option that is newer than Redis 7.2",
+            _ => why,
+        };
+        let why = format!("{name}: {}", values::show(why.as_bytes()));
+        match key {
+            Some(key) => self.report.miss(&why, database, key),
+            None => drop(self.report.miss_some(&why, 1)),
+        }
+    }
+}
+
+fn may_read_all(caller: &GetCallerResponse, keyspace: &str) -> bool {
+    let id = caller.keyspaces.iter().find(|known| known.name == keyspace).map_or(0, |known| known.keyspace_id);
+    let covers = |grant: &Grant| grant.prefix.is_empty() && [0, id].contains(&grant.keyspace_id);
+    caller.grants.iter().any(|grant| covers(grant) && grant.verbs().any(|verb| verb == Verb::Read))
+}
+
+/// Whether nothing was applied, since a command is unknown or all together change too many rows or shards.
+fn is_about_the_commands(error: &RedisError) -> bool {
+    match error {
+        RedisError::Reply(_) => true,
+        RedisError::Request(error) => {
+            error.outcome() == Outcome::NotApplied && matches!(error.service(), Some(ServiceError::Invalid { .. }))
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Commands that report the health and performance of the cluster.
+
+pub(crate) mod doctor;
+pub(crate) mod health;
+pub(crate) mod status;
+pub(crate) mod slow;
+pub(crate) mod bench;

@@ -1,0 +1,220 @@
+//! `doctor`: gathers facts, has them judged, prints the findings.
+//!
+//! Invariants: facts that cannot be had are left out, so that doctor says something about any cluster.
+//!
+//! Not here: the judgement (doctor).
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use kv_mirror::standby::standbys;
+use kv_proto::ids::SYSTEM_SHARD;
+use kv_proto::pb::admin::v1::{
+    GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
+};
+use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
+use kv_view::human;
+use kv_view::shards::leader_of;
+use serde_json::json;
+
+use crate::commands::diagnose::health::check_rights;
+use crate::context::Context;
+use crate::io::exit::{Exit, Failure};
+use crate::io::layout::wrap;
+use crate::io::local;
+use crate::io::output::{Look, Tone};
+use crate::io::progress::Progress;
+
+mod redis_values;
+
+/// How long doctor reads the values of Redis databases, unless it is to read all.
+const VALUE_CHECK_LIMIT: Duration = Duration::from_secs(5);
+
+/// Between the two looks at the shards; a replica that catches up moves within it.
+const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
+
+/// `doctor`.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct DoctorArgs {
+    /// Look once; a replica that stands still is then not told from one that catches up
+    #[arg(long)]
+    quick: bool,
+    /// Check all values of the Redis databases for missing pages, instead of stopping after 5 s
+    #[arg(long)]
+    all_values: bool,
+}
+
+impl Context {
+    /// `doctor`.
+    pub(crate) async fn doctor(&self, args: &DoctorArgs) -> Result<Exit, Failure> {
+        let facts = self.facts(args.quick).await?;
+        let mut findings = diagnose(&facts);
+        let limit = if args.all_values { Duration::MAX } else { VALUE_CHECK_LIMIT };
+        findings.extend(redis_values::findings(&self.client, &facts.keyspaces, limit).await);
+        findings.sort_by_key(|finding| finding.severity);
+        let problems = has_problems(&findings);
+        let json = json!(DiagnosisView::of(&findings));
+        self.output.show(json, |look| render(&facts, &findings, look))?;
+        Ok(if problems { Exit::Problems } else { Exit::Ok })
+    }
+
+    async fn facts(&self, quick: bool) -> Result<Facts, Failure> {
+        let progress = Progress::endless(&self.output);
+        progress.set(0, "asking the endpoints");
+        let probes = self.probes().await;
+        check_rights(&probes)?;
+        let endpoints = probes
+            .into_iter()
+            .map(|probe| Endpoint { address: probe.address, answer: probe.answer.map(|(cluster, _)| cluster) })
+            .collect::<Vec<_>>();
+        let mut facts = Facts { endpoints, now_ms: human::now_ms(), ..Facts::default() };
+        facts.script_nodes = started_here(facts.endpoints.iter().map(|endpoint| endpoint.address.as_str()));
+        if facts.endpoints.iter().all(|endpoint| endpoint.answer.is_err()) {
+            return Ok(facts);
+        }
+        if !quick {
+            progress.set(0, "looking at the shards");
+            facts.earlier = self.shards("", 0).await.unwrap_or_default();
+            tokio::time::sleep(BETWEEN_LOOKS).await;
+        }
+        progress.set(0, "looking at nodes, shards and actions");
+        let admin = self.admin();
+        let schedules = async { admin.list_backup_schedules(ListBackupSchedulesRequest {}).await.ok() };
+        let catalog = async { admin.get_catalog(GetCatalogRequest {}).await.ok() };
+        let (nodes, keyspaces, shards, actions, schedules, catalog) =
+            tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), schedules, catalog);
+        if let Err(failure) = &nodes
+            && failure.is_about_the_caller()
+        {
+            return Err(failure.clone());
+        }
+        let failures = [nodes.as_ref().err(), keyspaces.as_ref().err(), shards.as_ref().err(), actions.as_ref().err()];
+        facts.unanswered = failures.into_iter().flatten().map(ToString::to_string).collect();
+        facts.nodes = nodes.unwrap_or_default();
+        let members = facts.nodes.iter().filter_map(|listing| Some(listing.node.as_ref()?.address.as_str()));
+        facts.script_nodes.extend(started_here(members));
+        facts.keyspaces = keyspaces.unwrap_or_default().into_iter().filter_map(|listing| listing.keyspace).collect();
+        facts.shards = shards.unwrap_or_default();
+        facts.actions = actions.unwrap_or_default();
+        // Only the catalog's leader answers this call. Without a leader it would delay the report of the outage until the timeout.
+        if !facts.shards.iter().any(is_unavailable_catalog) {
+            facts.balance = admin.get_balance(GetBalanceRequest {}).await.ok();
+        }
+        // Clusters of earlier builds know of none.
+        facts.schedules = schedules.unwrap_or_default().schedules;
+        facts.full_tenants = catalog.unwrap_or_default().full_tenants;
+        if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
+            facts.standbys = Some(standbys(&self.client, &[]).await.map(following).map_err(|error| error.to_string()));
+        }
+        Ok(facts)
+    }
+}
+
+/// Whether this is the catalog's shard and it cannot serve. Its leader may not have noticed yet that most replicas are down.
+fn is_unavailable_catalog(listing: &ShardListing) -> bool {
+    let down = listing.replicas.iter().filter(|replica| replica.role == "down").count();
+    let serves = leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len();
+    !serves && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
+}
+
+fn following(tied: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {
+    let copies = tied.into_iter().filter(|standby| standby.follows());
+    copies
+        .map(|copy| Standby {
+            reached_ms: copy.reached().map(|at| at.millis()),
+            name: copy.name,
+            address: copy.link.address,
+        })
+        .collect()
+}
+
+/// Which of these nodes scripts/cluster started, and by which numbers it knows them.
+fn started_here<'a>(addresses: impl Iterator<Item = &'a str>) -> BTreeMap<String, u32> {
+    addresses.filter_map(|address| Some((address.to_owned(), local::script_node(address)?))).collect()
+}
+
+fn render(facts: &Facts, findings: &[Finding], look: Look) -> String {
+    let mut text = String::new();
+    for finding in findings {
+        let tone = match finding.severity {
+            Severity::Critical => Tone::Bad,
+            Severity::Warning => Tone::Warn,
+            Severity::Note => Tone::Dim,
+        };
+        let label = format!("{:<8}", finding.severity.name());
+        let what = wrap(&finding.what, look.width, 10).join("\n          ");
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "{}  {what}", look.paint(&label, tone));
+        for help in &finding.help {
+            let when = wrap(&format!("{}:", help.when), look.width, 12).join("\n            ");
+            let command = look.paint(&help.command, Tone::Strong);
+            let _ = writeln!(text, "          - {when}\n            {command}");
+        }
+        text.push('\n');
+    }
+    let problems = findings.iter().filter(|finding| finding.severity < Severity::Note).count();
+    let is_member = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
+    let members = facts.nodes.iter().filter(is_member).count();
+    let seen = format!("{}, {}", human::count(members, "node"), human::count(facts.shards.len(), "shard"));
+    let verdict = match problems {
+        0 => look.paint(&format!("nothing is wrong ({seen})"), Tone::Good),
+        number => look.paint(&format!("{} found ({seen})", human::count(number, "problem")), Tone::Bad),
+    };
+    text + &verdict
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kv_view::doctor::Help;
+
+    #[test]
+    fn a_finding_is_shown_with_what_helps_and_fits_the_terminal() {
+        let finding = Finding {
+            severity: Severity::Critical,
+            problem: "node-down",
+            subject: "node 3".into(),
+            nodes: vec![],
+            what: "node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards have one replica fewer than wanted".into(),
+            help: vec![Help { when: "start kv-node there again".into(), command: "scripts/cluster start 3".into() }],
+        };
+        let expected = "\
+critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
+          have one replica fewer than wanted
+          - start kv-node there again:
+            scripts/cluster start 3
+
+1 problem found (0 nodes, 0 shards)";
+        assert_eq!(render(&Facts::default(), &[finding], Look { width: Some(80), colour: false }), expected);
+    }
+
+    #[test]
+    fn programs_get_a_finding_for_each_node() {
+        let finding = |nodes: &[u64], subject: &str| Finding {
+            severity: Severity::Note,
+            problem: "disk-low",
+            subject: subject.into(),
+            nodes: nodes.to_vec(),
+            what: String::new(),
+            help: vec![],
+        };
+        let subjects = |finding: Finding| {
+            finding
+                .views()
+                .iter()
+                .map(|view| json!(view))
+                .collect::<Vec<_>>()
+                .iter()
+                .map(|json| json["subject"].clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(subjects(finding(&[1, 2], "nodes 1 and 2")), ["node 1", "node 2"]);
+        assert_eq!(subjects(finding(&[], "shards 2 and 3")), ["shards 2 and 3"]);
+    }
+
+    #[test]
+    fn a_healthy_cluster_gets_one_line() {
+        assert_eq!(render(&Facts::default(), &[], Look::default()), "nothing is wrong (0 nodes, 0 shards)");
+    }
+}

@@ -1,0 +1,225 @@
+//! `health`: whether requests can be served; and what one endpoint says, which doctor asks as well.
+//!
+//! Not here: why they cannot (checkup).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kv_net::dial::{Settings, dial};
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
+use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
+use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeState, ReplicaRole, ShardListing};
+use kv_view::doctor::NO_ANSWER_IN_TIME;
+use kv_view::human;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::commands::diagnose::status::{leaderless, without_quorum};
+use crate::context::Context;
+use crate::io::exit::{Exit, Failure};
+use crate::io::output::{Grid, Look, Text, Tone, toned};
+
+/// An endpoint that takes longer counts as silent.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The voters that the catalog gets once as many nodes are active.
+const CATALOG_VOTERS: usize = 3;
+
+/// What one endpoint said.
+#[derive(Clone, Debug)]
+pub(crate) struct Probe {
+    /// As given.
+    pub(crate) address: String,
+    /// Cluster id and node id, or why there is no answer.
+    pub(crate) answer: Result<(String, u64), String>,
+    took: Duration,
+    /// It answers, but not to whoever asks here.
+    refusal: Option<Failure>,
+}
+
+/// Fails if all that is wrong is who asks: nothing can be said of the cluster then.
+pub(crate) fn check_rights(probes: &[Probe]) -> Result<(), Failure> {
+    let refusal = probes.iter().find_map(|probe| probe.refusal.clone());
+    refusal.filter(|_| probes.iter().all(|probe| probe.answer.is_err())).map_or(Ok(()), Err)
+}
+
+/// Shards that answer neither writes nor linearizable reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Unserved {
+    /// Nobody leads them.
+    leaderless: Vec<u64>,
+    /// No majority answers their leader.
+    no_quorum: Vec<u64>,
+    /// The catalog of a new cluster still lacks voters, so it would stop serving with one node.
+    catalog_lacks_voters: bool,
+}
+
+impl Unserved {
+    fn of(shards: &[ShardListing]) -> Self {
+        Self { leaderless: leaderless(shards), no_quorum: without_quorum(shards), catalog_lacks_voters: false }
+    }
+
+    fn why(&self) -> Vec<String> {
+        let of = |shards: &[u64], what: &str| match shards {
+            [] => None,
+            [only] => Some(format!("shard {only} has {what}")),
+            several => Some(format!("shards {} have {what}", human::list(several))),
+        };
+        let quorum = of(&self.no_quorum, "no quorum");
+        let catalog = self.catalog_lacks_voters.then(|| "the catalog does not have its three voters yet".to_owned());
+        of(&self.leaderless, "no leader").into_iter().chain(quorum).chain(catalog).collect()
+    }
+}
+
+impl Context {
+    /// Asks every endpoint on a connection of its own.
+    pub(crate) async fn probes(&self) -> Vec<Probe> {
+        join_all(self.global.endpoints.iter().map(|address| self.probe(address.trim()))).await
+    }
+
+    async fn probe(&self, address: &str) -> Probe {
+        let began = Instant::now();
+        let answer = tokio::time::timeout(self.global.timeout.min(PROBE_TIMEOUT), self.ask(address)).await;
+        let answer = answer.unwrap_or_else(|_| Err(Failure::unavailable(NO_ANSWER_IN_TIME)));
+        let refusal = answer.as_ref().err().filter(|failure| failure.is_about_the_caller()).cloned();
+        let answer = answer.map_err(|failure| failure.to_string());
+        Probe { address: address.to_owned(), answer, took: began.elapsed(), refusal }
+    }
+
+    async fn ask(&self, address: &str) -> Result<(String, u64), Failure> {
+        let settings = Settings { tls: Some(&self.tls), ..Settings::default() };
+        let channel =
+            dial(address, settings).await.map_err(|error| Failure::unavailable(error.to_string().to_lowercase()))?;
+        let mut request = tonic::Request::new(GetNodeStatusRequest { brief: true, ..Default::default() });
+        request.set_timeout(PROBE_TIMEOUT);
+        let asked = async {
+            self.credentials.authorize(&channel, &mut request).await?;
+            AdminServiceClient::new(channel).get_node_status(request).await
+        };
+        let refused = |status| Failure::service(&ServiceError::from_status(&status));
+        let response = asked.await.map_err(refused)?.into_inner();
+        Ok((response.cluster_id, response.status.unwrap_or_default().node_id))
+    }
+
+    /// Whether the catalog has fewer than three voters although enough nodes answer and no operator forced that.
+    async fn catalog_lacks_voters(&self, shards: &[ShardListing]) -> bool {
+        let mut descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
+        let Some(catalog) = descriptors.find(|shard| shard.shard_id == SYSTEM_SHARD.0) else { return false };
+        let voters = catalog.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
+        if voters >= CATALOG_VOTERS || catalog.fewer_voters {
+            return false;
+        }
+        let nodes = self.nodes().await.unwrap_or_default();
+        let answering =
+            nodes.iter().filter(|listing| listing.status.is_some()).filter_map(|listing| listing.node.as_ref());
+        answering.filter(|node| node.state() == NodeState::Active).count() >= CATALOG_VOTERS
+    }
+
+    /// `health`.
+    pub(crate) async fn health(&self) -> Result<Exit, Failure> {
+        let (probes, shards) = tokio::join!(self.probes(), self.shards("", 0));
+        check_rights(&probes)?;
+        if let Err(failure) = &shards
+            && failure.is_about_the_caller()
+        {
+            return Err(failure.clone());
+        }
+        let (count, unserved, unknown) = match &shards {
+            Ok(shards) => {
+                let catalog_lacks_voters = self.catalog_lacks_voters(shards).await;
+                (shards.len(), Unserved { catalog_lacks_voters, ..Unserved::of(shards) }, None)
+            }
+            Err(failure) => (0, Unserved::default(), Some(failure.to_string())),
+        };
+        let serves_data = shards
+            .iter()
+            .flatten()
+            .any(|listing| listing.shard.as_ref().is_some_and(|shard| shard.keyspace_id != SYSTEM_KEYSPACE.0));
+        let answers = probes.iter().any(|probe| probe.answer.is_ok());
+        let healthy = answers && unknown.is_none() && unserved == Unserved::default() && serves_data;
+        let json = json!({
+            "healthy": healthy,
+            "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
+            "shards": count,
+            "leaderless_shards": unserved.leaderless,
+            "no_quorum_shards": unserved.no_quorum,
+            "catalog_lacks_voters": unserved.catalog_lacks_voters,
+            "error": unknown,
+        });
+        self.output.show(json, |look| {
+            let verdict = verdict(healthy, count, &unserved, unknown.as_deref(), look);
+            format!("{}\n\n{verdict}", table(&probes).render(look))
+        })?;
+        Ok(if healthy { Exit::Ok } else { Exit::Problems })
+    }
+}
+
+fn probe_json(probe: &Probe) -> Value {
+    json!({
+        "endpoint": probe.address,
+        "answers": probe.answer.is_ok(),
+        "node": probe.answer.as_ref().ok().map(|(_, node)| node),
+        "cluster_id": probe.answer.as_ref().ok().map(|(cluster, _)| cluster),
+        "error": probe.answer.as_ref().err(),
+        "took_ms": (probe.took.as_secs_f64() * 1e6).round() / 1e3,
+    })
+}
+
+fn table(probes: &[Probe]) -> Grid {
+    let mut grid = Grid::new(&["ENDPOINT", ">NODE", "ANSWER", ">TOOK"]);
+    for probe in probes {
+        let (node, answer) = match &probe.answer {
+            Ok((_, node)) => (node.to_string(), toned("ok", Tone::Good)),
+            Err(why) => (human::NOTHING.to_owned(), toned(why, Tone::Bad)),
+        };
+        grid.row(vec![Text::from(&probe.address), node.into(), answer, human::duration(probe.took).into()]);
+    }
+    grid
+}
+
+fn verdict(healthy: bool, shards: usize, unserved: &Unserved, unknown: Option<&str>, look: Look) -> String {
+    if healthy {
+        let text = format!("healthy: all {} have a leader", human::count(shards, "shard"));
+        return look.paint(&text, Tone::Good);
+    }
+    let why = match (unknown, unserved.why().as_slice()) {
+        (Some(why), _) => why.to_owned(),
+        (None, []) => "there is no keyspace for data yet; a new cluster waits for its first nodes".to_owned(),
+        (None, reasons) => reasons.join(", "),
+    };
+    format!("{}\nkvctl doctor says what to do", look.paint(&format!("not healthy: {why}"), Tone::Bad))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_verdict_names_the_shards_without_a_leader_and_those_without_a_quorum() {
+        let mut unserved = Unserved { leaderless: vec![4, 6], ..Unserved::default() };
+        let text = verdict(false, 7, &unserved, None, Look::default());
+        assert_eq!(text, "not healthy: shards 4 and 6 have no leader\nkvctl doctor says what to do");
+        unserved.no_quorum = vec![5];
+        let text = verdict(false, 7, &unserved, None, Look::default());
+        assert!(text.starts_with("not healthy: shards 4 and 6 have no leader, shard 5 has no quorum\n"), "{text}");
+        let text = verdict(true, 7, &Unserved::default(), None, Look::default());
+        assert_eq!(text, "healthy: all 7 shards have a leader");
+    }
+
+    #[test]
+    fn the_table_shows_who_answers_and_why_not() {
+        let probe = |address: &str, answer| Probe {
+            address: address.into(),
+            answer,
+            took: Duration::from_millis(3),
+            refusal: None,
+        };
+        let probes = [probe("a:1", Ok(("c".into(), 1))), probe("b:2", Err("connection refused".into()))];
+        let expected = "\
+ENDPOINT  NODE  ANSWER               TOOK
+a:1          1  ok                  3.0ms
+b:2          -  connection refused  3.0ms";
+        assert_eq!(table(&probes).render(Look::default()), expected);
+    }
+}

@@ -1,0 +1,95 @@
+//! `tenant keys`: the keys of a sealed tenant in a file, protected by a passphrase.
+//!
+//! Not here: what protects them (the node that is asked).
+
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use kv_client::latest::access::{ExportTenantKeysRequest, ImportTenantKeysRequest};
+use serde_json::json;
+
+use crate::commands::security::cluster_secret;
+use crate::context::Context;
+use crate::context::trust;
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::password;
+
+/// `tenant keys`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum KeysCommand {
+    /// Write its keys to a new file; keep it apart from backups, and destroy it when you erase the tenant
+    Export {
+        /// The tenant's name
+        name: String,
+        /// The file, which only you can read
+        file: PathBuf,
+        #[command(flatten)]
+        passphrase: PassphraseArg,
+    },
+    /// Take the keys of such a file, and make the tenant if the cluster has none of its name
+    Import {
+        /// The file
+        file: PathBuf,
+        #[command(flatten)]
+        passphrase: PassphraseArg,
+    },
+}
+
+/// What protects the file.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct PassphraseArg {
+    /// A file with the passphrase; without it you are asked
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+}
+
+impl PassphraseArg {
+    fn get(&self, is_new: bool) -> Result<String, Failure> {
+        if let Some(file) = &self.passphrase_file {
+            return trust::first_line(file);
+        }
+        if !std::io::stdin().is_terminal() {
+            return Err(Failure::usage("there is no terminal to ask for the passphrase: name --passphrase-file"));
+        }
+        let passphrase = password::ask("Passphrase: ")?;
+        if is_new && password::ask("The same again: ")? != passphrase {
+            return Err(Failure::usage("the two passphrases differ: nothing was written"));
+        }
+        Ok(passphrase)
+    }
+}
+
+impl Context {
+    /// `tenant keys ...`.
+    pub(crate) async fn tenant_keys(&self, command: &KeysCommand) -> Result<Exit, Failure> {
+        match command {
+            KeysCommand::Export { name, file, passphrase } => self.export_keys(name, file, passphrase).await,
+            KeysCommand::Import { file, passphrase } => self.import_keys(file, passphrase).await,
+        }
+    }
+
+    async fn export_keys(&self, name: &str, file: &Path, passphrase: &PassphraseArg) -> Result<Exit, Failure> {
+        trust::check_secured(&self.global)?;
+        let request = ExportTenantKeysRequest { name: name.to_owned(), passphrase: passphrase.get(true)? };
+        let exported = self.admin().export_tenant_keys(request).await;
+        let keys = exported.map_err(|error| error.read(&format!("export the keys of tenant {name}")))?.keys;
+        cluster_secret::keep(file, &keys)?;
+        let shown = file.display().to_string();
+        self.output.show(json!({ "tenant": name, "file": shown }), |_| {
+            format!("The keys of tenant {name} are in {shown}. Keep it apart from backups, and destroy it when you erase the tenant.")
+        })?;
+        Ok(Exit::Ok)
+    }
+
+    async fn import_keys(&self, file: &Path, passphrase: &PassphraseArg) -> Result<Exit, Failure> {
+        trust::check_secured(&self.global)?;
+        let request = ImportTenantKeysRequest { keys: trust::first_line(file)?, passphrase: passphrase.get(false)? };
+        let taken = self.write("import the keys of a tenant", self.admin().import_tenant_keys(request)).await?;
+        self.note_unreached(&taken.unreached_node_ids);
+        let tenant = taken.tenant.unwrap_or_default();
+        let json = json!({ "tenant": tenant.name, "keys": tenant.key_ids });
+        self.output.show(json, |_| format!("the cluster has the keys of tenant {}", tenant.name))?;
+        Ok(Exit::Ok)
+    }
+}

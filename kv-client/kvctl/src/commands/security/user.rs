@@ -1,0 +1,168 @@
+//! `user`: who may use the cluster.
+
+use std::io::IsTerminal as _;
+
+use clap::Subcommand;
+use kv_client::latest::access::{DeleteUserRequest, ListUsersRequest, SaveUserRequest, User};
+use kv_view::access::UserView;
+use kv_view::human;
+use serde_json::json;
+
+use crate::context::Context;
+use crate::context::trust;
+use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::output::{Grid, Text};
+use crate::io::password;
+
+/// `user`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// List users
+    #[command(visible_alias = "ls")]
+    List,
+    /// Create a user; asks for a password, or takes it from KV_PASSWORD_FILE
+    Create {
+        /// Its name
+        name: String,
+        /// What it may do; `admin` may do everything; repeatable
+        #[arg(long = "role", value_name = "ROLE")]
+        roles: Vec<String>,
+        /// The same as --role admin
+        #[arg(long)]
+        admin: bool,
+        /// Whose connections it counts among
+        #[arg(long, value_name = "TENANT")]
+        tenant: Option<String>,
+        /// For a program, which gets a key (kvctl key create)
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Change a user
+    Update {
+        /// Its name
+        name: String,
+        /// Give it another role; repeatable
+        #[arg(long, visible_alias = "role", value_name = "ROLE")]
+        add_role: Vec<String>,
+        /// Take a role away; repeatable
+        #[arg(long, value_name = "ROLE")]
+        remove_role: Vec<String>,
+        /// Change its password, which ends its logins
+        #[arg(long)]
+        password: bool,
+    },
+    /// Delete a user with its keys
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Its name
+        name: String,
+    },
+}
+
+impl Context {
+    /// `user ...`.
+    pub(crate) async fn user(&self, command: &UserCommand) -> Result<Exit, Failure> {
+        match command {
+            UserCommand::List => {
+                let users = self.users().await?;
+                let json = json!({ "users": users.iter().map(UserView::of).collect::<Vec<_>>() });
+                self.output.show(json, |look| table(&users).render(look))?;
+            }
+            UserCommand::Create { name, roles, admin, tenant, no_password } => {
+                let mut add_roles = roles.clone();
+                add_roles.extend(admin.then(|| "admin".to_owned()));
+                let password = if *no_password { None } else { Some(new_password(name)?) };
+                let request = SaveUserRequest {
+                    name: name.clone(),
+                    create: true,
+                    password,
+                    add_roles,
+                    tenant: tenant.clone(),
+                    ..Default::default()
+                };
+                self.save_user(&format!("create user {name}"), request, "is created").await?;
+            }
+            UserCommand::Update { name, add_role, remove_role, password } => {
+                let request = SaveUserRequest {
+                    name: name.clone(),
+                    password: if *password { Some(new_password(name)?) } else { None },
+                    add_roles: add_role.clone(),
+                    remove_roles: remove_role.clone(),
+                    ..Default::default()
+                };
+                self.save_user(&format!("change user {name}"), request, "is changed").await?;
+            }
+            UserCommand::Delete { name } => {
+                let request = DeleteUserRequest { name: name.clone() };
+                let gone = self.write(&format!("delete user {name}"), self.admin().delete_user(request)).await?;
+                self.note_unreached(&gone.unreached_node_ids);
+                self.output.show(json!({ "user": name }), |_| format!("user {name} is deleted"))?;
+            }
+        }
+        Ok(Exit::Ok)
+    }
+
+    /// All users.
+    pub(crate) async fn users(&self) -> Result<Vec<User>, Failure> {
+        let listed = self.admin().list_users(ListUsersRequest {}).await;
+        Ok(listed.map_err(|error| error.read("list users"))?.users)
+    }
+
+    async fn save_user(&self, doing: &str, request: SaveUserRequest, done: &str) -> Result<(), Failure> {
+        let saved = self.write(doing, self.admin().save_user(request)).await?;
+        self.note_unreached(&saved.unreached_node_ids);
+        let user = saved.user.unwrap_or_default();
+        let name = user.name.clone();
+        self.output.show(json!({ "user": UserView::of(&user) }), |_| format!("user {name} {done}"))
+    }
+}
+
+/// From the file that is named, or typed twice.
+fn new_password(name: &str) -> Result<String, Failure> {
+    if let Some(password) = trust::password_from_file()? {
+        return Ok(password);
+    }
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::usage(
+            "there is no terminal to ask for the password: set KV_PASSWORD_FILE, or --no-password",
+        ));
+    }
+    let password = password::ask(&format!("New password of {name}: "))?;
+    if password::ask("The same again: ")? == password {
+        Ok(password)
+    } else {
+        Err(Failure::usage("the two passwords differ: nothing was changed"))
+    }
+}
+
+fn table(users: &[User]) -> Grid {
+    let mut grid = Grid::new(&["NAME", "ROLES", "PASSWORD", ">KEYS"]);
+    for user in users {
+        let roles = if user.roles.is_empty() { human::NOTHING.to_owned() } else { user.roles.join(", ") };
+        let password = if user.password_hash.is_empty() { human::NOTHING } else { "set" };
+        grid.row(vec![Text::from(&user.name), roles.into(), password.into(), user.keys.len().into()]);
+    }
+    grid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::output::Look;
+
+    #[test]
+    fn the_table_shows_who_there_is_and_how_they_log_in() {
+        let user = |name: &str, roles: &[&str], hash: &str| User {
+            name: name.into(),
+            roles: roles.iter().map(|role| (*role).to_owned()).collect(),
+            password_hash: hash.into(),
+            ..User::default()
+        };
+        let expected = "\
+NAME  ROLES          PASSWORD  KEYS
+ann   admin, orders  set          0
+app   -              -            0";
+        let users = [user("ann", &["admin", "orders"], "set"), user("app", &[], "")];
+        assert_eq!(table(&users).render(Look::default()), expected);
+    }
+}

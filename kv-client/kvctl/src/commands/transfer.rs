@@ -1,0 +1,7 @@
+//! Commands that move data into or out of the cluster: import, export, mirroring and replication.
+
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod mirror;
+pub(crate) mod replicate;
+pub(crate) mod source_cluster;

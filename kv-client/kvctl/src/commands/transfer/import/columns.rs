@@ -1,0 +1,296 @@
+//! Which columns of a table make an entry.
+//!
+//! Invariants: text stays the characters that it is: 007, 1e5 and =SUM(A1) are no numbers and no formulas.
+//!
+//! Not here: reading rows (table, sqlite, postgres).
+
+use std::collections::HashSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use rusqlite::types::ValueRef;
+use serde::Serializer as _;
+use serde_json::Value;
+
+use super::record::Record;
+use crate::io::batch_format::Encodings;
+use crate::io::file_format::{EXPIRES_MS, KEY, KEY_BASE64, VALUE, VALUE_BASE64, is_formula, unescape_formula};
+use crate::io::lifetime;
+use crate::io::values;
+
+/// Names of an error message: more would hide the rest.
+const NAMES_SHOWN: usize = 200;
+
+/// Which columns somebody chose.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct Chosen {
+    /// Of a table with other columns, or of JSON lines with other fields: the one that holds the keys
+    #[arg(long, value_name = "NAME")]
+    pub(super) key_column: Option<String>,
+    /// The one that holds the values; with --key-column alone the whole row or line is the value, as a JSON object
+    #[arg(long, value_name = "NAME", requires = "key_column")]
+    pub(super) value_column: Option<String>,
+}
+
+/// A key or value: as text, or as base64 in a column of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Field {
+    name: String,
+    text: Option<usize>,
+    base64: Option<usize>,
+    /// The column that marks escaped formulas in `text`: the base64 column of an export, also if an option chose `text`.
+    escape_marker: Option<usize>,
+}
+
+/// Where the columns stand.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Columns {
+    names: Vec<String>,
+    key: Field,
+    /// None: the whole row.
+    value: Option<Field>,
+    expires_ms: Option<usize>,
+}
+
+impl Columns {
+    /// By a table's header.
+    pub(super) fn find(header: &[&str], chosen: &Chosen) -> Result<Self, String> {
+        let names: Vec<String> = header.iter().map(|name| name.trim().to_owned()).collect();
+        let only = |name: &str| only(&names, name);
+        let field = |chosen: Option<&String>, name, base64| {
+            let name = chosen.map_or(name, |chosen| chosen.trim());
+            let escape_marker = only(&format!("{name}_base64")).ok().flatten();
+            let base64 = if chosen.is_some() { None } else { only(base64)? };
+            Ok::<_, String>(Field { name: name.to_owned(), text: only(name)?, base64, escape_marker })
+        };
+        let key = field(chosen.key_column.as_ref(), KEY, KEY_BASE64)?;
+        let value = match (&chosen.key_column, &chosen.value_column) {
+            (Some(_), None) => None,
+            (_, value) => Some(field(value.as_ref(), VALUE, VALUE_BASE64)?),
+        };
+        let is_missing = |field: &Field| field.text.is_none() && field.base64.is_none();
+        if is_missing(&key) {
+            return Err(missing(chosen.key_column.as_deref().unwrap_or(KEY), &names));
+        }
+        if value.as_ref().is_some_and(is_missing) {
+            return Err(missing(chosen.value_column.as_deref().unwrap_or(VALUE), &names));
+        }
+        let mut known = HashSet::new();
+        let twice = names.iter().find(|name| !name.is_empty() && !known.insert(*name));
+        if let Some(name) = twice.filter(|_| value.is_none()) {
+            return Err(format!("two columns are called {name}, and a JSON object has each name once"));
+        }
+        let expires_ms = if value.is_none() { None } else { only(EXPIRES_MS)? };
+        Ok(Self { names, key, value, expires_ms })
+    }
+
+    /// How many there are.
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Whether the whole row is the value.
+    pub(super) fn takes_rows(&self) -> bool {
+        self.value.is_none()
+    }
+
+    /// Whether the column at this position supplies the key, the value or the expiry time. A value that is the whole row does not count.
+    pub(super) fn reads(&self, at: usize) -> bool {
+        let mut fields = [Some(&self.key), self.value.as_ref()].into_iter().flatten();
+        self.expires_ms == Some(at)
+            || fields.any(|field| [field.text, field.base64, field.escape_marker].contains(&Some(at)))
+    }
+
+    /// Whether a row is filled like a data row and not like a title: it has a key and a value or, if the value is the whole row, most columns.
+    pub(super) fn resembles_data(&self, is_filled: impl Fn(usize) -> bool) -> bool {
+        let has = |field: &Field| [field.text, field.base64].into_iter().flatten().any(&is_filled);
+        if let Some(value) = &self.value {
+            return has(&self.key) && has(value);
+        }
+        let named = self.names.iter().filter(|name| !name.is_empty()).count();
+        let filled = (0..self.len()).filter(|at| is_filled(*at)).count();
+        filled > 1 && 2 * filled > named
+    }
+
+    /// The key of a row.
+    pub(super) fn key<'a>(&self, encodings: Encodings, cell: impl Fn(usize) -> ValueRef<'a>) -> Result<Bytes, String> {
+        self.key.read(cell, |word| encodings.key(word))
+    }
+
+    /// The entry that a row makes.
+    pub(super) fn record<'a>(
+        &self,
+        place: u64,
+        encodings: Encodings,
+        cell: impl Fn(usize) -> ValueRef<'a>,
+    ) -> Result<Record, String> {
+        let key = self.key(encodings, &cell)?;
+        let value = match &self.value {
+            Some(value) => value.read(&cell, |word| encodings.value(word))?,
+            None => self.row(&cell)?,
+        };
+        let expires_ms = self.expires_ms.map_or(Ok(None), |at| moment(cell(at)))?;
+        Ok(Record { place, key, value, expires_ms })
+    }
+
+    /// A JSON object of all columns, in their order.
+    fn row<'a>(&self, cell: impl Fn(usize) -> ValueRef<'a>) -> Result<Bytes, String> {
+        let (named, others): (Vec<_>, Vec<_>) = self.names.iter().enumerate().partition(|(_, name)| !name.is_empty());
+        if let Some((at, _)) = others.iter().find(|(at, _)| !is_empty(cell(*at))) {
+            return Err(format!("cell {} holds something, and its column has no name", at + 1));
+        }
+        let cells = named.into_iter().map(|(at, name)| {
+            let (value, is_text) = json(cell(at));
+            (if is_text { name.clone() } else { format!("{name}_base64") }, value)
+        });
+        let mut object = Vec::new();
+        serde_json::Serializer::new(&mut object).collect_map(cells).map_err(|error| error.to_string())?;
+        Ok(object.into())
+    }
+}
+
+impl Field {
+    fn read<'a>(
+        &self,
+        cell: impl Fn(usize) -> ValueRef<'a>,
+        decode: impl Fn(&[u8]) -> Result<Bytes, String>,
+    ) -> Result<Bytes, String> {
+        let encoded = self.base64.map(&cell).filter(|cell| !is_empty(*cell));
+        let plain = self.text.map(&cell);
+        let name = &self.name;
+        if let Some(ValueRef::Text(text)) = plain
+            && !text.is_empty()
+            && self.escape_marker.map(&cell).is_some_and(encodes_formula)
+        {
+            // The text cell counts, since a person may have edited it.
+            return decode(unescape_formula(text));
+        }
+        match (plain, encoded) {
+            (Some(plain), Some(_)) if !is_empty(plain) => Err(format!("both {name} and {name}_base64 are set")),
+            (_, Some(ValueRef::Text(text))) => STANDARD
+                .decode(unescape_formula(text))
+                .map(Bytes::from)
+                .map_err(|error| format!("{name}_base64: {error}")),
+            (_, Some(_)) => Err(format!("{name}_base64 is no text")),
+            (Some(ValueRef::Text(text)), None) => decode(text),
+            (Some(ValueRef::Blob(bytes)), None) => Ok(Bytes::copy_from_slice(bytes)),
+            (Some(ValueRef::Integer(number)), None) => Ok(number.to_string().into()),
+            (Some(ValueRef::Real(number)), None) => Ok(number.to_string().into()),
+            (Some(ValueRef::Null) | None, None) => {
+                Err(format!("there is no {name}: leave such rows out, in a database with a view that --table names"))
+            }
+        }
+    }
+}
+
+/// Whether a cell holds the base64 of text that `export` escapes.
+fn encodes_formula(cell: ValueRef<'_>) -> bool {
+    matches!(cell, ValueRef::Text(text) if STANDARD.decode(text).is_ok_and(|bytes| is_formula(&bytes)))
+}
+
+/// A name without what people write in different ways: `Expires ms` is `expires_ms`.
+fn folded(name: &str) -> String {
+    name.chars().filter(|character| character.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+/// The column of a name; one that is written exactly so goes before.
+fn only(names: &[String], name: &str) -> Result<Option<usize>, String> {
+    let exact = names.iter().position(|known| known == name);
+    let mut like = names.iter().enumerate().filter(|(_, known)| !known.is_empty() && folded(known) == folded(name));
+    match (exact, like.next(), like.next()) {
+        (Some(at), _, None) | (None, Some((at, _)), None) => Ok(Some(at)),
+        (Some(at), ..) if names.iter().filter(|known| *known == name).count() == 1 => Ok(Some(at)),
+        (None, None, _) => Ok(None),
+        (_, _, Some(_)) => Err(format!("two columns are called {name}: rename one")),
+    }
+}
+
+fn missing(name: &str, names: &[String]) -> String {
+    let named: Vec<&str> = names.iter().map(String::as_str).filter(|name| !name.is_empty()).collect();
+    let there = values::shorten(&values::show(named.join(", ").as_bytes()), NAMES_SHOWN);
+    format!("no column is called {name}, but these: {there}")
+}
+
+fn is_empty(cell: ValueRef<'_>) -> bool {
+    matches!(cell, ValueRef::Null | ValueRef::Text(b"") | ValueRef::Blob(b""))
+}
+
+/// A moment in milliseconds since 1970.
+fn moment(cell: ValueRef<'_>) -> Result<Option<u64>, String> {
+    match cell {
+        ValueRef::Null => Ok(None),
+        ValueRef::Integer(number) => lifetime::read_end(&number.to_string()),
+        ValueRef::Real(number) => lifetime::read_end(&number.to_string()),
+        ValueRef::Text(text) | ValueRef::Blob(text) => lifetime::read_end(&String::from_utf8_lossy(text)),
+    }
+}
+
+/// A cell in JSON, and whether that is not its base64.
+fn json(cell: ValueRef<'_>) -> (Value, bool) {
+    match cell {
+        ValueRef::Null => (Value::Null, true),
+        ValueRef::Integer(number) => (number.into(), true),
+        // JSON has no infinity.
+        ValueRef::Real(number) if !number.is_finite() => (number.to_string().into(), true),
+        ValueRef::Real(number) => (number.into(), true),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => match (cell, std::str::from_utf8(bytes)) {
+            (ValueRef::Text(_), Ok(text)) => (text.into(), true),
+            _ => (STANDARD.encode(bytes).into(), false),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(header: &[&str], chosen: &Chosen, row: &[ValueRef<'_>]) -> Result<(String, String, Option<u64>), String> {
+        let columns = Columns::find(header, chosen)?;
+        let record = columns.record(2, Encodings::default(), |at| row.get(at).copied().unwrap_or(ValueRef::Null))?;
+        let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
+        Ok((text(record.key), text(record.value), record.expires_ms))
+    }
+
+    fn chosen(key: &str, value: Option<&str>) -> Chosen {
+        Chosen { key_column: Some(key.to_owned()), value_column: value.map(str::to_owned) }
+    }
+
+    #[test]
+    fn columns_are_known_by_name_whatever_their_order_and_case() {
+        let row = [b"7" as &[u8], b"note", b"007", b"a"].map(ValueRef::Text);
+        let found = read(&["Expires MS ", "Notes", " VALUE", "Key"], &Chosen::default(), &row);
+        assert_eq!(found, Ok(("a".to_owned(), "007".to_owned(), Some(7))));
+    }
+
+    #[test]
+    fn a_row_becomes_an_object_with_its_columns_in_order() {
+        let row = [ValueRef::Text(b"007"), ValueRef::Integer(3), ValueRef::Null, ValueRef::Blob(b"\xff")];
+        let object = r#"{"id":"007","Age":3,"mail":null,"photo_base64":"/w=="}"#;
+        let found = read(&["id", "Age", "mail", "photo"], &chosen("ID", None), &row);
+        assert_eq!(found, Ok(("007".to_owned(), object.to_owned(), None)));
+        let found = read(&["id", "Age", "mail", "photo"], &chosen("id", Some("age")), &row);
+        assert_eq!(found, Ok(("007".to_owned(), "3".to_owned(), None)));
+    }
+
+    #[test]
+    fn what_does_not_fit_is_named() {
+        let none = Chosen::default();
+        let text = |cells: [&'static str; 3]| cells.map(|cell| ValueRef::Text(cell.as_bytes()));
+        let row = text(["a", "b", "1.7E+12"]);
+        for (header, chosen, row, part) in [
+            (["id", "name", ""], &none, row, "no column is called key, but these: id, name"),
+            (["key", "name", ""], &none, row, "no column is called value"),
+            (["KEY", "Key ", "value"], &none, row, "two columns are called key"),
+            (["key", "value", "expires_ms"], &none, row, "a spreadsheet shortened it"),
+            (["key", "value", "value_base64"], &none, text(["a", "b", "Yg=="]), "both value and value_base64"),
+            (["key", "value", "value_base64"], &none, text(["a", "", "?"]), "value_base64: "),
+            (["id", "x", ""], &chosen("id", None), row, "cell 3 holds something"),
+            (["id", "x", "x"], &chosen("id", None), row, "two columns are called x"),
+            (["key", "value", ""], &none, text(["", "b", ""]), "the key is empty"),
+        ] {
+            let why = read(&header, chosen, &row).unwrap_err();
+            assert!(why.contains(part), "{header:?}: {why}");
+        }
+    }
+}

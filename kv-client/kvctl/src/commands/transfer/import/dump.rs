@@ -1,0 +1,61 @@
+//! Dumps of Redis and Valkey, and snapshots of etcd.
+//!
+//! Invariants: entries have the same numbers whenever the file is read, so that an import can go on after a failure.
+//!
+//! Not here: the formats (kv-dumps).
+
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use kv_dumps::{DumpError, Entry, etcd, redis};
+use kv_proto::limits::EXPIRES_MS_MAX;
+
+use super::record::{Record, Sink};
+use crate::io::exit::Failure;
+use crate::io::lifetime;
+
+/// Reads a database of a dump; tells what has no counterpart here.
+pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<Vec<String>, Failure> {
+    let dump = redis::open(file).map_err(|error| unreadable(file, error))?;
+    // What had expired when the dump was written is not given, and does not count.
+    let saved = file.metadata().and_then(|metadata| metadata.modified()).ok();
+    let saved = saved.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, lifetime::millis);
+    let mut dump = dump.database(database).at(saved);
+    read(file, &mut dump, sink)?;
+    Ok(dump.summary().left_out())
+}
+
+/// Reads the newest revision of a snapshot; tells what has no counterpart here.
+pub(super) fn read_etcd(file: &Path, sink: &mut Sink) -> Result<Vec<String>, Failure> {
+    let mut snapshot = etcd::open(file).map_err(|error| unreadable(file, error))?;
+    if !snapshot.summary().has_checksum {
+        sink.warn(
+            "a copy of member/snap/db has no checksum and may lack the latest writes: prefer `etcdctl snapshot save`",
+        );
+    }
+    read(file, &mut snapshot, sink)?;
+    let mut left_out = snapshot.summary().left_out();
+    left_out.extend((snapshot.users() > 0).then(|| format!("users of etcd, with their roles: {}", snapshot.users())));
+    Ok(left_out)
+}
+
+fn read(
+    file: &Path,
+    entries: &mut impl Iterator<Item = Result<Entry, DumpError>>,
+    sink: &mut Sink,
+) -> Result<(), Failure> {
+    for (place, entry) in (1..).zip(entries) {
+        let Entry { key, value, expires_ms } = entry.map_err(|error| unreadable(file, error))?;
+        // Redis accepts expiry times far beyond the year 9999.
+        let expires_ms = expires_ms.map(|at| at.min(EXPIRES_MS_MAX));
+        sink.put(place, Ok(Record { place, key, value, expires_ms }))?;
+    }
+    Ok(())
+}
+
+fn unreadable(file: &Path, error: DumpError) -> Failure {
+    if let DumpError::Io(error) = error {
+        return Failure::local("read", file, &error);
+    }
+    Failure::usage(format!("{}: {error}", file.display()))
+}

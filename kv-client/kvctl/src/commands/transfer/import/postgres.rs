@@ -1,0 +1,209 @@
+//! Tables and views of a running PostgreSQL server: the table of a mirror, or any table with chosen columns.
+//!
+//! Invariants: no message contains the URL, which may hold a password.
+//!
+//! Not here: the connection and the queries (kv-mirror, `postgres`), which columns make an entry (columns).
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use kv_backup::bookmark::is_bookmark;
+use kv_mirror::postgres::{
+    Cell, Column, Field, MirrorColumns, MirroredEntry, Server, TableError, TableName, TableReader,
+};
+use kv_proto::ids::{LOCK_PREFIX, LeaseId};
+use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::redis_rows::{TYPED, database};
+use rusqlite::types::ValueRef;
+use tokio::time::timeout;
+
+use super::columns::{Chosen, Columns};
+use super::record::{Listener, Record, Sink};
+use super::skipped::with_key;
+use crate::io::batch_format::Encodings;
+use crate::io::exit::Failure;
+
+/// How long the server may take to send the next row. A view may compute for minutes before its first row.
+const ROW_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Whether the argument of `import` names a PostgreSQL server.
+pub(super) fn is_url(text: &str) -> bool {
+    ["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme))
+}
+
+/// A table to import.
+pub(super) struct Table {
+    server: Server,
+    name: TableName,
+    is_for_redis: bool,
+}
+
+impl Table {
+    /// Parses the URL and the table's name. As for `mirror`, the default table has the name of the keyspace.
+    pub(super) fn new(url: &str, table: Option<&str>, keyspace: &str) -> Result<Self, Failure> {
+        let name = match table {
+            Some(table) => table.parse().map_err(|error| Failure::usage(format!("--table: {error}")))?,
+            None => TableName::new(keyspace),
+        };
+        let server = Server::read(url, |name| std::env::var(name).ok()).map_err(|error| failure(&error))?;
+        Ok(Self { server, name, is_for_redis: database(keyspace).is_some() })
+    }
+
+    /// The name for messages.
+    pub(super) fn name(&self) -> String {
+        format!("table {}", self.name.quoted())
+    }
+
+    /// Reads all rows. Returns what was left out on purpose.
+    pub(super) fn read(&self, chosen: &Chosen, encodings: Encodings, sink: &mut Sink) -> Result<Vec<String>, Failure> {
+        for warning in self.server.warnings() {
+            sink.warn(warning);
+        }
+        let reader = wait(&sink.listener(), TableReader::open(&self.server, &self.name))?;
+        for warning in reader.warnings() {
+            sink.warn(warning);
+        }
+        match MirrorColumns::find(reader.columns()).filter(|_| chosen.key_column.is_none()) {
+            Some(columns) => self.read_mirror(&reader, columns, sink),
+            None => self.read_columns(&reader, chosen, encodings, sink).map(|()| Vec::new()),
+        }
+    }
+
+    fn read_mirror(
+        &self,
+        reader: &TableReader,
+        columns: MirrorColumns<'_>,
+        sink: &mut Sink,
+    ) -> Result<Vec<String>, Failure> {
+        if columns.is_json() {
+            sink.warn("the values are jsonb: each is imported as equal JSON, but not always as the original bytes");
+        }
+        let listener = sink.listener();
+        let mut entries = pin!(wait(&listener, reader.mirrored_entries(columns))?);
+        let mut place = 0;
+        let mut internal = 0_u64;
+        while let Some(MirroredEntry { key, value, expires_ms }) = wait(&listener, entries.try_next())? {
+            place += 1;
+            let record = match value_of(value) {
+                Ok(value) => Ok(Record { place, key, value, expires_ms }),
+                Err(why) => Err(with_key(&key, &why)),
+            };
+            if !self.is_for_redis && record.as_ref().is_ok_and(is_internal) {
+                internal += 1;
+            } else {
+                sink.put(place, record.map(|record| self.escaped(record)))?;
+            }
+        }
+        let left_out = format!("leases, lock claims and the position of a replication: {internal}");
+        Ok(Vec::from_iter((internal > 0).then_some(left_out)))
+    }
+
+    fn read_columns(
+        &self,
+        reader: &TableReader,
+        chosen: &Chosen,
+        encodings: Encodings,
+        sink: &mut Sink,
+    ) -> Result<(), Failure> {
+        let names: Vec<&str> = reader.columns().iter().map(Column::name).collect();
+        let columns = Columns::find(&names, chosen).map_err(|why| {
+            Failure::usage(format!("{}: {why}", self.name()))
+                .advise("choose the columns with --key-column NAME and --value-column NAME")
+        })?;
+        if !columns.takes_rows()
+            && names.iter().enumerate().any(|(at, name)| *name == "expires_at" && !columns.reads(at))
+        {
+            sink.warn("the column expires_at is not imported: only a column expires_ms sets the expiry time");
+        }
+        let selected: Vec<(usize, &Column)> =
+            reader.columns().iter().enumerate().filter(|(at, _)| columns.reads(*at)).collect();
+        let mut fields: Vec<Field<'_>> = selected.iter().map(|(_, column)| Field::Column(column)).collect();
+        fields.extend(columns.takes_rows().then_some(Field::Json));
+        let listener = sink.listener();
+        let mut rows = pin!(wait(&listener, reader.rows(&fields))?);
+        let mut place = 0;
+        while let Some(cells) = wait(&listener, rows.try_next())? {
+            place += 1;
+            let row = Row { selected: &selected, cells };
+            sink.put(place, row.record(place, &columns, encodings).map(|record| self.escaped(record)))?;
+        }
+        Ok(())
+    }
+
+    /// Marks a value as a string if a Redis database would take it for a collection.
+    fn escaped(&self, mut record: Record) -> Record {
+        if self.is_for_redis && record.value.starts_with(TYPED) {
+            record.value = [TYPED, &[0], &record.value].concat().into();
+        }
+        record
+    }
+}
+
+/// The cells of the selected columns, followed by the row as JSON if that is the value.
+struct Row<'a> {
+    /// The columns with their positions in the table.
+    selected: &'a [(usize, &'a Column)],
+    cells: Vec<Cell>,
+}
+
+impl Row<'_> {
+    fn record(&self, place: u64, columns: &Columns, encodings: Encodings) -> Result<Record, String> {
+        let too_large = self.selected.iter().zip(&self.cells).find_map(|((_, column), cell)| {
+            let Cell::TooLarge(bytes) = cell else { return None };
+            Some(format!("column {} is {bytes} bytes; a value is at most {VALUE_BYTES_MAX}", column.name()))
+        });
+        let key = columns.key(encodings, |at| self.cell(at)).map_err(|why| too_large.clone().unwrap_or(why))?;
+        let record = match (too_large, self.cells.get(self.selected.len())) {
+            (Some(why), _) => Err(why),
+            (None, Some(json)) => {
+                value_of(json.clone()).map(|value| Record { place, key: key.clone(), value, expires_ms: None })
+            }
+            (None, None) => columns.record(place, encodings, |at| self.cell(at)),
+        };
+        record.map_err(|why| with_key(&key, &why))
+    }
+
+    /// The cell of the column at this position in the table.
+    fn cell(&self, position: usize) -> ValueRef<'_> {
+        match self.selected.iter().zip(&self.cells).find(|((at, _), _)| *at == position) {
+            Some(((_, column), Cell::Bytes(bytes))) if column.is_binary() => ValueRef::Blob(bytes),
+            Some((_, Cell::Bytes(text))) => ValueRef::Text(text),
+            Some((_, Cell::Null | Cell::TooLarge(_))) | None => ValueRef::Null,
+        }
+    }
+}
+
+fn value_of(cell: Cell) -> Result<Bytes, String> {
+    match cell {
+        Cell::Bytes(value) => Ok(value),
+        Cell::Null => Err("the value is NULL".to_owned()),
+        Cell::TooLarge(bytes) => Err(format!("the value is {bytes} bytes; at most {VALUE_BYTES_MAX}")),
+    }
+}
+
+/// Whether `export` omits this entry too. A copy of a lease or a lock claim would block other clients, and no client would release it.
+fn is_internal(record: &Record) -> bool {
+    let is_lease_or_claim = LeaseId::of_key(&record.key).is_some() || record.key.starts_with(LOCK_PREFIX.as_bytes());
+    (is_lease_or_claim && record.expires_ms.is_some()) || is_bookmark(&record.key, &record.value)
+}
+
+/// Waits for the server, but not longer than [`ROW_TIMEOUT`] or until the import ends.
+fn wait<T>(listener: &Listener, response: impl Future<Output = Result<T, TableError>>) -> Result<T, Failure> {
+    match listener.wait(async { timeout(ROW_TIMEOUT, response).await }) {
+        Some(Ok(result)) => result.map_err(|error| failure(&error)),
+        Some(Err(_)) => Err(Failure::unavailable(format!("PostgreSQL sent no row for {} s", ROW_TIMEOUT.as_secs()))),
+        None => Err(Failure::interrupted("interrupted")),
+    }
+}
+
+fn failure(error: &TableError) -> Failure {
+    if error.passes() {
+        Failure::unavailable(error.to_string())
+    } else if let TableError::Refused { why, advice } = error {
+        Failure::no("REFUSED", why).advise(advice)
+    } else {
+        Failure::no("DATABASE", error.to_string())
+    }
+}

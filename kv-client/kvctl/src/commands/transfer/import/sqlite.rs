@@ -1,0 +1,76 @@
+//! Tables of SQLite files.
+//!
+//! Invariants: the file is only read.
+//!
+//! Not here: which columns make an entry (columns).
+
+use std::path::Path;
+
+use kv_view::human;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OpenFlags};
+
+use super::columns::{Chosen, Columns};
+use super::record::Sink;
+use crate::io::batch_format::Encodings;
+use crate::io::exit::Failure;
+use crate::io::file_format::TABLE;
+
+/// Reads all rows of a table.
+pub(super) fn read(
+    file: &Path,
+    table: Option<&str>,
+    chosen: &Chosen,
+    encodings: Encodings,
+    sink: &mut Sink,
+) -> Result<(), Failure> {
+    if file.as_os_str() == "-" {
+        return Err(Failure::usage("a SQLite file cannot be read from a stream").advise("name the file"));
+    }
+    let name = sink.places.file.clone();
+    // SQLite says of a missing file only that it is unable to open it.
+    std::fs::File::open(file).map_err(|error| Failure::local("read", file, &error))?;
+    let failed = |error: rusqlite::Error| Failure::usage(format!("cannot read {name}: {error}"));
+    let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(failed)?;
+    let table = match table {
+        Some(table) => table.to_owned(),
+        None => only_table(&database, &name, failed)?,
+    };
+    let quoted = table.replace('"', "\"\"");
+    let mut query = database.prepare(&format!("SELECT * FROM \"{quoted}\"")).map_err(failed)?;
+    let columns = Columns::find(&query.column_names(), chosen).map_err(|why| {
+        Failure::usage(format!("table {table} of {name}: {why}"))
+            .advise("--key-column NAME says which one holds the keys")
+    })?;
+    let mut rows = query.query(()).map_err(failed)?;
+    let mut number = 0;
+    while let Some(row) = rows.next().map_err(failed)? {
+        number += 1;
+        if number >= sink.from {
+            sink.put(number, columns.record(number, encodings, |at| row.get_ref(at).unwrap_or(ValueRef::Null)))?;
+        }
+    }
+    Ok(())
+}
+
+/// The one that `export` writes, or the only one there is.
+fn only_table(
+    database: &Connection,
+    name: &str,
+    failed: impl Fn(rusqlite::Error) -> Failure,
+) -> Result<String, Failure> {
+    let query =
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%' ORDER BY name";
+    let mut query = database.prepare(query).map_err(&failed)?;
+    let tables = query.query_map((), |row| row.get(0)).and_then(Iterator::collect::<rusqlite::Result<Vec<String>>>);
+    let tables = tables.map_err(&failed)?;
+    match tables.as_slice() {
+        [] => Err(Failure::usage(format!("{name} holds no table"))),
+        [only] => Ok(only.clone()),
+        all if all.iter().any(|table| table == TABLE) => Ok(TABLE.to_owned()),
+        all => {
+            let failure = Failure::usage(format!("{name} holds {} tables: {}", all.len(), human::list(all)));
+            Err(failure.advise("--table NAME says which one to import"))
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Input and output shared by all commands: files, terminals, text formats, errors and exit codes.
+
+pub(crate) mod batch_format;
+pub(crate) mod lifetime;
+pub(crate) mod file_format;
+pub(crate) mod words;
+pub(crate) mod values;
+pub(crate) mod lines;
+pub(crate) mod input;
+pub(crate) mod password;
+pub(crate) mod progress;
+pub(crate) mod output;
+pub(crate) mod exit;
+pub(crate) mod layout;
+pub(crate) mod local;

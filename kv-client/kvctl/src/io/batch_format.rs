@@ -1,0 +1,311 @@
+//! The lines of a batch file: words or JSON, one write each.
+//!
+//! ```text
+//! # comment
+//! put user:1 Ada
+//! put "two words" 'single quotes take everything as it is'
+//! put user:1 {"name": "Ada", "from": "C:\\users"}
+//! put bin "\x00\xff\n"
+//! put session:7 Ada --ttl 30m
+//! del user:2
+//! {"key": "user:3", "value": "Bob"}
+//! {"key": "session:8", "value": "Bob", "ttl_ms": 1800000}
+//! {"op": "del", "key_base64": "/w=="}
+//! ```
+//!
+//! Invariants: what `scan -o json` prints as an entry is a line that writes that entry.
+//!
+//! Not here: running the writes (batch), splitting into words (words).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use serde_json::{Map, Value};
+
+use crate::io::lifetime::{self, Expiry, parse_ttl};
+use crate::io::values::{self, Encoding};
+use crate::io::words;
+
+const PUT: &str = "put takes a key and a value, and perhaps --ttl DURATION; quote what holds blanks";
+
+/// What to say of a line where only entries can be.
+pub(crate) const DELETES: &str = "it deletes a key: kvctl batch runs such lines";
+
+/// One write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// Write a key.
+    Put {
+        /// Which.
+        key: Bytes,
+        /// What.
+        value: Bytes,
+        /// When the key expires.
+        expiry: Option<Expiry>,
+    },
+    /// Delete a key.
+    Delete {
+        /// Which.
+        key: Bytes,
+    },
+}
+
+impl Operation {
+    /// The key, and the value of a put.
+    pub(crate) fn row(&self) -> (&[u8], Option<&[u8]>) {
+        match self {
+            Self::Put { key, value, .. } => (key, Some(value)),
+            Self::Delete { key } => (key, None),
+        }
+    }
+
+    /// Bytes of key and value.
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Put { key, value, .. } => key.len() + value.len(),
+            Self::Delete { key } => key.len(),
+        }
+    }
+}
+
+/// How words become bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Encodings {
+    /// Of keys.
+    pub(crate) key: Encoding,
+    /// Of values.
+    pub(crate) value: Encoding,
+}
+
+impl Encodings {
+    /// The key that a word stands for.
+    pub(crate) fn key(self, word: &[u8]) -> Result<Bytes, String> {
+        usable_key(decode(self.key, "key", word)?)
+    }
+
+    /// The value that a word stands for.
+    pub(crate) fn value(self, word: &[u8]) -> Result<Bytes, String> {
+        usable_value(decode(self.value, "value", word)?)
+    }
+}
+
+fn decode(encoding: Encoding, what: &str, word: &[u8]) -> Result<Bytes, String> {
+    match encoding {
+        Encoding::Utf8 => Ok(Bytes::copy_from_slice(word)),
+        Encoding::Hex | Encoding::Base64 => {
+            let text = std::str::from_utf8(word).map_err(|_| format!("{what} is not text"))?;
+            encoding.decode(what, text).map_err(|failure| failure.to_string())
+        }
+    }
+}
+
+/// The cluster would refuse it as well, but knows nothing of lines.
+pub(crate) fn usable_key(key: Bytes) -> Result<Bytes, String> {
+    if key.is_empty() {
+        return Err("the key is empty".to_owned());
+    }
+    within(KEY_BYTES_MAX, "key", key)
+}
+
+/// See [`usable_key`].
+pub(crate) fn usable_value(value: Bytes) -> Result<Bytes, String> {
+    within(VALUE_BYTES_MAX, "value", value)
+}
+
+fn within(most: usize, what: &str, bytes: Bytes) -> Result<Bytes, String> {
+    if bytes.len() > most { Err(format!("the {what} is {} bytes; at most {most}", bytes.len())) } else { Ok(bytes) }
+}
+
+/// A time to live that a word stands for.
+pub(crate) fn read_ttl(word: &[u8]) -> Result<Duration, String> {
+    let text = String::from_utf8_lossy(word);
+    parse_ttl(&text).map_err(|why| format!("{}: {why}", values::shorten(&values::show(word), 20)))
+}
+
+/// The write on a line; None for blank lines and comments.
+pub(crate) fn parse(line: &str, encodings: Encodings) -> Result<Option<Operation>, String> {
+    let line = line.trim();
+    if line.is_empty() || line.starts_with('#') {
+        return Ok(None);
+    }
+    let write = if line.starts_with('{') { parse_json(line) } else { parse_words(line, encodings) };
+    write.map(Some).map_err(|why| {
+        let cause = if line.contains('\r') { "; carriage returns end some of the lines and not others" } else { "" };
+        why + cause
+    })
+}
+
+fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
+    let words = words::split_bytes(line)?;
+    match words.iter().map(Vec::as_slice).collect::<Vec<_>>().as_slice() {
+        [b"put", key, value, rest @ ..] => {
+            let ttl = match rest {
+                [] => None,
+                [b"--ttl", ttl] => Some(read_ttl(ttl)?),
+                [option] => Some(read_ttl(option.strip_prefix(b"--ttl=").ok_or(PUT)?)?),
+                _ => return Err(PUT.to_owned()),
+            };
+            Ok(Operation::Put {
+                key: encodings.key(key)?,
+                value: encodings.value(value)?,
+                expiry: ttl.map(Expiry::After),
+            })
+        }
+        [b"del", key] => Ok(Operation::Delete { key: encodings.key(key)? }),
+        [b"put", ..] => Err(PUT.to_owned()),
+        [b"del", ..] => Err("del takes one key; quote what holds blanks".to_owned()),
+        [first, ..] if first.starts_with(b"[") => {
+            Err("a list: each object needs a line of its own, as jq -c '.[]' makes them".to_owned())
+        }
+        [first, ..] => {
+            Err(format!("a line begins with put, del, # or {{, not with {}", values::shorten(&values::show(first), 20)))
+        }
+        [] => Err("there is nothing on the line".to_owned()),
+    }
+}
+
+fn parse_json(line: &str) -> Result<Operation, String> {
+    let object = parse_object(line)?;
+    if object.get("op").and_then(Value::as_str) == Some("del") {
+        let key = usable_key(values::take_json(&object, "key")?.ok_or("key is missing")?)?;
+        let has_value = values::take_json(&object, "value")?.is_some();
+        return if has_value { Err("del takes only a key".to_owned()) } else { Ok(Operation::Delete { key }) };
+    }
+    let (key, value) = take_entry(&object)?;
+    Ok(Operation::Put { key, value, expiry: lifetime::take_json(&object)? })
+}
+
+/// The object on a line.
+pub(crate) fn parse_object(line: &str) -> Result<Map<String, Value>, String> {
+    serde_json::from_str(line).map_err(|error| not_json(line, &error))
+}
+
+/// The key and the value that an object says to write.
+pub(crate) fn take_entry(object: &Map<String, Value>) -> Result<(Bytes, Bytes), String> {
+    let key = usable_key(values::take_json(object, "key")?.ok_or("key is missing")?)?;
+    match object.get("op").map_or(Some("put"), Value::as_str) {
+        Some("put") => {
+            let value = values::take_json(object, "value")?.ok_or("value is missing")?;
+            Ok((key, usable_value(value)?))
+        }
+        Some("del") => Err(DELETES.to_owned()),
+        Some(_) | None => Err("op is put or del".to_owned()),
+    }
+}
+
+/// The parser knows nothing of the file that the line is from.
+fn not_json(line: &str, error: &serde_json::Error) -> String {
+    if error.is_eof() {
+        return "the JSON does not end on its line: each object needs one of its own; of a whole scan, jq -c '.entries[]' \
+                makes them"
+            .to_owned();
+    }
+    let why = error.to_string();
+    let why = why.split(" at line ").next().unwrap_or_default();
+    let column = error.column();
+    let there = line.get(column.saturating_sub(1)..).and_then(|rest| rest.chars().next());
+    // Typographic quotes and blanks that do not break look like what belongs there.
+    let disguised =
+        there.filter(|character| !character.is_ascii()).map(|character| format!(", which is {character:?}"));
+    format!("not JSON: {why} at column {column}{}", disguised.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> Result<Option<Operation>, String> {
+        parse(line, Encodings::default())
+    }
+
+    fn put(key: &'static [u8], value: &'static [u8]) -> Operation {
+        Operation::Put { key: Bytes::from_static(key), value: Bytes::from_static(value), expiry: None }
+    }
+
+    #[test]
+    fn a_write_may_have_a_time_to_live() {
+        let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
+        let brief = Operation::Put { key, value, expiry: Some(Expiry::After(Duration::from_secs(90))) };
+        for line in ["put a b --ttl '1m 30s'", "put a b --ttl=90s", r#"{"key":"a","value":"b","ttl_ms":90000}"#] {
+            assert_eq!(read(line), Ok(Some(brief.clone())), "{line}");
+        }
+        assert_eq!(read("put --ttl 10s"), Ok(Some(put(b"--ttl", b"10s"))));
+        assert_eq!(read(r#"{"key":"a","value":"b","ttl_ms":null}"#), Ok(Some(put(b"a", b"b"))));
+    }
+
+    #[test]
+    fn words_and_json_say_the_same() {
+        assert_eq!(read("put user:1 Ada"), Ok(Some(put(b"user:1", b"Ada"))));
+        assert_eq!(read(r#"{"op":"put","key":"user:1","value":"Ada"}"#), Ok(Some(put(b"user:1", b"Ada"))));
+        let del = Operation::Delete { key: Bytes::from_static(b"a b") };
+        assert_eq!(read("del 'a b'"), Ok(Some(del.clone())));
+        // As an entry of a scan has it.
+        assert_eq!(read(r#"{"op":"del","key":"a b","version":"7","ttl_ms":1}"#), Ok(Some(del)));
+    }
+
+    #[test]
+    fn blank_lines_and_comments_are_nothing() {
+        assert_eq!(read("  "), Ok(None));
+        assert_eq!(read("# put a b"), Ok(None));
+    }
+
+    #[test]
+    fn any_byte_can_be_written_in_double_quotes() {
+        assert_eq!(read(r#"put k "\x00\xff\n""#), Ok(Some(put(b"k", b"\x00\xff\n"))));
+    }
+
+    #[test]
+    fn encodings_hold_for_words() {
+        let encodings = Encodings { key: Encoding::Hex, value: Encoding::Base64 };
+        assert_eq!(parse("put 00ff /w==", encodings), Ok(Some(put(b"\x00\xff", b"\xff"))));
+        assert!(parse("put zz /w==", encodings).is_err());
+    }
+
+    #[test]
+    fn an_entry_of_a_scan_is_a_line() {
+        let line = r#"{"format":1,"key_base64":"/w==","value":"x","version":"7","written_ms":0}"#;
+        assert_eq!(read(line), Ok(Some(put(b"\xff", b"x"))));
+    }
+
+    #[test]
+    fn what_the_cluster_would_refuse_is_refused_with_its_line() {
+        let (key, value) = ("k".repeat(KEY_BYTES_MAX + 1), "v".repeat(VALUE_BYTES_MAX + 1));
+        for line in [format!("del {key}"), format!(r#"{{"op":"del","key":"{key}"}}"#)] {
+            assert_eq!(read(&line), Err("the key is 4097 bytes; at most 4096".to_owned()));
+        }
+        for line in [format!("put k {value}"), format!(r#"{{"key":"k","value":"{value}"}}"#)] {
+            assert_eq!(read(&line), Err("the value is 1048577 bytes; at most 1048576".to_owned()));
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        for (line, part) in [
+            ("put a", "takes a key and a value"),
+            ("put a b c", "quote what holds blanks"),
+            ("del", "one key"),
+            ("get a", "begins with put"),
+            ("[{\"key\": \"a\", \"value\": \"b\"}]", "jq -c '.[]'"),
+            ("put \"a b", "quote"),
+            ("{\"key\":1,\"value\":\"\"}", "must be a string"),
+            ("{\"value\":\"x\"}", "key is missing"),
+            ("{\"op\":\"del\",\"key\":\"a\",\"value\":\"b\"}", "only a key"),
+            ("{\"key\":\"a\",\"value\":\"b\",\"ttl_ms\":0}", "ttl_ms is 0"),
+            ("{\"key\":\"\",\"value\":\"b\"}", "the key is empty"),
+            ("put '' b", "the key is empty"),
+            ("put a b --ttl -1s", "-1s: a time to live is positive"),
+            ("put a b --tll 1s", "perhaps --ttl"),
+            ("{", "one of its own"),
+            ("{\"key\": a}", "not JSON: expected value at column 9"),
+            ("{“key”: “a”, “value”: “b”}", "at column 2, which is '“'"),
+            ("{\"key\":\u{a0}\"a\"}", "at column 8, which is '\\u{a0}'"),
+            ("\u{200b}put a b", "not with \"\\u{200b}put\""),
+            ("put a “two words”", "“ does not quote"),
+            ("put a b\rput c d", "carriage returns"),
+        ] {
+            let error = read(line).unwrap_err();
+            assert!(error.contains(part), "{line}: {error}");
+        }
+    }
+}
