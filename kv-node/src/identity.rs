@@ -14,14 +14,15 @@
 pub mod starts;
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use kv_proto::ids::NodeId;
-use kv_raft::failpoint;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+
+use crate::atomic_file;
 
 /// Format of the data folder.
 const FORMAT: u32 = 1;
@@ -301,16 +302,11 @@ pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
 
 /// Afterwards the file holds all of `bytes` or, after a crash, what it held before.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
-    let beside = path.with_extension("tmp");
-    failpoint!("file.write");
-    let mut file = File::create(&beside).map_err(fail(&beside, "create"))?;
-    file.write_all(bytes).map_err(fail(&beside, "write"))?;
-    file.sync_all().map_err(fail(&beside, "sync"))?;
-    failpoint!("file.rename");
-    fs::rename(&beside, path).map_err(fail(path, "replace"))?;
-    failpoint!("file.renamed");
-    let folder = path.parent().unwrap_or(Path::new("."));
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(fail(folder, "sync"))
+    atomic_file::replace(path, bytes, atomic_file::DEFAULT_MODE).map_err(|error| IdentityError::Io {
+        path: error.path,
+        what: error.operation,
+        source: error.source,
+    })
 }
 
 fn fail(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> IdentityError {

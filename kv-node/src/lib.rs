@@ -28,7 +28,18 @@ pub mod catalog;
 pub mod identity;
 pub mod telemetry;
 pub mod config;
+pub mod atomic_file;
 pub mod open_files;
 mod panics;
 pub mod time;
 pub mod version;
+
+// The paths of these modules in earlier releases.
+#[doc(hidden)]
+pub use cluster::{controller, editor, host, membership, peers};
+#[doc(hidden)]
+pub use contention::{lock_queue, reservations, retry_queue as turns};
+#[doc(hidden)]
+pub use observe::{activity, metrics, readiness};
+#[doc(hidden)]
+pub use security::{access, audit, keyring, tenants};

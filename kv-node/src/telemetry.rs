@@ -9,12 +9,12 @@ use std::sync::OnceLock;
 
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use crate::config::{Config, LogFormat};
+use crate::config::{Config, LogFormat, log_filter};
 
 /// Why log lines cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -74,28 +74,12 @@ fn with_quiet_consensus(filter: &str) -> String {
     if filter.contains(CONSENSUS) { filter.to_owned() } else { format!("{filter},{QUIET_CONSENSUS}") }
 }
 
-/// A filter of log lines: levels, and targets with levels. The library's larger language, with spans and fields, has a parser
-/// that panics on some text and compiles patterns that take all memory.
-pub(crate) fn filter(directives: &str) -> Result<Targets, String> {
-    let mut targets = Vec::new();
-    for directive in directives.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
-        if directive.contains(['[', ']', '{', '}']) {
-            return Err(format!("{directive:?} is no level or target, as in info,kv_raft=debug"));
-        }
-        targets.push(directive);
-    }
-    if targets.is_empty() {
-        return Ok(Targets::new());
-    }
-    targets.join(",").parse().map_err(|error: ParseError| error.to_string())
-}
-
 /// Of the process, once log lines are written.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// Changes which log lines are written.
 pub fn set_filter(directives: &str) {
-    if let (Some(handle), Ok(targets)) = (FILTER.get(), filter(&with_quiet_consensus(directives))) {
+    if let (Some(handle), Ok(targets)) = (FILTER.get(), log_filter::parse(&with_quiet_consensus(directives))) {
         // It fails only where another subscriber writes the lines.
         let _ = handle.reload(targets);
     }
@@ -103,7 +87,7 @@ pub fn set_filter(directives: &str) {
 
 /// Sends log lines to standard error from here on.
 pub fn start(config: &Config) -> Result<(), TelemetryError> {
-    let targets = filter(&with_quiet_consensus(&config.log))
+    let targets = log_filter::parse(&with_quiet_consensus(&config.log))
         .map_err(|why| TelemetryError::Filter { filter: config.log.clone(), why })?;
     let (targets, handle) = reload::Layer::new(targets);
     FILTER.get_or_init(|| handle);
@@ -157,30 +141,5 @@ mod tests {
             },
         );
         assert_eq!(count.0.load(Ordering::Relaxed), 2, "that of the node, and another fault");
-    }
-
-    #[test]
-    fn a_filter_names_levels_and_targets() {
-        let filter = filter(" info, kv_raft=debug,,openraft=off").unwrap();
-        for (target, level, shown) in [
-            ("kv_node", tracing::Level::INFO, true),
-            ("kv_node", tracing::Level::DEBUG, false),
-            ("kv_raft::replica", tracing::Level::DEBUG, true),
-            ("openraft::core", tracing::Level::ERROR, false),
-        ] {
-            assert_eq!(filter.would_enable(target, &level), shown, "{target} {level}");
-        }
-        assert!(!super::filter(" ,").unwrap().would_enable("kv_node", &tracing::Level::ERROR));
-        assert!(super::filter("kv_raft=loud").is_err());
-    }
-
-    /// Found by fuzzing: text of which the library's larger language panicked or took all memory.
-    #[test]
-    fn a_filter_of_spans_and_fields_is_refused() {
-        let dots = format!("kv_node[{{field={}}}]=info", ".".repeat(60));
-        for text in [&dots, "w,fi,\u{a0}i[5\u{fffd}", "i,4~(\u{0}oi\u{0}[{y}],i\u{0}[{{}],oi.[{y}]", "\u{a0}i["] {
-            let refused = filter(text).unwrap_err();
-            assert!(refused.contains("info,kv_raft=debug"), "{refused}");
-        }
     }
 }

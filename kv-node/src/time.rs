@@ -4,7 +4,6 @@
 //! time (`host/clocks`).
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwapOption;
 use kv_raft::clock::Clock;
@@ -21,9 +20,5 @@ pub fn install(clock: &Clock) {
 /// The node's time in milliseconds since the Unix epoch, or the wall clock while the node has no time.
 #[must_use]
 pub fn now_ms() -> u64 {
-    let wall_ms = || {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-    };
-    CLOCK.load().as_deref().map_or_else(wall_ms, Clock::millis_or_wall)
+    CLOCK.load().as_deref().map_or_else(kv_proto::timestamp::now_ms, Clock::millis_or_wall)
 }

@@ -149,7 +149,7 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
         format!("must be at most {WORKER_THREADS_MAX}"),
     );
     memory(&mut need, config);
-    if let Err(fault) = crate::telemetry::filter(&config.log) {
+    if let Err(fault) = super::log_filter::parse(&config.log) {
         need(false, "log", format!("is no filter: {fault}"));
     }
     faults

@@ -99,15 +99,28 @@ pub fn subcommand_of(matches: &ArgMatches) -> Option<(&str, &ArgMatches)> {
 
 /// Puts the layers together; `variable` looks an environment variable up.
 pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> Result<Config, Faults> {
+    load_with_warnings(matches, variable).map(|(config, _)| config)
+}
+
+/// Like [`load`], but also returns warnings about the effective values, to be logged once logging has started.
+pub fn load_with_warnings(
+    matches: &ArgMatches,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<(Config, Vec<String>), Faults> {
     // What starts containers and services passes variables on that nobody set, as empty ones.
     let variable = |name: &str| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
     let mut config = Config::default();
     let mut faults = Vec::new();
+    let mut warnings = BTreeMap::new();
+    let mut set = |setting: &Setting, text: &str| {
+        warnings.insert(setting.key, setting.warning(text));
+        (setting.set)(&mut config, text)
+    };
 
     let given = matches.try_get_one::<String>("config").ok().flatten().cloned();
     if let Some(path) = given.or_else(|| variable("KV_CONFIG")) {
         match file::read(Path::new(&path)) {
-            Ok(values) => faults.extend(apply_file(&mut config, values, &path)),
+            Ok(values) => faults.extend(apply_file(&mut set, values, &path)),
             Err(what) => faults.push(Fault::new("config", what)),
         }
     }
@@ -116,7 +129,7 @@ pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> 
         let from_variable = variable(&name).map(|text| (text, name));
         let from_flag = flag_value(matches, setting.key).map(|text| (text, format!("--{}", setting.flag())));
         for (text, origin) in from_variable.into_iter().chain(from_flag) {
-            if let Err(what) = (setting.set)(&mut config, &text) {
+            if let Err(what) = set(setting, &text) {
                 faults.push(Fault::new(setting.key, what).from(origin));
             }
         }
@@ -132,7 +145,7 @@ pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> 
     // Of what a file says that was not read nothing is known.
     let is_known = !unread.iter().any(|key| key == "config");
     faults.extend(check(&config).into_iter().filter(|fault| is_known && !unread.contains(&fault.key)));
-    if faults.is_empty() { Ok(config) } else { Err(Faults(faults)) }
+    if faults.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(Faults(faults)) }
 }
 
 fn flag_value(matches: &ArgMatches, key: &str) -> Option<String> {
@@ -140,12 +153,16 @@ fn flag_value(matches: &ArgMatches, key: &str) -> Option<String> {
     given.then(|| matches.get_one::<String>(key).cloned()).flatten()
 }
 
-fn apply_file(config: &mut Config, values: toml::Table, file: &str) -> Vec<Fault> {
+fn apply_file(
+    mut set: impl FnMut(&Setting, &str) -> Result<(), String>,
+    values: toml::Table,
+    file: &str,
+) -> Vec<Fault> {
     let settings: BTreeMap<&str, &Setting> = SETTINGS.iter().map(|setting| (setting.key, setting)).collect();
     let apply = |(key, value): (String, toml::Value)| {
         let applied = match settings.get(key.as_str()) {
             None => Err(unknown_key(&key)),
-            Some(setting) => value_text(&value).and_then(|text| (setting.set)(config, &text)),
+            Some(setting) => value_text(&value).and_then(|text| set(setting, &text)),
         };
         applied.err().map(|what| Fault::new(key, what).from(file))
     };

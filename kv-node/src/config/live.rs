@@ -12,20 +12,6 @@ use super::check::check;
 use super::layers::unknown_key;
 use super::settings::{self, SETTINGS};
 
-/// Their keys. A key is added with a feature level: older builds pass over what they do not know.
-pub(super) const LIVE: [&str; 10] = [
-    "log",
-    "slow_request",
-    "otlp_endpoint",
-    "trace_one_in",
-    "node_silence_max",
-    "merge_after",
-    "snapshot_bytes_per_second",
-    "check_bytes_per_second",
-    "requests_max",
-    "redis_notifications",
-];
-
 /// Every catalog that is sent carries the values.
 const VALUE_BYTES_MAX: usize = 1024;
 /// Below it the wait for one chunk outlasts the correction of the mistake.
@@ -34,7 +20,7 @@ const RATE_MIN: u64 = 1 << 20;
 fn find(name: &str) -> Result<&'static settings::Setting, String> {
     let key = name.trim().replace('-', "_");
     match SETTINGS.iter().find(|setting| setting.key == key) {
-        Some(setting) if LIVE.contains(&setting.key) => Ok(setting),
+        Some(setting) if setting.is_live() => Ok(setting),
         Some(setting) => {
             Err(format!("cannot change while nodes run: restart them one by one with --{}", setting.flag()))
         }
@@ -61,7 +47,7 @@ pub fn list(own: &Config, of_cluster: &[Setting]) -> Vec<SettingListing> {
         name: setting.key.to_owned(),
         value: (setting.show)(&config),
         default_value: (setting.show)(&defaults),
-        is_live: LIVE.contains(&setting.key),
+        is_live: setting.is_live(),
         is_of_cluster: of_cluster.iter().any(|set| set.name == setting.key),
         help: setting.help.to_owned(),
     };
@@ -79,7 +65,7 @@ fn checked(setting: &settings::Setting, value: &str) -> Result<String, String> {
         return Err(fault.what);
     }
     // A misspelt level counts as a target, and would silence every node.
-    if crate::telemetry::filter(&config.log).is_ok_and(|filter| filter.default_level().is_none()) {
+    if super::log_filter::parse(&config.log).is_ok_and(|filter| filter.default_level().is_none()) {
         return Err("names no level: error, warn, info, debug or trace, as in info,kv_raft=debug".to_owned());
     }
     if [config.snapshot_bytes_per_second, config.check_bytes_per_second].iter().any(|rate| (1..RATE_MIN).contains(rate))
@@ -95,8 +81,12 @@ pub fn update(
     before: &[Setting],
     request: &UpdateSettingsRequest,
 ) -> Result<(Vec<Setting>, Vec<SettingChange>), ServiceError> {
-    if !(1..=LIVE.len()).contains(&(request.set.len() + request.reset.len())) {
-        return Err(ServiceError::invalid("set", format!("names 1 to {} settings, together with reset", LIVE.len())));
+    let live_count = SETTINGS.iter().filter(|setting| setting.is_live()).count();
+    if !(1..=live_count).contains(&(request.set.len() + request.reset.len())) {
+        return Err(ServiceError::invalid(
+            "set",
+            format!("must name 1 to {live_count} settings, including those in reset"),
+        ));
     }
     let (mut after, mut named, mut violations) = (before.to_vec(), Vec::new(), Vec::new());
     let set = request.set.iter().map(|setting| (&setting.name, Some(&setting.value)));
@@ -125,6 +115,11 @@ pub fn update(
     ))
 }
 
+/// Returns the warnings to log about the values that a request sets.
+pub fn warnings(request: &UpdateSettingsRequest) -> impl Iterator<Item = String> {
+    request.set.iter().filter_map(|setting| find(&setting.name).ok()?.warning(&setting.value))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,7 +137,14 @@ mod tests {
         let reset = UpdateSettingsRequest { reset: vec!["requests_max".into()], ..set(&[]) };
         let (stored, changes) = update(&own, &stored, &reset).unwrap();
         assert_eq!((stored.len(), changes[0].after.as_str()), (0, "7"));
-        assert!(LIVE.iter().all(|key| find(key).is_ok()));
+        assert!(SETTINGS.iter().all(|setting| find(setting.key).is_ok() == setting.is_live()));
+    }
+
+    #[test]
+    fn a_duration_in_months_causes_a_warning() {
+        let request = set(&[("merge-after", "30M"), ("slow_request", "30m"), ("check_bytes_per_second", "30M")]);
+        let found: Vec<_> = warnings(&request).collect();
+        assert!(matches!(&found[..], [only] if only.starts_with("merge_after: ")), "{found:?}");
     }
 
     #[test]

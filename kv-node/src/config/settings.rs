@@ -1,22 +1,40 @@
-//! The table of settings: one row per field of [`Config`].
+//! The table of node settings. One row defines a setting's field of [`Config`], default, file key, flag, environment
+//! variable, help text, and line in `docs/configuration.md`.
 //!
-//! Not here: how values fit together (check).
+//! Not here: validation (`check`), the syntax of values (`units`).
 
-use super::Config;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kv_proto::duration::months_warning;
+use kv_proto::levels::NEWEST;
+
+use super::LogFormat;
 use super::units::{duration, list, log_format, optional_socket, path, plain, size, socket};
 
-/// One setting.
+/// When a new value of a setting takes effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reload {
+    /// When the node restarts.
+    OnRestart,
+    /// At once, through `kvctl settings`. A new live setting needs a feature level: older builds ignore unknown keys.
+    Live,
+}
+
+/// The description of one setting, with accessors for its field of [`Config`].
 pub(super) struct Setting {
-    /// Its key in the file; the flag and the variable follow from it.
+    /// The key in the configuration file. The flag and the environment variable are derived from it.
     pub(super) key: &'static str,
-    /// What a value looks like.
+    /// The placeholder for the value in `--help`.
     pub(super) value: &'static str,
-    /// For `--help`.
+    /// The description in `--help` and the manual.
     pub(super) help: &'static str,
-    /// Whether the flag may stand without a value, which means true.
+    /// Whether the flag may be given without a value, which means true.
     pub(super) switch: bool,
-    /// Whether the file shows it in quotes.
+    /// Whether the value is a string in TOML.
     pub(super) quoted: bool,
+    reload: Reload,
     pub(super) set: fn(&mut Config, &str) -> Result<(), String>,
     pub(super) show: fn(&Config) -> String,
 }
@@ -29,169 +47,184 @@ impl Setting {
     pub(super) fn variable(&self) -> String {
         format!("KV_{}", self.key.to_uppercase())
     }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.reload == Reload::Live
+    }
+
+    /// Returns a warning that names the setting if `text` is valid but probably not what the user meant.
+    pub(super) fn warning(&self, text: &str) -> Option<String> {
+        let warning = (self.value == "DURATION").then(|| months_warning(text.trim()))??;
+        Some(format!("{}: {warning}", self.key))
+    }
 }
 
-macro_rules! setting {
-    ($field:ident, $kind:ident, $value:literal, $help:literal) => {
-        Setting {
-            key: stringify!($field),
+/// Defines [`Config`], its `Default` and [`SETTINGS`] from rows of the form
+/// `key: Type = default, syntax "PLACEHOLDER", Reload, "help";`, where `syntax` is a module of `units`.
+macro_rules! settings {
+    ($($key:ident: $type:ty = $default:expr, $syntax:ident $value:literal, $reload:ident, $help:literal;)*) => {
+        /// A node's configuration. Every field but the last is also a key of the configuration file, a flag
+        /// (`--data-dir`) and an environment variable (`KV_DATA_DIR`). An empty string or path means "not set".
+        #[derive(Clone, Debug, PartialEq)]
+        pub struct Config {
+            $(#[doc = $help] pub $key: $type,)*
+            /// The newest feature level that this process supports. Not a setting: tests use it to mimic other builds.
+            pub known_feature_level: u32,
+        }
+
+        impl Default for Config {
+            fn default() -> Self {
+                Self { $($key: $default,)* known_feature_level: NEWEST }
+            }
+        }
+
+        pub(super) const SETTINGS: &[Setting] = &[$(Setting {
+            key: stringify!($key),
             value: $value,
             help: $help,
             switch: matches!($value.as_bytes(), b"BOOL"),
             quoted: !matches!($value.as_bytes(), b"BOOL" | b"NUMBER"),
+            reload: Reload::$reload,
             set: |config, text| {
-                config.$field = $kind::parse(text)?;
+                config.$key = $syntax::parse(text)?;
                 Ok(())
             },
-            show: |config| $kind::show(&config.$field),
-        }
+            show: |config| $syntax::show(&config.$key),
+        },)*];
     };
 }
 
-pub(super) const SETTINGS: &[Setting] = &[
-    setting!(data_dir, path, "FOLDER", "Folder of this node alone; needed"),
-    setting!(listen, socket, "ADDRESS", "Where gRPC listens"),
-    setting!(advertise, plain, "ADDRESS", "The address others reach it by [default: listen]"),
-    setting!(http_listen, socket, "ADDRESS", "Where REST, the console, /metrics, /livez and /readyz are served"),
-    setting!(http_advertise, plain, "ADDRESS", "The address others reach that by [default: http-listen]"),
-    setting!(
-        http_hosts,
-        list,
-        "NAMES",
-        "More host names that REST and the console of an open cluster answer to, by commas"
-    ),
-    setting!(redis_listen, optional_socket, "ADDRESS", "Where clients of Redis are served; nowhere unless it is set"),
-    setting!(redis_cluster_listen, optional_socket, "ADDRESS", "The same for clients of Redis Cluster"),
-    setting!(
-        redis_notifications,
-        plain,
-        "LETTERS",
-        "Keyspace notifications, as notify-keyspace-events names them: Ex, KEA"
-    ),
-    setting!(
-        bootstrap,
-        plain,
-        "BOOL",
-        "Begin a new cluster if the data folder is empty; with join: if this node is the first it names and all others are empty"
-    ),
-    setting!(
-        bootstrap_nodes,
-        plain,
-        "NUMBER",
-        "Create the default keyspace once this many nodes joined; 0: as many as join names, at least one"
-    ),
-    setting!(
-        default_shards,
-        plain,
-        "NUMBER",
-        "Shards of a keyspace made without a number, `default` too; 0: one for each 4 worker threads of the bootstrap nodes"
-    ),
-    setting!(
-        join,
-        list,
-        "ADDRESSES",
-        "Members of the cluster, by commas: to join if the data folder is empty, later where to look for them"
-    ),
-    setting!(
-        cluster_secret_file,
-        path,
-        "FILE",
-        "The cluster's secret, from `kvctl cluster-secret`; with it connections are secured and nodes know each other"
-    ),
-    setting!(
-        join_token_file,
-        path,
-        "FILE",
-        "Lets a new node join without the secret, which it is told then; from `kvctl node token`"
-    ),
-    setting!(
-        tls_cert,
-        path,
-        "FILE",
-        "A certificate to show clients in place of the cluster's own, as PEM; with tls_key"
-    ),
-    setting!(tls_key, path, "FILE", "Its private key"),
-    setting!(tls_client_ca, path, "FILE", "Authorities, as PEM, whose certificates name users by their common name"),
-    setting!(jwks_file, path, "FILE", "The keys of an identity provider (JWKS), whose tokens (JWT) callers may show"),
-    setting!(jwt_issuer, plain, "NAME", "Who issues them; needed with jwks_file"),
-    setting!(jwt_audience, plain, "NAME", "For whom they are issued; needed with jwks_file"),
-    setting!(
-        jwt_roles,
-        plain,
-        "CLAIM",
-        "The claim with roles, such as realm_access.roles; a token without any acts as the user that it names"
-    ),
-    setting!(
-        open_to_the_network,
-        plain,
-        "BOOL",
-        "Begin or join a cluster without a secret though others can reach it, and serve them REST, the console and Redis: they may do everything"
-    ),
-    setting!(log, plain, "FILTER", "Which log lines, as in info,kv_raft=debug"),
-    setting!(log_format, log_format, "FORMAT", "text or json"),
-    setting!(slow_request, duration, "DURATION", "Requests that take this long are kept for `kvctl slow`"),
-    setting!(otlp_endpoint, plain, "ADDRESS", "An OpenTelemetry collector that takes traces by OTLP over gRPC"),
-    setting!(trace_one_in, plain, "NUMBER", "Trace one request in so many; 0: only those whose callers ask for it"),
-    setting!(heartbeat_interval, duration, "DURATION", "Time between heartbeats"),
-    setting!(election_timeout_min, duration, "DURATION", "Least silence of a leader before an election"),
-    setting!(election_timeout_max, duration, "DURATION", "Most silence of a leader before an election"),
-    setting!(
-        hibernate_after,
-        duration,
-        "DURATION",
-        "A shard idle for this long, and for election_timeout_max, stops its heartbeats"
-    ),
-    setting!(clock_offset_max, duration, "DURATION", "A node whose clock is further off refuses to lead"),
-    setting!(
-        node_silence_max,
-        duration,
-        "DURATION",
-        "The replicas of a node that is silent for longer are replaced on other nodes; 0: never"
-    ),
-    setting!(
-        merge_after,
-        duration,
-        "DURATION",
-        "Neighbouring shards that stayed small for this long are merged; 0: never"
-    ),
-    setting!(
-        backup_folder,
-        path,
-        "FOLDER",
-        "Scheduled backups may be written below this folder, which all nodes share"
-    ),
-    setting!(worker_threads, plain, "NUMBER", "Threads for requests and consensus; 0: half of the cores"),
-    setting!(memory_budget, size, "SIZE", "What the process may use in all"),
-    setting!(log_cache, size, "SIZE", "Memory for the log; 0: an eighth of the budget"),
-    setting!(data_cache, size, "SIZE", "Memory for blocks and rows that were read; 0: a quarter of the budget"),
-    setting!(data_write_buffer, size, "SIZE", "Memory for data not flushed yet; 0: an eighth of the budget"),
-    setting!(flush_interval, duration, "DURATION", "How often applied data is flushed"),
-    setting!(log_entries_kept, plain, "NUMBER", "Log entries kept for followers that were away briefly"),
-    setting!(log_bytes_kept, size, "SIZE", "The same in bytes, for each shard"),
-    setting!(
-        log_bytes_held,
-        size,
-        "SIZE",
-        "What all shards' logs may hold beyond that for replicas that catch up, at most an eighth of the disk"
-    ),
-    setting!(snapshot_bytes_per_second, size, "SIZE", "Most bytes sent as snapshots per second; 0: no limit"),
-    setting!(check_interval, duration, "DURATION", "How often replicas compare their content; 0: only on demand"),
-    setting!(check_bytes_per_second, size, "SIZE", "Most bytes read per second for it; 0: no limit"),
-    setting!(disk_free_min, size, "SIZE", "Below this much free disk the node takes no writes"),
-    setting!(disk_check_interval, duration, "DURATION", "How often the free disk is looked at"),
-    setting!(connections_max, plain, "NUMBER", "Most connections of clients at once"),
-    setting!(connection_requests_max, plain, "NUMBER", "Most requests at once on one connection"),
-    setting!(handshake_timeout, duration, "DURATION", "Closes connections that do not begin by then"),
-    setting!(keepalive_interval, duration, "DURATION", "Silence after which a connection is probed"),
-    setting!(keepalive_timeout, duration, "DURATION", "Closes probed connections that do not answer by then"),
-    setting!(requests_max, plain, "NUMBER", "Most requests at once"),
-    setting!(
-        request_bytes_max,
-        size,
-        "SIZE",
-        "Most bytes of requests at once, and as much of unread answers; 0: an eighth of the budget"
-    ),
-    setting!(stream_calls_max, plain, "NUMBER", "Most unanswered calls of one pipelined stream"),
-    setting!(stream_bytes_max, size, "SIZE", "Most bytes of unanswered calls of one pipelined stream"),
-    setting!(shutdown_timeout, duration, "DURATION", "Longest time a shutdown may take"),
-];
+settings! {
+    data_dir: PathBuf = PathBuf::new(), path "DIRECTORY", OnRestart,
+        "Data directory of this node, not shared with any other; required";
+    listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7001)), socket "ADDRESS", OnRestart,
+        "Address to listen on for gRPC";
+    advertise: String = String::new(), plain "ADDRESS", OnRestart,
+        "gRPC address that clients and other nodes connect to [default: listen]";
+    http_listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7101)), socket "ADDRESS", OnRestart,
+        "Address to listen on for REST, the console, /metrics, /livez and /readyz";
+    http_advertise: String = String::new(), plain "ADDRESS", OnRestart,
+        "HTTP address that clients connect to [default: http-listen]";
+    http_hosts: Vec<String> = Vec::new(), list "NAMES", OnRestart,
+        "Additional host names that REST and the console accept in an insecure cluster, comma-separated";
+    redis_listen: Option<SocketAddr> = None, optional_socket "ADDRESS", OnRestart,
+        "Address to listen on for Redis clients; disabled unless set";
+    redis_cluster_listen: Option<SocketAddr> = None, optional_socket "ADDRESS", OnRestart,
+        "Address to listen on for Redis Cluster clients; disabled unless set";
+    redis_notifications: String = String::new(), plain "LETTERS", Live,
+        "Redis keyspace notifications to publish, as in notify-keyspace-events: Ex, KEA";
+
+    bootstrap: bool = false, plain "BOOL", OnRestart,
+        "Create a new cluster if the data directory is empty; with join, only if this node is listed first and all \
+         the others are empty too";
+    bootstrap_nodes: u32 = 0, plain "NUMBER", OnRestart,
+        "Create the default keyspace once this many nodes have joined; 0: the number of addresses in join, at least \
+         one";
+    default_shards: u32 = 0, plain "NUMBER", OnRestart,
+        "Initial shard count of `default` and of hash keyspaces created without one; 0: one per 4 worker threads of \
+         the bootstrap nodes";
+    join: Vec<String> = Vec::new(), list "ADDRESSES", OnRestart,
+        "Addresses of cluster members, comma-separated: used to join if the data directory is empty, and later to \
+         find the cluster again";
+
+    cluster_secret_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
+        "File with the cluster secret, from `kvctl cluster-secret`; enables TLS and authentication between nodes";
+    join_token_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
+        "File with a join token, from `kvctl node token`; a new node uses it to join and obtain the cluster secret";
+    tls_cert: PathBuf = PathBuf::new(), path "FILE", OnRestart,
+        "TLS certificate (PEM) to present to clients instead of the cluster's own; requires tls_key";
+    tls_key: PathBuf = PathBuf::new(), path "FILE", OnRestart,
+        "Private key (PEM) of tls_cert";
+    tls_client_ca: PathBuf = PathBuf::new(), path "FILE", OnRestart,
+        "CA certificates (PEM) for client certificate authentication (mTLS); the common name is the user name";
+    jwks_file: PathBuf = PathBuf::new(), path "FILE", OnRestart,
+        "Public keys (JWKS) of an identity provider whose tokens (JWT) clients may authenticate with";
+    jwt_issuer: String = String::new(), plain "NAME", OnRestart,
+        "Issuer that a JWT must name; required with jwks_file";
+    jwt_audience: String = String::new(), plain "NAME", OnRestart,
+        "Audience that a JWT must name; required with jwks_file";
+    jwt_roles: String = "roles".to_owned(), plain "CLAIM", OnRestart,
+        "JWT claim that lists roles, such as realm_access.roles; a token without roles acts as the user it names";
+    open_to_the_network: bool = false, plain "BOOL", OnRestart,
+        "Allow creating or joining a cluster without a secret on a non-loopback address, and serve REST, the console \
+         and Redis there: every client has full access";
+
+    log: String = "info".to_owned(), plain "FILTER", Live,
+        "Log level and per-module filter, as in info,kv_raft=debug";
+    log_format: LogFormat = LogFormat::Text, log_format "FORMAT", OnRestart,
+        "Log format: text or json";
+    slow_request: Duration = Duration::from_millis(50), duration "DURATION", Live,
+        "Requests that take at least this long are recorded for `kvctl slow`";
+    otlp_endpoint: String = String::new(), plain "ADDRESS", Live,
+        "OpenTelemetry collector to send traces to, by OTLP over gRPC; disabled unless set";
+    trace_one_in: u32 = 0, plain "NUMBER", Live,
+        "Sample one in this many requests for tracing; 0: only requests that the client marks as sampled";
+
+    heartbeat_interval: Duration = Duration::from_millis(100), duration "DURATION", OnRestart,
+        "Interval between Raft heartbeats";
+    election_timeout_min: Duration = Duration::from_millis(350), duration "DURATION", OnRestart,
+        "Lower bound of the randomized Raft election timeout";
+    election_timeout_max: Duration = Duration::from_millis(450), duration "DURATION", OnRestart,
+        "Upper bound of the randomized Raft election timeout";
+    hibernate_after: Duration = Duration::from_secs(1), duration "DURATION", OnRestart,
+        "A shard stops its heartbeats after being idle for this long, and at least for election_timeout_max";
+    clock_offset_max: Duration = Duration::from_millis(500), duration "DURATION", OnRestart,
+        "Maximum clock skew: a node whose clock differs more from its peers' refuses to lead";
+    node_silence_max: Duration = Duration::from_secs(600), duration "DURATION", Live,
+        "The replicas of a node that is unreachable for longer are replaced on other nodes; 0: never";
+    merge_after: Duration = Duration::from_secs(2 * 3600), duration "DURATION", Live,
+        "Adjacent shards that were split automatically are merged after staying small for this long; 0: never";
+    backup_folder: PathBuf = PathBuf::new(), path "DIRECTORY", OnRestart,
+        "Directory, shared by all nodes, below which scheduled backups may be written";
+
+    worker_threads: u32 = 0, plain "NUMBER", OnRestart,
+        "Threads for requests and consensus; 0: half of the CPU cores, at least one";
+    memory_budget: u64 = 512 << 20, size "SIZE", OnRestart,
+        "Total memory that the process may use";
+    log_cache: u64 = 0, size "SIZE", OnRestart,
+        "Memory for caching the Raft logs of all shards; 0: an eighth of memory_budget";
+    data_cache: u64 = 0, size "SIZE", OnRestart,
+        "Memory for the block and row caches; 0: a quarter of memory_budget";
+    data_write_buffer: u64 = 0, size "SIZE", OnRestart,
+        "Memory for data that is not flushed yet; 0: an eighth of memory_budget";
+    flush_interval: Duration = Duration::from_secs(30), duration "DURATION", OnRestart,
+        "Interval between flushes of applied data, after which the Raft log can be truncated";
+    log_entries_kept: u64 = 10_000, plain "NUMBER", OnRestart,
+        "Raft log entries retained per shard, so that a follower needs no snapshot after a short outage";
+    log_bytes_kept: u64 = 64 << 20, size "SIZE", OnRestart,
+        "Raft log bytes retained per shard, unless log_entries_kept is reached first";
+    log_bytes_held: u64 = 8 << 30, size "SIZE", OnRestart,
+        "Additional Raft log bytes retained over all shards for replicas that are catching up; at most an eighth of \
+         the disk";
+    snapshot_bytes_per_second: u64 = 128 << 20, size "SIZE", Live,
+        "Rate limit for sending Raft snapshots, per node; 0: no limit";
+    check_interval: Duration = Duration::from_secs(600), duration "DURATION", OnRestart,
+        "Interval between consistency checks, which compare the replicas of a changed shard; 0: only on demand";
+    check_bytes_per_second: u64 = 32 << 20, size "SIZE", Live,
+        "Rate limit for the reads of consistency checks; 0: no limit";
+    disk_free_min: u64 = 256 << 20, size "SIZE", OnRestart,
+        "The node refuses writes while it has less free disk space than this";
+    disk_check_interval: Duration = Duration::from_secs(1), duration "DURATION", OnRestart,
+        "Interval between checks of the free disk space";
+
+    connections_max: u32 = 8192, plain "NUMBER", OnRestart,
+        "Maximum number of client connections; connections from other nodes are counted separately";
+    connection_requests_max: u32 = 1024, plain "NUMBER", OnRestart,
+        "Maximum number of concurrent requests per connection";
+    handshake_timeout: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
+        "A connection is closed unless it completes its handshake within this time";
+    keepalive_interval: Duration = Duration::from_secs(10), duration "DURATION", OnRestart,
+        "Idle time after which a connection is pinged";
+    keepalive_timeout: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
+        "A connection is closed unless it acknowledges a ping within this time";
+    requests_max: u32 = 65_536, plain "NUMBER", Live,
+        "Maximum number of concurrent requests per node";
+    request_bytes_max: u64 = 0, size "SIZE", OnRestart,
+        "Maximum total size of concurrent requests, and separately of unread responses; 0: an eighth of memory_budget";
+    stream_calls_max: u32 = 4096, plain "NUMBER", OnRestart,
+        "Maximum number of calls in flight on one pipelined stream";
+    stream_bytes_max: u64 = 16 << 20, size "SIZE", OnRestart,
+        "Maximum total size of the calls in flight on one pipelined stream";
+    shutdown_timeout: Duration = Duration::from_secs(15), duration "DURATION", OnRestart,
+        "Time allowed for a graceful shutdown before the process exits anyway";
+}

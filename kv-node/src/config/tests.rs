@@ -1,4 +1,6 @@
 use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use super::*;
 
@@ -137,6 +139,20 @@ fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count() {
 }
 
 #[test]
+fn a_capital_m_in_a_duration_means_months_and_causes_a_warning() {
+    let file = file("data_dir = '/a'\ncheck_interval = '1M'\nflush_interval = '1M'\nlog_cache = '30M'\n");
+    let path = file.path().to_str().unwrap();
+    let arguments = ["kv-node", "--config", path, "--flush-interval", "1m", "--merge-after", "30M"];
+    let matches = command().try_get_matches_from(arguments).unwrap();
+    let variable = |name: &str| (name == "KV_NODE_SILENCE_MAX").then(|| "2M".to_owned());
+    let (config, warnings) = load_with_warnings(&matches, variable).unwrap();
+    assert_eq!(config.merge_after, kv_proto::duration::parse("30months").unwrap());
+    let keys: Vec<_> = warnings.iter().map(|warning| warning.split_once(':').unwrap().0).collect();
+    assert_eq!(keys, ["check_interval", "merge_after", "node_silence_max"]);
+    assert!(warnings.iter().all(|warning| warning.contains("means months")), "{warnings:?}");
+}
+
+#[test]
 fn enumerated_values_ignore_letter_case() {
     let expected = load_from(&["--data-dir", "/Data", "--log-format", "json", "--bootstrap"], &[]).unwrap();
     let file = file("data_dir = '/Data'\nlog_format = 'JSON'\nbootstrap = 'True'\nmemory_budget = '512mib'\n");
@@ -146,7 +162,7 @@ fn enumerated_values_ignore_letter_case() {
     let flags = ["--data-dir", "/Data", "--log-format", "JSON", "--bootstrap=True", "--open-to-the-network=FALSE"];
     assert_eq!(load_from(&flags, &[]).unwrap(), expected);
 
-    let filter = |directives| crate::telemetry::filter(directives).unwrap();
+    let filter = |directives| log_filter::parse(directives).unwrap();
     assert_eq!(filter("WARN,kv_raft=Debug"), filter("warn,kv_raft=debug"));
 }
 
@@ -191,11 +207,11 @@ fn the_manual_has_every_setting_as_it_is() {
     let row = |setting: &settings::Setting| {
         let default = Some((setting.show)(&Config::default())).filter(|shown| !shown.is_empty());
         let default = default.map(|shown| format!("`{shown}`")).unwrap_or_default();
-        let live = if live::LIVE.contains(&setting.key) { " (live)" } else { "" };
+        let live = if setting.is_live() { " (live)" } else { "" };
         format!("| `{}`{live} | {default} | {} |\n", setting.key, setting.help)
     };
     let rows: String = settings::SETTINGS.iter().map(row).collect();
-    let table = format!("| key | default | |\n|---|---|---|\n{rows}");
+    let table = format!("| key | default | description |\n|---|---|---|\n{rows}");
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
     let page = std::fs::read_to_string(path).unwrap();

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk::space;
 use super::shared::NodeShared;
+use crate::atomic_file;
 use crate::config::Config;
 use crate::time::now_ms;
 
@@ -49,9 +50,8 @@ fn look(config: &Config, now: u64, notes: bool) -> io::Result<Option<DiskForecas
     samples.retain(|(hour, _)| now.checked_sub(*hour).is_some_and(|age| age < HOURS_KEPT));
     if notes && samples.last().is_none_or(|(hour, _)| *hour < now) {
         samples.push((now, space.total.saturating_sub(space.free)));
-        let new = file.with_extension("new");
-        fs::write(&new, samples.iter().map(|(hour, used)| format!("{hour} {used}\n")).collect::<String>())?;
-        fs::rename(new, file)?;
+        let lines: String = samples.iter().map(|(hour, used)| format!("{hour} {used}\n")).collect();
+        atomic_file::replace(&file, lines.as_bytes(), atomic_file::DEFAULT_MODE)?;
     }
     Ok(forecast(&samples, space.free.saturating_sub(config.disk_free_min)))
 }

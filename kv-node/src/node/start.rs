@@ -37,7 +37,7 @@ use crate::admission::Admission;
 use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{Leaders, ShardInfo};
 use crate::cluster::controller::observed::Sight;
-use crate::cluster::controller::run::{Controller, now_ms};
+use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
 use crate::cluster::membership::bootstrap::{self, BootstrapError, FIRST_NODE};
@@ -60,6 +60,7 @@ use crate::security::audit::chain::Event;
 use crate::security::keyring::{Keyring, KeyringError};
 use crate::security::tenants::quotas::Quotas;
 use crate::security::tenants::ring::{Ring, RingError};
+use crate::time::now_ms;
 use crate::version::VERSION;
 
 /// Why a node does not start.

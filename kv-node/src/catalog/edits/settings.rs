@@ -19,6 +19,9 @@ pub fn update(
 ) -> Result<(Change, UpdateSettingsResponse), ServiceError> {
     let cluster = needs(records, SETTINGS, "settings of the cluster")?;
     let (settings, changes) = live::update(own, &cluster.settings, request)?;
+    for warning in live::warnings(request) {
+        tracing::warn!("{warning}");
+    }
     let mut change = Change::default();
     if settings != cluster.settings {
         change.put(Record::Cluster(Cluster { settings, ..cluster }));

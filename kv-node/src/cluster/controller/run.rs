@@ -40,7 +40,7 @@ use crate::catalog::{Records, view};
 use crate::cluster::host::Host;
 use crate::cluster::peers::Peers;
 use crate::config::{Config, live};
-pub use crate::time::now_ms;
+use crate::time::now_ms;
 
 /// Between rounds while nothing is to do; balance and the end of an outage are noticed this late.
 const IDLE: Duration = Duration::from_secs(2);
