@@ -16,26 +16,24 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
-use kv_client::{Admin, Keyspace, Outcome, ServiceError, Timestamp, WatchPosition};
-use tokio::time::{Instant, timeout_at};
+use kv_client::latest::changefeed::{ChangeFeed, Resolved, barrier_timestamp};
+use kv_client::{Admin, Keyspace, Timestamp, WatchPosition};
+use kv_proto::timestamp::now_ms;
+use tokio::time::Instant;
 
 use crate::cipher::DataKey;
 use crate::copy::kept;
-use crate::error::{BackupError, Doing as _, Result};
+use crate::error::{BackupError, Doing as _, Result, keyspace_not_found};
 use crate::newest::NewestBackups;
 use crate::part::{Entry, PartWriter};
-use crate::plan::{from_text, now_ms};
+use crate::plan::from_text;
 use crate::record::{ARCHIVE, Record};
 use crate::rounds::Rounds;
 use crate::sealed::draw_for;
 use crate::target::Target;
 
 /// Between two looks at how far the watch is, while nothing comes.
-const LOOK: Duration = Duration::from_millis(100);
-
-/// Changes between two looks.
-const COMMITS: usize = 1000;
+const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A row may hold some changes of the moments after it, and several may have been written at once, or given up.
 const ROWS_BEFORE: usize = 4;
@@ -121,7 +119,7 @@ impl Archive {
         backups: &NewestBackups,
         told: impl Fn(News),
     ) -> Result<()> {
-        let key = draw_for(&Admin::of(&self.keyspace).latest(), self.ids.1).await?;
+        let key = draw_for(&Admin::of(&self.keyspace).latest(), self.keyspace.name(), self.ids.1).await?;
         let newest = backups.read(&self.target, (&self.ids.0, self.ids.1)).await?;
         let continuous_since = self.continuous_since().await?;
         let last = self.last().await?;
@@ -154,7 +152,7 @@ impl Archive {
         rounds: &RefCell<Rounds>,
         told: &impl Fn(News),
     ) -> Result<()> {
-        let mut watch = self.keyspace.watch().after(from.position).await.doing(|| self.doing())?;
+        let mut feed = ChangeFeed::open(self.keyspace.clone(), from.position).await.doing(|| self.doing())?;
         let mut after = from.reached;
         // A segment must end after all changes of earlier segments, since a restore looks back by one segment only.
         let mut floor = self.now().await?;
@@ -163,18 +161,17 @@ impl Archive {
         let mut reached = after;
         loop {
             let (mut writer, mut number) = (PartWriter::named(&self.name((after, 1)), key), 1);
-            let mut closing = None;
+            let mut open_round = None;
             loop {
-                let until = Instant::now() + LOOK;
-                for _ in 0..COMMITS {
-                    let Ok(Some(commit)) = timeout_at(until, watch.next()).await else { break };
+                let polled = feed.poll(FEED_POLL_INTERVAL, |changes| {
                     let now_ms = now_ms();
-                    for change in commit.doing(|| self.doing())?.changes {
+                    for change in changes {
                         let entry = change.entry.unwrap_or_default();
                         newest = newest.max(Timestamp(entry.commit_timestamp));
                         writer.push(&Entry { deleted: change.deleted, ..kept(&entry, now_ms) });
                     }
-                }
+                });
+                polled.await.doing(|| self.doing())?;
                 if writer.is_full() {
                     let next = PartWriter::named(&self.name((after, number + 1)), key);
                     let full = std::mem::replace(&mut writer, next);
@@ -182,13 +179,16 @@ impl Archive {
                     number += 1;
                 }
                 let is_idle = writer.is_empty() && number == 1;
-                if closing.is_none() {
-                    let round = rounds.borrow_mut().poll_open(self.ids.1, !is_idle || newest > reached, Instant::now());
-                    let Some(round) = round else { continue };
-                    closing = Some((round, self.now().await?));
+                if open_round.is_none() {
+                    open_round =
+                        rounds.borrow_mut().poll_open(self.ids.1, !is_idle || newest > reached, Instant::now());
                 }
-                // Once the watch is there, every transaction has ended that may have committed before.
-                let Some((round, own)) = closing.filter(|(_, at)| watch.position().has_reached(*at)) else { continue };
+                let Some(round) = open_round else { continue };
+                if !feed.has_barrier() {
+                    feed.set_barrier().await.doing(|| self.doing())?;
+                }
+                // The segment stores every delivered change, so the next one resumes at the feed's current position.
+                let Some(Resolved { timestamp: own, .. }) = feed.resolved() else { continue };
                 let Some(common) = rounds.borrow_mut().poll_end(self.ids.1, round, own, Instant::now()) else {
                     continue;
                 };
@@ -196,11 +196,12 @@ impl Archive {
                 if is_idle {
                     // The same file says each time that nothing changed for longer.
                     let writer = PartWriter::named(&self.name((after, 0)), key);
-                    self.close(writer, (after, 0), at, &watch.position()).await?;
+                    self.close(writer, (after, 0), at, &feed.position()).await?;
                 } else {
-                    self.close(writer, (after, number), at, &watch.position()).await?;
+                    self.close(writer, (after, number), at, &feed.position()).await?;
                     after = at;
                 }
+                feed.clear_barrier();
                 reached = at;
                 floor = newest.max(at);
                 told(News::Reached(at));
@@ -223,8 +224,7 @@ impl Archive {
     }
 
     async fn now(&self) -> Result<Timestamp> {
-        let taken = self.keyspace.snapshot().keep(Duration::from_millis(1)).await;
-        Ok(taken.doing(|| self.doing())?.timestamp())
+        barrier_timestamp(&self.keyspace).await.doing(|| self.doing())
     }
 
     /// What changes from now on will be there.
@@ -245,8 +245,7 @@ impl Archive {
         if self.keyspace.routes().await?.keyspace().0 == self.ids.1 {
             return Ok(());
         }
-        let error = ServiceError::KeyspaceNotFound { name: self.keyspace.name().to_owned() };
-        Err(kv_client::Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 })
+        Err(keyspace_not_found(self.keyspace.name()))
     }
 
     /// Up to where all is there.

@@ -23,7 +23,6 @@ use crate::newest::NewestBackups;
 use crate::plan::last_complete_millisecond;
 use crate::record::Record;
 use crate::rounds::{IDLE_INTERVAL, Rounds};
-use crate::sealed::UNKNOWN_KEYSPACE;
 use crate::target::Target;
 
 /// The catalog is polled for new and deleted keyspaces once per interval, within these bounds.
@@ -257,7 +256,6 @@ impl Archiver<'_> {
                 {
                     sleep(UNAVAILABLE_BACKOFF).await;
                 }
-                Err(BackupError::Refused { why, .. }) if why == UNKNOWN_KEYSPACE => sleep(UNAVAILABLE_BACKOFF).await,
                 Err(error @ (BackupError::Cluster { .. } | BackupError::Refused { .. })) => {
                     if self.are_all_forbidden(keyspace_id, &error) {
                         return Err(error);

@@ -6,30 +6,31 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use kv_client::WatchPosition;
-use tokio::time::{Instant, timeout};
+use kv_client::latest::changefeed::ChangeFeed;
+use kv_proto::timestamp::now_ms;
+use tokio::time::Instant;
 
 use crate::copy::{Copied, Copying, PAGE, kept, listed};
 use crate::error::{Doing as _, Result};
 use crate::listing::file;
 use crate::part::{Entry, PartWriter};
-use crate::plan::now_ms;
 
 /// Between two looks at how far the watch is, while nothing comes.
-const LOOK: Duration = Duration::from_millis(100);
+const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Keys that are held in memory, and what each takes beside its bytes.
 const BYTES_MAX: usize = 64 << 20;
 const KEY_COST: usize = 64;
 
-/// Changes between two looks.
-const COMMITS: usize = 1000;
-
 impl Copying<'_> {
     /// None if the cluster does not know any more what changed, or so much did that all keys are copied as soon.
     pub(crate) async fn changes(&self, since: WatchPosition) -> Result<Option<Vec<Copied>>> {
-        let Some(keys) = self.changed(since).await? else { return Ok(None) };
+        let keys = match self.changed_keys(since).await {
+            Err(error) if error.is_position_collected() => None,
+            keys => keys.doing(|| format!("read what changed in keyspace {}", self.planned.name))?,
+        };
+        let Some(keys) = keys else { return Ok(None) };
         let (mut copied, mut writer) = (Vec::new(), self.writer(&self.changes_name(0)));
         let keys: Vec<Bytes> = keys.into_iter().collect();
         for keys in keys.chunks(PAGE) {
@@ -67,28 +68,19 @@ impl Copying<'_> {
     }
 
     /// All keys that were changed after a position and up to the plan's moment; some that were changed after it as well.
-    async fn changed(&self, since: WatchPosition) -> Result<Option<BTreeSet<Bytes>>> {
-        let doing = || format!("read what changed in keyspace {}", self.planned.name);
-        // Once the watch is here, every transaction has ended that may have committed before the plan's moment.
-        let closed = self.keyspace.snapshot().keep(Duration::from_millis(1)).await.doing(doing)?.timestamp();
-        let mut watch = match self.keyspace.watch().keys_only().after(since).await {
-            Err(error) if error.is_position_collected() => return Ok(None),
-            watch => watch.doing(doing)?,
-        };
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        while !watch.position().has_reached(closed) {
-            for _ in 0..COMMITS {
-                let Ok(Some(next)) = timeout(LOOK, watch.next()).await else { break };
-                match next {
-                    Err(error) if error.is_position_collected() => return Ok(None),
-                    next => {
-                        for event in next.doing(doing)?.events {
-                            let length = event.key().len();
-                            bytes += if keys.insert(event.key().clone()) { length + KEY_COST } else { 0 };
-                        }
-                    }
+    async fn changed_keys(&self, since: WatchPosition) -> kv_client::Result<Option<BTreeSet<Bytes>>> {
+        // The feed's barrier is later than the backup's timestamp.
+        let mut feed = ChangeFeed::keys_until_now(self.keyspace.clone(), since).await?;
+        let mut keys = BTreeSet::new();
+        let mut bytes = 0;
+        while feed.resolved().is_none() {
+            feed.poll(FEED_POLL_INTERVAL, |changes| {
+                for entry in changes.into_iter().filter_map(|change| change.entry) {
+                    let length = entry.key.len();
+                    bytes += if keys.insert(entry.key) { length + KEY_COST } else { 0 };
                 }
-            }
+            })
+            .await?;
             if bytes > BYTES_MAX {
                 return Ok(None);
             }

@@ -11,6 +11,7 @@ use kv_client::latest::data::KeyValue;
 use kv_client::{Cursor, Keyspace, Snapshot};
 use kv_proto::key_range::KeyRange;
 use kv_proto::redis_rows::database;
+use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
 use crate::cipher::DataKey;
@@ -19,7 +20,7 @@ use crate::key_counts::is_user_key;
 use crate::listing::file;
 use crate::manifest::PartListing;
 use crate::part::{End, Entry, IS_LEASE, PartWriter};
-use crate::plan::{Plan, Planned, now_ms};
+use crate::plan::{Plan, Planned};
 use crate::progress::Progress;
 use crate::target::Target;
 

@@ -12,6 +12,7 @@ use kv_client::{Client, WatchPosition};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
+use kv_proto::timestamp::now_ms;
 
 use crate::copy::{Copied, Copying};
 use crate::digest::Digest;
@@ -21,7 +22,7 @@ use crate::keyspaces;
 use crate::listing::{self, Listed, MANIFEST, PLAN, file};
 use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
 use crate::moment::{fix, keep};
-use crate::plan::{Plan, Planned, Range, from_text, id, now_ms, to_text};
+use crate::plan::{Plan, Planned, Range, from_text, id, to_text};
 use crate::progress::Progress;
 use crate::sealed::{draw, sealed_for};
 use crate::target::Target;

@@ -1,6 +1,6 @@
 //! Why a backup cannot be made, read or restored.
 
-use kv_client::Timestamp;
+use kv_client::{Outcome, ServiceError, Timestamp};
 
 /// See the module.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +58,12 @@ impl BackupError {
     pub(crate) fn damaged(damage: impl Into<String>) -> Self {
         Self::Damaged { damages: vec![damage.into()] }
     }
+}
+
+/// Returns the error with which a node refuses a request for a keyspace that it does not know.
+pub(crate) fn keyspace_not_found(name: &str) -> kv_client::Error {
+    let error = ServiceError::KeyspaceNotFound { name: name.to_owned() };
+    kv_client::Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 }
 }
 
 /// Says what failed.

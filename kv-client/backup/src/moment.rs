@@ -12,12 +12,13 @@ use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::{Client, Error, Timestamp};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::SNAPSHOT_MS_MAX;
+use kv_proto::timestamp::now_ms;
 use tokio::time::sleep;
 
 use crate::error::{Doing as _, Result};
 use crate::listing::{PLAN, file};
 use crate::manifest::to_file;
-use crate::plan::{Plan, Planned, now_ms};
+use crate::plan::{Plan, Planned};
 use crate::target::Target;
 
 /// For so long at least, and as long as copying takes at this speed.

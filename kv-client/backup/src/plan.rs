@@ -79,10 +79,6 @@ pub(crate) fn from_text(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
-    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::LocalBoxFuture;
 use kv_client::Timestamp;
+use kv_proto::timestamp::now_ms;
 
 use crate::archive::{begins_after, needed_from};
 use crate::error::Result;
 use crate::listing::{Listed, baselines, delete, finished, list, plan};
 use crate::manifest::Manifest;
-use crate::plan::{id as name_at, now_ms};
+use crate::plan::id as name_at;
 use crate::record::{ARCHIVE, Record};
 use crate::target::{File, Target};
 

@@ -12,12 +12,9 @@ use kv_client::latest::{Latest, ServiceError};
 use parking_lot::Mutex;
 
 use crate::cipher::DataKey;
-use crate::error::{BackupError, Doing as _, Result};
+use crate::error::{BackupError, Doing as _, Result, keyspace_not_found};
 use crate::part::Part;
 use crate::target::Target;
-
-/// Why [`draw_for`] fails for a keyspace that is new or was just deleted.
-pub(crate) const UNKNOWN_KEYSPACE: &str = "the node that was asked does not know the keyspace yet";
 
 /// The tenant that a keyspace is sealed for, if it is.
 pub(crate) fn sealed_for(keyspace: &Keyspace, tenants: &[Tenant]) -> Result<Option<String>> {
@@ -34,11 +31,11 @@ pub(crate) fn sealed_for(keyspace: &Keyspace, tenants: &[Tenant]) -> Result<Opti
 }
 
 /// A new key for files of a keyspace, if it is sealed.
-pub(crate) async fn draw_for(admin: &Admin<Latest>, keyspace_id: u32) -> Result<Option<DataKey>> {
+pub(crate) async fn draw_for(admin: &Admin<Latest>, name: &str, keyspace_id: u32) -> Result<Option<DataKey>> {
     let catalog = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?.catalog;
     let catalog = catalog.unwrap_or_default();
     let own = catalog.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id);
-    let gone = || BackupError::refused(UNKNOWN_KEYSPACE, "try again");
+    let gone = || BackupError::cluster("read the catalog", keyspace_not_found(name));
     match sealed_for(own.ok_or_else(gone)?, &catalog.tenants)? {
         Some(tenant) => draw(admin, &tenant).await.map(Some),
         None => Ok(None),

@@ -17,12 +17,12 @@ use kv_client::latest::access::{
 };
 use kv_client::latest::admin::{Keyspace, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
+use kv_proto::timestamp::now_ms;
 use prost::Message;
 
 use crate::error::{BackupError, Doing as _, Result};
 use crate::listing::file;
 use crate::manifest::Manifest;
-use crate::plan::now_ms;
 use crate::target::Target;
 
 /// The file's name in a backup.

@@ -13,25 +13,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::Keyspace;
+use kv_client::latest::bulk::{self, WriteGroup};
 use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
 use kv_proto::redis_rows::database;
+use kv_proto::timestamp::now_ms;
 use parking_lot::Mutex;
 
 use crate::bookmark::is_bookmark;
 use crate::error::{Doing as _, Result};
 use crate::key_counts::{is_claim_key, is_user_key};
 use crate::part::Entry;
-use crate::plan::now_ms;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};
 
 /// Requests that are on their way at once.
 const REQUESTS: usize = 8;
 
-/// Entries of a request, which goes to all shards.
-const ENTRIES: usize = 2048;
+/// The size limit of a group, which is also the unit of rate limiting.
 const BYTES: usize = BATCH_BYTES_MAX / 4;
 
 /// For a request, with whatever elections there are.
@@ -144,7 +144,7 @@ impl<'a> Writer<'a> {
         let Some(values) = &self.values else { return Ok(0) };
         let mut written = 0;
         for group in groups(parts) {
-            let bytes = if self.only_counts { 0 } else { group.iter().map(|entry| entry.bytes() as u64).sum() };
+            let bytes = if self.only_counts { 0 } else { group.bytes() as u64 };
             if !self.only_counts {
                 self.progress.paced(bytes).await;
                 self.progress.write();
@@ -153,7 +153,7 @@ impl<'a> Writer<'a> {
                 let expires_ms = Some(entry.expires_ms).filter(|at| *at != 0);
                 (0, Row { key: entry.key, value: entry.value, expires_ms })
             };
-            let rows = group.into_iter().map(row).collect();
+            let rows = group.into_writes().into_iter().map(row).collect();
             let completed = values.lock().await.write(rows).await.doing(|| self.writing())?;
             self.progress.add(completed.written, bytes);
             written += completed.written;
@@ -171,20 +171,20 @@ impl<'a> Writer<'a> {
         if is_last { !known.contains(key) } else { known.insert(Bytes::copy_from_slice(key)) }
     }
 
-    async fn put(&self, group: Vec<Entry>) -> Result<()> {
-        let bytes = group.iter().map(|entry| entry.bytes() as u64).sum();
+    async fn put(&self, group: WriteGroup<Entry>) -> Result<()> {
+        let bytes = group.bytes() as u64;
         self.progress.paced(bytes).await;
-        let count = group.len() as u64;
         self.progress.write();
-        let batch = group.into_iter().fold(self.keyspace.batch(), |batch, entry| match End::of(&entry, 0) {
-            End::Expires(moment) => batch.put_expiring(entry.key, entry.value, moment),
-            End::Stays | End::Expired | End::Leased | End::Deleted => batch.put(entry.key, entry.value),
-        });
-        let doing = || self.writing();
-        for part in batch.spread().timeout(TIMEOUT).await.doing(doing)? {
-            part.result.doing(doing)?;
+        let batch =
+            group.into_writes().into_iter().fold(self.keyspace.batch(), |batch, entry| match End::of(&entry, 0) {
+                End::Expires(moment) => batch.put_expiring(entry.key, entry.value, moment),
+                End::Stays | End::Expired | End::Leased | End::Deleted => batch.put(entry.key, entry.value),
+            });
+        let report = bulk::send(batch.spread().timeout(TIMEOUT)).await;
+        if let Some(failure) = report.failure {
+            return Err(failure.error).doing(|| self.writing());
         }
-        self.progress.add(count, bytes);
+        self.progress.add(report.applied, bytes);
         Ok(())
     }
 }
@@ -221,19 +221,8 @@ fn is_lock_claim(entry: &Entry) -> bool {
 }
 
 /// Cuts entries into requests.
-fn groups(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
-    let (mut groups, mut bytes) = (Vec::<Vec<Entry>>::new(), 0);
-    for entry in entries {
-        bytes += entry.bytes();
-        match groups.last_mut() {
-            Some(group) if group.len() < ENTRIES && bytes <= BYTES => group.push(entry),
-            Some(_) | None => {
-                bytes = entry.bytes();
-                groups.push(vec![entry]);
-            }
-        }
-    }
-    groups
+fn groups(entries: Vec<Entry>) -> Vec<WriteGroup<Entry>> {
+    WriteGroup::split(entries, BYTES, Entry::bytes)
 }
 
 #[cfg(test)]
@@ -280,7 +269,7 @@ mod tests {
             |at: usize, bytes: usize| Entry { version: at as u64, value: vec![0; bytes].into(), ..Entry::default() };
         let sizes = [1, BYTES, 1, 1, 2 * BYTES, 1];
         let cut = groups(sizes.into_iter().enumerate().map(|(at, bytes)| entry(at, bytes)).collect());
-        assert_eq!(cut.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 2, 1, 1]);
+        assert_eq!(cut.iter().map(|group| group.writes().len()).collect::<Vec<_>>(), [1, 1, 2, 1, 1]);
         assert_eq!(groups((0..5000).map(|at| entry(at, 1)).collect()).len(), 3);
         assert_eq!(groups(vec![]).len(), 0);
     }

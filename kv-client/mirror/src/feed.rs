@@ -5,21 +5,16 @@
 //!
 //! Invariants: a whole window has all that was committed after the last one and up to its own moment, and nothing else.
 
-use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
+use kv_client::latest::changefeed::{BARRIER_LIFETIME_MIN, ChangeFeed, Resolved};
 use kv_client::latest::data::KeyChange;
-use kv_client::{Keyspace, Result, Snapshot, Timestamp, WatchPosition, WatchStream};
+use kv_client::{Keyspace, Result, Timestamp, WatchPosition};
 use prost::Message;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::Instant;
 
 /// Between two looks at how far the watch is, while nothing comes.
-const LOOK: Duration = Duration::from_millis(20);
-
-/// Changes that are taken in between two looks.
-const COMMITS: usize = 1000;
+const FEED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// While nothing changes moments are closed this often: each costs every shard an entry.
 const IDLE: Duration = Duration::from_secs(10);
@@ -147,22 +142,13 @@ impl Held {
 
 /// Changes of a keyspace.
 pub struct Feed {
-    keyspace: Keyspace,
-    watch: WatchStream,
+    source: ChangeFeed,
     interval: Duration,
     reached: Timestamp,
     held: Held,
     room: usize,
     /// When the last moment was given; None if the next one is to be closed at once.
     given: Option<Instant>,
-    closing: Closing,
-}
-
-/// The next moment, and a position before all that comes after it.
-enum Closing {
-    Open,
-    Asked(WatchPosition, BoxFuture<'static, Result<Snapshot>>),
-    At(WatchPosition, Timestamp),
 }
 
 impl Feed {
@@ -171,10 +157,15 @@ impl Feed {
     /// # Errors
     /// If the cluster does not answer, or does not know any more what changed since: see [`kv_client::Error::is_position_collected`].
     pub async fn open(keyspace: Keyspace, place: Place, interval: Duration) -> Result<Self> {
-        let watch = keyspace.watch().after(place.position).await?;
-        let (reached, given) = (place.reached, Some(Instant::now()));
-        let (held, closing) = (Held::default(), Closing::Open);
-        Ok(Self { keyspace, watch, interval, reached, held, room: ROOM, given, closing })
+        let source = ChangeFeed::open(keyspace, place.position).await?;
+        Ok(Self {
+            source,
+            interval,
+            reached: place.reached,
+            held: Held::default(),
+            room: ROOM,
+            given: Some(Instant::now()),
+        })
     }
 
     /// Holds so many bytes of changes, so that it gives whole windows to whoever is that far behind.
@@ -185,7 +176,8 @@ impl Feed {
 
     /// Has the next whole window reach at least up to now, and come as soon as it can.
     pub fn hurry(&mut self) {
-        (self.given, self.closing) = (None, Closing::Open);
+        self.given = None;
+        self.source.clear_barrier();
     }
 
     /// Waits for the next moment; nothing may have changed. Nothing is lost if it is not waited for to the end.
@@ -193,7 +185,7 @@ impl Feed {
     /// # Errors
     /// If changes are not known any more. What was not given comes again from a feed that is opened at the last place.
     pub async fn next(&mut self) -> Result<Window> {
-        self.close(Duration::from_millis(1)).await
+        self.close(BARRIER_LIFETIME_MIN).await
     }
 
     /// The moment of now, at which everything can be read for so long if the window is whole.
@@ -207,46 +199,22 @@ impl Feed {
 
     async fn close(&mut self, keep: Duration) -> Result<Window> {
         loop {
-            if matches!(self.closing, Closing::Open) && self.is_due() {
-                // Whatever has come by now was committed before the moment.
-                let snapshot = self.keyspace.snapshot().keep(keep).into_future();
-                self.closing = Closing::Asked(self.watch.position(), snapshot);
+            if !self.source.has_barrier() && self.is_due() {
+                self.source.request_barrier(keep);
             }
-            let until = Instant::now() + LOOK;
-            if let Closing::Asked(position, snapshot) = &mut self.closing
-                && let Ok(taken) = timeout_at(until, snapshot).await
-            {
-                let position = std::mem::take(position);
-                self.closing = match taken {
-                    Ok(snapshot) => Closing::At(position, snapshot.timestamp()),
-                    // The cluster did not answer in time, or nobody waited for it: it is asked again.
-                    Err(error) if error.service().is_none() => Closing::Open,
-                    Err(error) => {
-                        self.closing = Closing::Open;
-                        return Err(error);
-                    }
-                };
-            }
-            for _ in 0..COMMITS {
-                match timeout_at(until, self.watch.next()).await {
-                    Ok(Some(commit)) => self.held.take_in(commit?.changes, self.reached),
-                    // It has failed before.
-                    Ok(None) => sleep_until(until).await,
-                    Err(_) => break,
-                }
-            }
-            if let Closing::At(position, at) = &mut self.closing
-                && self.watch.position().has_reached(*at)
-            {
-                let place = Place { reached: *at, position: std::mem::take(position) };
-                (self.reached, self.given, self.closing) = (place.reached, Some(Instant::now()), Closing::Open);
+            self.source.poll(FEED_POLL_INTERVAL, |changes| self.held.take_in(changes, self.reached)).await?;
+            if let Some(Resolved { timestamp, position }) = self.source.resolved() {
+                self.source.clear_barrier();
+                self.reached = timestamp;
+                self.given = Some(Instant::now());
+                let place = Place { reached: timestamp, position };
                 return Ok(Window { changes: self.held.up_to(place.reached), place, is_whole: true });
             }
             if self.held.bytes > self.room {
                 let changes = std::mem::take(&mut self.held).given();
                 // What was given is past it already.
-                self.closing = Closing::Open;
-                let place = Place { reached: self.reached, position: self.watch.position() };
+                self.source.clear_barrier();
+                let place = Place { reached: self.reached, position: self.source.position() };
                 return Ok(Window { changes, place, is_whole: false });
             }
         }
@@ -260,7 +228,7 @@ impl Feed {
 
 impl std::fmt::Debug for Feed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Feed").field("keyspace", &self.keyspace).field("reached", &self.reached).finish_non_exhaustive()
+        f.debug_struct("Feed").field("source", &self.source).field("reached", &self.reached).finish_non_exhaustive()
     }
 }
 

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+pub use kv_proto::timestamp::now_ms;
+
 use bytesize::ByteSize;
 pub use kv_proto::words::{list, nodes};
 
@@ -114,12 +116,6 @@ pub fn shards(ids: &[u64]) -> String {
         }
         ids => format!("shards {}", list(ids)),
     }
-}
-
-/// Milliseconds since the epoch, now.
-pub fn now_ms() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// How long ago a moment in milliseconds since the epoch was.

@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{KeyspaceId, Timestamp};
+use kv_proto::timestamp::now_ms;
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::types::{ToSql, Type};
 
@@ -365,11 +366,6 @@ impl Table {
 
 fn millis(at: Timestamp) -> i64 {
     i64::try_from(at.millis()).unwrap_or(i64::MAX)
-}
-
-fn now_ms() -> u64 {
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// What the values of a table are, which has to be a mirror of this keyspace.
