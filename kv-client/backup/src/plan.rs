@@ -2,7 +2,7 @@
 //!
 //! Not here: what was copied already (copy).
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -78,7 +78,6 @@ pub(crate) fn from_text(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-/// Milliseconds since 1970.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -107,6 +106,8 @@ pub(crate) fn is_id(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::timestamp::now_ms;
+
     use super::*;
 
     #[test]

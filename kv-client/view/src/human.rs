@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
-pub use kv_proto::timestamp::now_ms;
-
 use bytesize::ByteSize;
+pub use kv_proto::timestamp::now_ms;
 pub use kv_proto::words::{list, nodes};
 
 /// What stands where there is nothing to say.
