@@ -23,13 +23,13 @@ use tokio::time::Instant;
 
 use crate::cipher::DataKey;
 use crate::copy::kept;
+use crate::encryption::draw_for;
 use crate::error::{BackupError, Doing as _, Result, keyspace_not_found};
 use crate::newest::NewestBackups;
 use crate::part::{Entry, PartWriter};
 use crate::plan::from_text;
 use crate::record::{ARCHIVE, Record};
 use crate::rounds::Rounds;
-use crate::sealed::draw_for;
 use crate::target::Target;
 
 /// Between two looks at how far the watch is, while nothing comes.

@@ -16,15 +16,15 @@ use kv_proto::timestamp::now_ms;
 
 use crate::copy::{Copied, Copying};
 use crate::digest::Digest;
+use crate::encryption::{draw, sealed_for};
 use crate::error::{BackupError, Doing as _, Result};
 use crate::key_counts::KeyCounts;
 use crate::keyspaces;
 use crate::listing::{self, Listed, MANIFEST, PLAN, file};
 use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
-use crate::moment::{fix, keep};
 use crate::plan::{Plan, Planned, Range, from_text, id, to_text};
 use crate::progress::Progress;
-use crate::sealed::{draw, sealed_for};
+use crate::snapshot::{fix, keep};
 use crate::target::Target;
 use crate::users::Users;
 

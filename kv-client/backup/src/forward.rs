@@ -11,9 +11,9 @@ use bytes::Bytes;
 use kv_client::Timestamp;
 
 use crate::archive::{begins_after, folder, needed_from, number, row};
+use crate::encryption::Files;
 use crate::error::Result;
 use crate::part::Entry;
-use crate::sealed::Files;
 use crate::target::Target;
 use crate::write::{Writer, Written};
 

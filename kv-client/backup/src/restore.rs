@@ -16,6 +16,7 @@ use kv_client::{Client, Keyspace, Timestamp};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use tokio::time::{Instant, sleep};
 
+use crate::encryption::{Files, Opener, check_home};
 use crate::error::{BackupError, Doing as _, Result};
 use crate::forward::Archived;
 use crate::inventory;
@@ -24,7 +25,6 @@ use crate::listing::{baselines, chain, file};
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing, Settings};
 use crate::progress::Progress;
 use crate::redis_values::user_keys;
-use crate::sealed::{Files, Opener, check_home};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
 use crate::users::Users;

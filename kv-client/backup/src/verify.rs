@@ -4,12 +4,12 @@
 
 use futures::{StreamExt as _, stream};
 
+use crate::encryption::{Opener, opened};
 use crate::error::{BackupError, Result};
 use crate::listing::file;
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing};
 use crate::part::Part;
 use crate::progress::Progress;
-use crate::sealed::{Opener, opened};
 use crate::target::Target;
 
 /// Files that are read at once.

@@ -29,7 +29,7 @@ mod nodes;
 pub mod redis_values;
 mod security;
 mod shards;
-mod silent;
+mod unreachable;
 mod standbys;
 mod tenants;
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (&id, &(node, status)) in &picture.nodes {
         match status {
-            None => findings.push(refused(picture, id).next().unwrap_or_else(|| silent::finding_of(picture, id))),
+            None => findings.push(refused(picture, id).next().unwrap_or_else(|| unreachable::finding_of(picture, id))),
             Some(_) => findings.extend(refused(picture, id)),
         }
         if node.state() == NodeState::Draining && status.is_some() {
