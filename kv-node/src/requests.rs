@@ -19,10 +19,11 @@ mod transact;
 mod writes;
 pub mod scan;
 
+pub mod encryption;
 pub mod lease_access;
 pub mod local;
+pub mod max_age;
 pub mod parts;
-pub mod sealed;
 pub mod validate;
 
 use std::slice;
@@ -41,7 +42,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
     Condition as WireCondition, Consistency, Expiry as WireExpiry, KeyValue, ReadOptions, RequestHeader,
-    ResponseHeader, ScanStreamRequest, TransactionStep,
+    ResponseHeader, ScanStreamRequest,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
@@ -50,10 +51,11 @@ use kv_raft::transaction::Prepared;
 
 use crate::catalog::ShardInfo;
 use crate::errors::{self, internal, overloaded};
-use crate::requests::key_writes::KeyWrites;
+use crate::requests::key_writes::{KeyWrite, KeyWrites};
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{Faults, GrpcTimeout};
+use crate::requests::writes::Writes;
 use crate::router::{Need, Situation, Space};
 use crate::security::access::caller::Reach;
 
@@ -70,6 +72,23 @@ trait Kind {
 
     /// What it does to which keys: the same ones that [`Kind::route`] encodes.
     fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError>;
+
+    /// Returns the user keys to record in the audit log. Scans and coordination requests have none.
+    fn audit_keys(&self) -> Vec<&[u8]>;
+
+    /// Visits every expiry field that a keyspace's maximum age applies to. There is no default, so that a new kind of write
+    /// cannot escape that limit by omission.
+    fn for_each_expiry(&mut self, visit: ExpiryVisitor<'_>);
+
+    /// Returns the conditions and operations, if a coordinator may divide them among shards.
+    fn batch(&self) -> Option<Writes<'_>> {
+        None
+    }
+
+    /// Returns whether the request may run as a cross-shard transaction.
+    fn may_span_shards(&self) -> bool {
+        self.batch().is_some()
+    }
 
     /// What it reads with, if it says so.
     fn options(&self) -> Option<&ReadOptions> {
@@ -105,10 +124,19 @@ trait Kind {
 /// Told what a request does to which keys; fails if its caller may not.
 type Touch<'t> = &'t dyn Fn(Verb, Reach<'_>) -> Result<(), ServiceError>;
 
+/// Callback that may change one expiry field of a request.
+type ExpiryVisitor<'v> = &'v mut dyn FnMut(&mut Option<WireExpiry>);
+
 /// What every kind of write says of itself.
 trait Write {
     /// The puts and expiry changes that the rules for leases apply to.
     fn key_writes(&self) -> KeyWrites<'_>;
+
+    /// Returns whether the write introduces changes to keys. Snapshots and the resolution of prepared transactions do not.
+    fn changes_keys(&self) -> bool;
+
+    /// Returns whether the write is subject to the storage quota of `keyspace`.
+    fn adds_data(&self, keyspace: &str) -> bool;
 
     /// What must hold, and what it then does.
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError>;
@@ -169,6 +197,10 @@ macro_rules! kinds {
         }
 
         fn kind(request: &Request) -> &dyn Kind {
+            match request { $(Request::$kind(request) => request,)+ }
+        }
+
+        fn kind_mut(request: &mut Request) -> &mut dyn Kind {
             match request { $(Request::$kind(request) => request,)+ }
         }
 
@@ -317,17 +349,29 @@ pub fn is_write(request: &Request) -> bool {
 /// Whether a request would change keys itself. What was prepared before is ended, and moments are kept, whatever a keyspace takes.
 #[must_use]
 pub fn changes_keys(request: &Request) -> bool {
-    match request {
-        Request::Put(_) | Request::Delete(_) | Request::CompareAndSet(_) => true,
-        Request::BatchWrite(batch) => !batch.operations.is_empty(),
-        Request::Transact(either) => !(either.operations.is_empty() && either.otherwise.is_empty()),
-        Request::Participate(part) => {
-            part.step() == TransactionStep::Prepare && !(part.operations.is_empty() && part.otherwise.is_empty())
-        }
-        Request::Get(_) | Request::BatchGet(_) | Request::Scan(_) | Request::TakeSnapshot(_) | Request::TakeTurn(_) => {
-            false
-        }
-    }
+    kind(request).write().is_some_and(Write::changes_keys)
+}
+
+/// Returns whether a request may increase the storage that `keyspace` uses.
+#[must_use]
+pub fn adds_data(request: &Request, keyspace: &str) -> bool {
+    kind(request).write().is_some_and(|write| write.adds_data(keyspace))
+}
+
+/// Returns the user keys to record in the audit log.
+#[must_use]
+pub fn audit_keys(request: &Request) -> Vec<&[u8]> {
+    kind(request).audit_keys()
+}
+
+/// Returns whether a request may run as a cross-shard transaction.
+#[must_use]
+pub fn may_span_shards(request: &Request) -> bool {
+    kind(request).may_span_shards()
+}
+
+fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
+    kind(request).write().map(Write::key_writes).unwrap_or_default().all()
 }
 
 /// The feature level from which on the log may hold what a request changes.

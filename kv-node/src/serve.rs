@@ -9,7 +9,6 @@
 //!
 //! Not here: what is wrong with it by itself (validate); where it goes (router); what a replica does with it (local).
 
-mod ending;
 mod forward;
 mod lag;
 mod lease_access;
@@ -17,7 +16,7 @@ mod leases;
 mod policy;
 mod record;
 mod routes;
-mod transact;
+mod txn;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -34,8 +33,9 @@ use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
 use tokio::time::Instant;
 
-use self::ending::Coordinator;
 pub use self::policy::Use;
+use self::txn::resolve::Coordinator;
+use self::txn::wait::Waiter;
 use crate::admission::Permit;
 use crate::catalog::{CatalogView, LeaderRecord, ShardInfo};
 use crate::errors;
@@ -172,7 +172,7 @@ impl Server {
             return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
         }
         let (here, keys) = match self.step(&call.request, &[], true) {
-            Ok(RouteStep::Here(here, keys)) if !self.must_wait(&here, &call.request, &keys) => (here, keys),
+            Ok(RouteStep::Here(here, keys)) if !self.is_blocked(&here, &call.request, &keys) => (here, keys),
             Ok(RouteStep::Here(..) | RouteStep::Onward { .. } | RouteStep::CatchUp { .. } | RouteStep::Several) => {
                 return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
             }
@@ -383,16 +383,9 @@ impl Server {
         if !requests::is_write(request) {
             return requests::read(request, keys, &call).await;
         }
-        if !self.shared.reservations.is_empty() {
-            Box::pin(self.await_turn(request, keys, deadline)).await;
-        }
-        // Left only with the answer: by then the next one finds the lock.
-        let mut place = None;
+        let mut waiter = Waiter::default();
         loop {
-            if !here.replica.is_unlocked() || Self::must_let_read(here, request) || self.must_queue(here, request, keys)
-            {
-                Box::pin(self.await_locks(here, request, keys, deadline, &mut place)).await?;
-            }
+            self.wait(here, request, keys, deadline, &mut waiter).await?;
             let answers = ProposeResults::default();
             propose(&call, request, keys, (&answers, 0))?;
             match response(&call, request, answers.only().await) {
@@ -472,7 +465,7 @@ fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) ->
 /// The response with the permit, which holds it now in place of the request.
 fn held(request: &Request, mut permit: Permit, sealer: Option<Arc<Sealer>>, mut response: Response) -> Served {
     if let Some(sealer) = sealer {
-        requests::sealed::open(&mut response, &sealer)?;
+        requests::encryption::decrypt(&mut response, &sealer)?;
     }
     match permit.answered(requests::response_bytes(&response)) {
         Err(no_room) if !requests::is_write(request) => Err(no_room.into()),

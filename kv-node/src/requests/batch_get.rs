@@ -8,7 +8,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Versioned;
 use kv_raft::data_engine::{Among, DataError};
 
-use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
+use super::{ExpiryVisitor, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
 use crate::requests::local::Call;
 use crate::requests::validate::Faults;
 
@@ -38,6 +38,12 @@ impl Kind for BatchGetRequest {
     fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
         self.keys.iter().try_for_each(|key| touch(Verb::Read, Reach::Key(key)))
     }
+
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        self.keys.iter().map(AsRef::as_ref).collect()
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
 
     fn options(&self) -> Option<&ReadOptions> {
         self.read.as_ref()

@@ -7,8 +7,10 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::command::Versioned;
 
-use super::writes::Writes;
-use super::{Changes, KeyWrites, Keys, Kind, KindResponse, Routed, Touch, Way, Write, entry_bytes, key_value};
+use super::writes::{Writes, for_each_expiry};
+use super::{
+    Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Routed, Touch, Way, Write, entry_bytes, key_value,
+};
 use crate::requests::validate::Faults;
 
 fn writes(request: &BatchWriteRequest) -> Writes<'_> {
@@ -37,6 +39,18 @@ impl Kind for BatchWriteRequest {
         writes(self).reaches(touch)
     }
 
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        writes(self).keys().map(AsRef::as_ref).collect()
+    }
+
+    fn for_each_expiry(&mut self, visit: ExpiryVisitor<'_>) {
+        for_each_expiry(&mut self.operations, visit);
+    }
+
+    fn batch(&self) -> Option<Writes<'_>> {
+        Some(writes(self))
+    }
+
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
@@ -53,6 +67,14 @@ impl Kind for BatchWriteRequest {
 impl Write for BatchWriteRequest {
     fn key_writes(&self) -> KeyWrites<'_> {
         KeyWrites::branches(&self.operations, &[])
+    }
+
+    fn changes_keys(&self) -> bool {
+        writes(self).has_operations()
+    }
+
+    fn adds_data(&self, keyspace: &str) -> bool {
+        writes(self).adds_data(keyspace)
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

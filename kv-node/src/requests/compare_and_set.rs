@@ -9,8 +9,8 @@ use kv_raft::clock::Clock;
 use kv_raft::command::{Operation, Versioned};
 
 use super::{
-    Changes, KeyWrites, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, condition, condition_bytes,
-    entry_bytes, key_value, level_of, level_of_condition, mixed_up, put,
+    Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, condition,
+    condition_bytes, entry_bytes, key_value, level_of, level_of_condition, mixed_up, put,
 };
 use crate::requests::validate::Faults;
 
@@ -43,6 +43,16 @@ impl Kind for CompareAndSetRequest {
         touch(Verb::Read, Reach::Key(key)).and_then(|()| touch(Verb::Write, Reach::Key(key)))
     }
 
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        self.condition.iter().map(|condition| condition.key.as_ref()).collect()
+    }
+
+    fn for_each_expiry(&mut self, visit: ExpiryVisitor<'_>) {
+        if self.new_value.is_some() {
+            visit(&mut self.expiry);
+        }
+    }
+
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
@@ -56,6 +66,14 @@ impl Write for CompareAndSetRequest {
     fn key_writes(&self) -> KeyWrites<'_> {
         let (Some(condition), Some(value)) = (&self.condition, &self.new_value) else { return KeyWrites::default() };
         KeyWrites::put(&condition.key, value, self.expiry.as_ref())
+    }
+
+    fn changes_keys(&self) -> bool {
+        true
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        self.new_value.is_some()
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

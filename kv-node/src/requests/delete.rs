@@ -7,7 +7,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
-use super::{Changes, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, mixed_up};
+use super::{Changes, ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, mixed_up};
 use crate::requests::validate::Faults;
 
 impl Kind for DeleteRequest {
@@ -27,6 +27,12 @@ impl Kind for DeleteRequest {
         touch(Verb::Write, Reach::Key(&self.key))
     }
 
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        vec![&self.key]
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
+
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
@@ -39,6 +45,14 @@ impl Kind for DeleteRequest {
 impl Write for DeleteRequest {
     fn key_writes(&self) -> KeyWrites<'_> {
         KeyWrites::default()
+    }
+
+    fn changes_keys(&self) -> bool {
+        true
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        false
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

@@ -5,7 +5,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, GetResponse, ReadOptions};
 use kv_raft::data_engine::Among;
 
-use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
+use super::{ExpiryVisitor, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Faults};
 
@@ -26,6 +26,12 @@ impl Kind for GetRequest {
     fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
         touch(Verb::Read, Reach::Key(&self.key))
     }
+
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        vec![&self.key]
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
 
     fn options(&self) -> Option<&ReadOptions> {
         self.read.as_ref()

@@ -32,7 +32,7 @@ use kv_raft::command::{Condition, Expected, Expiry, NO_OWNER, Operation};
 
 use super::key_writes::KeyWrite;
 use super::scan::ranges::below;
-use super::{Changes, Write, header_mut, is_write, kind};
+use super::{Changes, header_mut, is_write, key_writes, kind};
 use crate::catalog::access::{Access, Principal};
 use crate::security::access::caller::{Reach, Standing};
 
@@ -41,10 +41,6 @@ const OPERATOR: u64 = 1 << 62;
 
 /// Fails while the cluster's feature level has no owners of leases.
 pub type CheckLevel<'a> = &'a dyn Fn() -> Result<(), ServiceError>;
-
-fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
-    kind(request).write().map(Write::key_writes).unwrap_or_default().all()
-}
 
 /// The part of a request's authorization that needs stored leases.
 #[derive(Debug)]

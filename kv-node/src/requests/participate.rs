@@ -16,7 +16,8 @@ use super::key_writes::KeyWrites;
 use super::take_snapshot::cut;
 use super::writes::Writes;
 use super::{
-    Changes, Keys, Kind, KindResponse, Reach, Routed, Stepped, Touch, Verb, Way, Write, entry_bytes, key_value,
+    Changes, ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Stepped, Touch, Verb, Way, Write, entry_bytes,
+    key_value,
 };
 use crate::requests::validate::Faults;
 use crate::router::creating;
@@ -82,6 +83,12 @@ impl Kind for ParticipateRequest {
         touch(Verb::Write, Reach::OfNodes)
     }
 
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        Vec::new()
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
+
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
@@ -113,6 +120,14 @@ impl Write for ParticipateRequest {
     /// None: only nodes send this request, and the coordinator has checked the transaction that it belongs to.
     fn key_writes(&self) -> KeyWrites<'_> {
         KeyWrites::default()
+    }
+
+    fn changes_keys(&self) -> bool {
+        self.step() == TransactionStep::Prepare && writes(self).has_operations()
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        false
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

@@ -14,6 +14,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
 use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::v1::condition::Expected;
+use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{
     BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, ResponseHeader, TakeSnapshotRequest,
     TransactionState, WriteOperation,
@@ -21,8 +22,9 @@ use kv_proto::pb::v1::{
 use kv_proto::timestamp::Timestamp;
 use kv_raft::transaction::Commit;
 
-use super::writes::end_of_range;
-use crate::errors::yielded;
+use super::kind;
+use super::writes::{Writes, end_of_range};
+use crate::errors::{internal, yielded};
 use crate::router::{Situation, Space, creating};
 
 /// What a batch has one shard do.
@@ -44,10 +46,13 @@ pub struct Part {
 
 /// The parts of a batch, that of its home first.
 pub fn parts(
-    (conditions, operations, otherwise): (&[Condition], &[WriteOperation], &[WriteOperation]),
+    request: &Request,
     situation: &Situation<'_>,
     space: &Space,
 ) -> Result<Vec<(ShardId, Part)>, ServiceError> {
+    let Some(Writes { conditions, operations, otherwise }) = kind(request).batch() else {
+        return Err(internal("only writes span shards", Outcome::NotApplied));
+    };
     let no_shard = || creating("the shards of the keyspace are being created");
     let shard_of = |key: &Bytes| {
         let shard = situation.view.shard_of_key(&space.encode(key)).map(|shard| shard.id());

@@ -6,7 +6,8 @@ use kv_proto::pb::v1::{PutRequest, PutResponse, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 
 use super::{
-    Changes, KeyWrites, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, level_of, mixed_up, put,
+    Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, level_of,
+    mixed_up, put,
 };
 use crate::requests::validate::Faults;
 
@@ -29,6 +30,14 @@ impl Kind for PutRequest {
         touch(Verb::Write, Reach::Key(&self.key))
     }
 
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        vec![&self.key]
+    }
+
+    fn for_each_expiry(&mut self, visit: ExpiryVisitor<'_>) {
+        visit(&mut self.expiry);
+    }
+
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
@@ -45,6 +54,14 @@ impl Kind for PutRequest {
 impl Write for PutRequest {
     fn key_writes(&self) -> KeyWrites<'_> {
         KeyWrites::put(&self.key, &self.value, self.expiry.as_ref())
+    }
+
+    fn changes_keys(&self) -> bool {
+        true
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        true
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

@@ -13,7 +13,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{Among, DataError};
 use tokio::time::Instant;
 
-use super::{Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
+use super::{ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
 use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
@@ -46,6 +46,12 @@ impl Kind for ScanRequest {
         let (start, end) = ranges::user_keys(self);
         touch(Verb::Read, KeyRange::new(start, end).map_or(Reach::Some, Reach::Range))
     }
+
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        Vec::new()
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
 
     fn options(&self) -> Option<&ReadOptions> {
         self.read.as_ref()

@@ -11,7 +11,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
-use super::{Changes, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write};
+use super::{Changes, ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write};
 use crate::requests::validate::Faults;
 use crate::router::creating;
 
@@ -41,6 +41,16 @@ impl Kind for TakeSnapshotRequest {
         touch(Verb::Read, Reach::Some)
     }
 
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        Vec::new()
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
+
+    fn may_span_shards(&self) -> bool {
+        true
+    }
+
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
@@ -63,6 +73,14 @@ pub(super) fn cut<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operatio
 impl Write for TakeSnapshotRequest {
     fn key_writes(&self) -> KeyWrites<'_> {
         KeyWrites::default()
+    }
+
+    fn changes_keys(&self) -> bool {
+        false
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        false
     }
 
     fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

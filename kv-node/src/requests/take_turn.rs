@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{TakeTurnRequest, TakeTurnResponse};
 
-use super::{Kind, KindResponse, Reach, Routed, Touch, Verb, Way};
+use super::{ExpiryVisitor, Kind, KindResponse, Reach, Routed, Touch, Verb, Way};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Faults};
 
@@ -31,6 +31,12 @@ impl Kind for TakeTurnRequest {
     fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
         self.keys.iter().try_for_each(|key| touch(Verb::Read, Reach::Key(key)))
     }
+
+    fn audit_keys(&self) -> Vec<&[u8]> {
+        Vec::new()
+    }
+
+    fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
 
     fn asks_for_values(&self) -> bool {
         false

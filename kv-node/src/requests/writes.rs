@@ -8,12 +8,13 @@ use kv_proto::levels::{EXPIRY, FIRST, TRANSACTIONS};
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
-use kv_proto::pb::v1::{Condition as WireCondition, WriteOperation};
+use kv_proto::pb::v1::{Condition as WireCondition, PutOperation, WriteOperation};
+use kv_proto::redis_rows::{Sort, ValueId, database};
 use kv_raft::command::{Condition, Expected, Operation};
 
 use super::{
-    Changes, Keys, Reach, Routed, Touch, Verb, Way, condition, condition_bytes, expiry, level_of, level_of_condition,
-    mixed_up, put,
+    Changes, ExpiryVisitor, Keys, Reach, Routed, Touch, Verb, Way, condition, condition_bytes, expiry, level_of,
+    level_of_condition, mixed_up, put,
 };
 use crate::requests::validate::Faults;
 
@@ -70,6 +71,17 @@ impl<'a> Writes<'a> {
     pub(super) fn keys(&self) -> impl Iterator<Item = &'a Bytes> + Clone + use<'a> {
         let conditions = self.conditions.iter().map(|condition| &condition.key);
         conditions.chain(self.operations.iter().chain(self.otherwise).map(WriteOperation::key))
+    }
+
+    /// Returns whether either branch has an operation.
+    pub(super) fn has_operations(&self) -> bool {
+        !(self.operations.is_empty() && self.otherwise.is_empty())
+    }
+
+    /// Returns whether either branch may increase the storage that `keyspace` uses.
+    pub(super) fn adds_data(&self, keyspace: &str) -> bool {
+        let mut operations = self.operations.iter().chain(self.otherwise);
+        operations.any(|one| matches!(&one.operation, Some(WireOperation::Put(put)) if !frees_pages(put, keyspace)))
     }
 
     /// The shard that holds all of them, and their encoded keys.
@@ -186,4 +198,47 @@ fn operation<'k>(wire: &'k WriteOperation, key: &'k [u8]) -> Option<Operation<'k
         WireOperation::Delete(_) => Operation::Delete { key },
         WireOperation::Expire(expire) => Operation::Expire { key, expiry: expiry(expire.expiry.as_ref()) },
     })
+}
+
+/// Visits the expiry of every put and TTL change.
+pub(super) fn for_each_expiry(operations: &mut [WriteOperation], visit: ExpiryVisitor<'_>) {
+    for operation in operations {
+        match &mut operation.operation {
+            Some(WireOperation::Put(put)) => visit(&mut put.expiry),
+            Some(WireOperation::Expire(expire)) => visit(&mut expire.expiry),
+            Some(WireOperation::Delete(_)) | None => {}
+        }
+    }
+}
+
+/// Whether a put is the row that has the sweep delete the pages of a Redis value, and then the row itself.
+fn frees_pages(put: &PutOperation, keyspace: &str) -> bool {
+    put.value.is_empty()
+        && Sort::Garbage.matches(&put.key)
+        && ValueId::of(&put.key).is_some_and(|id| id.key(Sort::Garbage, None) == put.key)
+        && database(keyspace).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::v1::BatchWriteRequest;
+    use kv_proto::slot::Slot;
+
+    use super::*;
+    use crate::requests::{Request, adds_data};
+
+    #[test]
+    fn only_an_exact_garbage_row_of_a_redis_database_passes_a_space_quota() {
+        let put_adds = |key: &Bytes, value: &'static str, keyspace| {
+            let put = PutOperation { key: key.clone(), value: value.into(), expiry: None };
+            let operations = vec![WriteOperation { operation: Some(WireOperation::Put(put)) }];
+            adds_data(&Request::BatchWrite(BatchWriteRequest { operations, ..Default::default() }), keyspace)
+        };
+        let id = ValueId { slot: Slot::of(b"a"), number: 7 };
+        let garbage = id.key(Sort::Garbage, None);
+        assert!(!put_adds(&garbage, "", "redis0"));
+        assert!(put_adds(&garbage, "data", "redis0") && put_adds(&garbage, "", "default"));
+        assert!(put_adds(&[&garbage[..], b"more data than an id"].concat().into(), "", "redis0"));
+        assert!(put_adds(&id.key(Sort::Owner, None), "", "redis0"));
+    }
 }

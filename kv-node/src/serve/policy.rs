@@ -16,7 +16,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use super::Server;
 use crate::catalog::CatalogView;
 use crate::catalog::policies::Policy;
-use crate::requests::{self, sealed};
+use crate::requests::{self, encryption, max_age};
 use crate::security::access::caller::Caller;
 use crate::security::audit::chain::Event;
 use crate::security::tenants::quotas::Left;
@@ -54,16 +54,16 @@ impl Server {
         let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
         let is_write = requests::is_write(request);
-        let adds = is_write && sealed::adds(request, &policy.keyspace);
+        let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
-        let keys = || sealed::keys(request);
+        let keys = || requests::audit_keys(request);
         self.account(caller, view, policy, &Use { does, is_write, adds, keys: &keys })?;
         // What is copied from another cluster ends when it does there.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
-            sealed::limit_age(request, max_age, now_ms())?;
+            max_age::limit_age(request, max_age, now_ms())?;
         }
         let Some(sealer) = self.shared.sealer(space.id.0)? else { return Ok(None) };
-        sealed::seal(request, &sealer)?;
+        encryption::encrypt(request, &sealer)?;
         Ok(Some(sealer))
     }
 
@@ -85,18 +85,20 @@ impl Server {
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
         if let Left::NothingFor(retry_after) = self.shared.quotas.spend(tenant, now) {
-            let queue =
-                format!("tenant {:?} has {} operations a second, which", tenant.name, tenant.operations_per_second);
-            return Err(ServiceError::Overloaded { queue, retry_after });
+            let message = format!(
+                "tenant {:?} exceeded its limit of {} operations/s: retry later",
+                tenant.name, tenant.operations_per_second
+            );
+            return Err(ServiceError::quota_exceeded(message, retry_after));
         }
         if used.adds && self.shared.quotas.is_full(tenant, now) {
-            let queue = format!(
-                "the space of tenant {:?} ({}; raise it with `kvctl tenant update`, or delete keys, which count until the \
-                 snapshot of any recent export or backup has expired)",
+            let message = format!(
+                "tenant {:?} exceeded its storage quota of {}: raise it with `kvctl tenant update`, or delete keys \
+                 (deleted keys count until the snapshot of any recent export or backup has expired)",
                 tenant.name,
                 bytesize::ByteSize(tenant.bytes)
             );
-            return Err(ServiceError::Overloaded { queue, retry_after: SPACE });
+            return Err(ServiceError::quota_exceeded(message, SPACE));
         }
         Ok(())
     }

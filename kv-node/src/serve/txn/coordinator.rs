@@ -24,11 +24,11 @@ use kv_raft::failpoint;
 use kv_raft::transaction::{TransactionId, Unfinished, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::ending::Ending;
-use super::{RouteStep, Server};
+use super::resolve::Ending;
 use crate::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
 use crate::requests::parts::{Part, Verdict, judge, parts, parts_of_snapshot, response};
 use crate::requests::{self, validate};
+use crate::serve::{RouteStep, Server};
 
 /// This node's catalog soon shows what a shard said of its range.
 const MOVED: Duration = Duration::from_millis(5);
@@ -78,14 +78,17 @@ struct Tried {
 
 impl Server {
     /// Whether a request whose keys lie in several shards is served as a transaction.
-    pub(super) fn may_span_shards(&self, request: &Request) -> bool {
-        matches!(request, Request::BatchWrite(_) | Request::Transact(_) | Request::TakeSnapshot(_))
-            && self.shared.host.context().level() >= TRANSACTIONS
+    pub(in crate::serve) fn may_span_shards(&self, request: &Request) -> bool {
+        requests::may_span_shards(request) && self.shared.host.context().level() >= TRANSACTIONS
     }
 
     /// Serves a request whose keys lie in several shards. One without a session that was given up for another begins again as another write:
     /// nobody else knows it by a number.
-    pub(super) async fn span_shards(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
+    pub(in crate::serve) async fn span_shards(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Response, ServiceError> {
         let mut header = requests::header(request).clone();
         loop {
             match Box::pin(self.span_once(request, &header, deadline)).await {
@@ -118,20 +121,7 @@ impl Server {
             let parts = parts_of_snapshot(wanted, &situation, &space);
             return Box::pin(self.take_snapshot(header, &parts, deadline)).await;
         }
-        let changes = match request {
-            Request::BatchWrite(batch) => (&*batch.conditions, &*batch.operations, &[][..]),
-            Request::Transact(either) => (&*either.conditions, &*either.operations, &*either.otherwise),
-            Request::Get(_)
-            | Request::Put(_)
-            | Request::Delete(_)
-            | Request::CompareAndSet(_)
-            | Request::BatchGet(_)
-            | Request::Scan(_)
-            | Request::Participate(_)
-            | Request::TakeSnapshot(_)
-            | Request::TakeTurn(_) => return Err(internal("only writes span shards", Outcome::NotApplied)),
-        };
-        let parts = parts(changes, &situation, &space)?;
+        let parts = parts(request, &situation, &space)?;
         let Tried { verdict, transaction, began, seen } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;

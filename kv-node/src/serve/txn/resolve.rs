@@ -7,7 +7,6 @@
 //! Not here: the protocol (kv-raft, transaction); preparing (transact).
 
 use std::collections::{HashMap, HashSet};
-use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,25 +14,19 @@ use futures::future::join_all;
 use kv_client::latest::Lane;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
-use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::Command;
 use kv_raft::failpoint;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::transaction::{Commit, TransactionId, Unfinished};
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::transact::Named;
-use super::{Here, Server};
-use crate::contention::lock_queue::{Age, Place};
-use crate::contention::reservations::HELD;
-use crate::errors;
+use super::coordinator::Named;
 use crate::requests::parts::{Verdict, judge};
-use crate::requests::{self, Keys, validate};
+use crate::serve::Server;
 
 /// How often a leader looks for transactions that were left behind.
 const LOOK: Duration = Duration::from_millis(100);
@@ -42,22 +35,11 @@ const LOOK: Duration = Duration::from_millis(100);
 /// round trips. If it cannot be ended, the next time is after twice as many.
 const LOOKS: u32 = 4;
 
-/// Whoever waits so long for a younger transaction ends it: it may itself wait for the older one. And a few round trips more.
-const WAIT_FOR_YOUNGER: Duration = Duration::from_millis(20);
-const ROUND_TRIPS: u32 = 4;
-
 /// The same for any other.
 const WAIT: Duration = Duration::from_millis(250);
 
 /// Longest time that writers wait for a snapshot before they abort it or overtake it.
 const SNAPSHOT_GRACE_MAX: Duration = Duration::from_secs(2);
-
-/// How long a write waits for those whose turn it is.
-const TURN: Duration = Duration::from_millis(200);
-
-/// How long nobody prepares while somebody waits to read many keys, and how often that is looked at.
-const READERS_FIRST: Duration = Duration::from_millis(50);
-const READERS_LOOK: Duration = Duration::from_millis(1);
 
 /// How long a step that ends a transaction may take, how often it is tried, and the pause between. After that whoever finds the
 /// transaction ends it.
@@ -66,7 +48,7 @@ const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// What a node remembers of the transactions that it coordinates or ends.
-pub(super) struct Coordinator {
+pub struct Coordinator {
     /// Numbers for batches that come without a session.
     pub(super) lane: Arc<Lane>,
     /// Those that this node is ending.
@@ -76,7 +58,7 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(super) fn new() -> Self {
+    pub fn new() -> Self {
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         Self { lane: Lane::new(), ending: Mutex::default(), tasks, stop }
     }
@@ -129,15 +111,15 @@ impl Server {
     }
 
     /// How long a transaction may hold its locks before a waiter of any age ends it. It has held them for `waited` so far.
-    fn grace(&self, holder: &Unfinished, waited: Duration) -> Duration {
+    pub(super) fn grace(&self, holder: &Unfinished, waited: Duration) -> Duration {
         if holder.is_snapshot { snapshot_grace(self.time_since(holder.began).saturating_sub(waited)) } else { WAIT }
     }
 
-    fn time_since(&self, began: Timestamp) -> Duration {
+    pub(super) fn time_since(&self, began: Timestamp) -> Duration {
         Duration::from_millis(self.shared.clock.millis().unwrap_or(0).saturating_sub(began.millis()))
     }
 
-    fn spawn_end_of(&self, unfinished: &Unfinished) {
+    pub(super) fn spawn_end_of(&self, unfinished: &Unfinished) {
         self.metrics.transactions_ended.inc();
         let unknown = if unfinished.is_snapshot { Ending::Abort } else { Ending::Ask };
         self.spawn_end(unfinished.into(), unfinished.committed.map_or(unknown, Ending::Commit));
@@ -230,173 +212,12 @@ impl Server {
             }
         }
     }
-
-    /// Whether a write has to wait before this node's own replica takes it.
-    pub(super) fn must_wait(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
-        let has_turn = requests::header(request).reserve != 0;
-        has_turn
-            || self.is_reserved(request, keys)
-            || Self::must_let_read(here, request)
-            || self.must_queue(here, request, keys)
-            || !here.replica.is_unlocked() && holders(here, request, keys).is_ok_and(|holders| !holders.is_empty())
-    }
-
-    /// An older snapshot that waits for this shard, or else an older transaction that waits to change what the request wants to
-    /// lock; and how long the request waits for it.
-    fn older(&self, here: &Here, request: &Request, keys: &Keys) -> Option<(Age, Duration)> {
-        let own = age(request).filter(|_| !is_snapshot(request))?;
-        let queue = &self.shared.lock_queue;
-        if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(here.shard.id()).as_slice())) {
-            return Some((snapshot, snapshot_grace(self.time_since(Timestamp(began)))));
-        }
-        queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
-    }
-
-    /// Whether there is such a one.
-    pub(super) fn must_queue(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
-        self.older(here, request, keys).is_some()
-    }
-
-    /// Whether somebody who reads many keys goes before a transaction.
-    pub(super) fn must_let_read(here: &Here, request: &Request) -> bool {
-        is_prepare(request) && here.replica.has_waiting_readers()
-    }
-
-    /// Whether a key that a write changes is held for another transaction.
-    fn is_reserved(&self, request: &Request, keys: &Keys) -> bool {
-        let reservations = &self.shared.reservations;
-        !reservations.is_empty() && reservations.keep_out(keys.iter(), requests::header(request).reserve)
-    }
-
-    /// Waits until the keys of a write are held for no other transaction, for a moment at most.
-    pub(super) async fn await_turn(&self, request: &Request, keys: &Keys, deadline: Instant) {
-        let by = deadline.min(Instant::now() + TURN);
-        loop {
-            // It hears of whatever is released after this line.
-            let released = self.shared.reservations.released();
-            if !self.is_reserved(request, keys) || Instant::now() >= by {
-                return;
-            }
-            let _ = timeout_at(by.min(Instant::now() + HELD), released).await;
-        }
-    }
-
-    /// The next one may have the keys of a write that has had its turn.
-    pub(super) fn end_turn(&self, request: &Request, keys: &Keys) {
-        let owner = requests::header(request).reserve;
-        if owner != 0 {
-            self.shared.reservations.release(keys.iter(), owner);
-        }
-    }
-
-    /// Queues a request that prepares a transaction for the keys that it changes.
-    fn enter_queue(&self, here: &Here, request: &Request, keys: &Keys) -> Option<Place<'_>> {
-        let Request::Participate(part) = request else { return None };
-        // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
-        let shard = whole_shard(here.shard.id());
-        let wanted = keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
-        age(request).map(|age| self.shared.lock_queue.enter(age, wanted))
-    }
-
-    /// Waits until no transaction keeps a write out of this node's own replica. One that takes long is ended. Of transactions
-    /// that wait the oldest goes first.
-    pub(super) async fn await_locks<'q>(
-        &'q self,
-        here: &Here,
-        request: &Request,
-        keys: &Keys,
-        deadline: Instant,
-        place: &mut Option<Place<'q>>,
-    ) -> Result<(), ServiceError> {
-        let mut since = Instant::now();
-        if is_prepare(request) {
-            if !here.replica.has_room_to_prepare() {
-                return Err(errors::overloaded("the shard's table of transactions"));
-            }
-            while Self::must_let_read(here, request) && since.elapsed() < READERS_FIRST {
-                sleep(READERS_LOOK).await;
-            }
-        }
-        let round_trip = self.shared.host.context().transport().farthest();
-        // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard meanwhile.
-        let mut is_blocked_snapshot = false;
-        // Who is let go first, and for how long: it may wait for something else.
-        let mut ahead: Option<(Age, Instant)> = None;
-        loop {
-            if is_blocked_snapshot {
-                *place = None;
-            } else if place.is_none() {
-                *place = self.enter_queue(here, request, keys);
-            }
-            // It hears of whoever leaves after this line.
-            let left = place.as_ref().map(Place::left);
-            let holders = holders(here, request, keys)?;
-            let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
-            if ids.is_empty() {
-                let Some((left, (older, wait))) = left.zip(self.older(here, request, keys)) else { return Ok(()) };
-                let known = ahead.filter(|(known, _)| *known == older);
-                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + wait)));
-                if timeout_at(deadline.min(until), left).await.is_err() {
-                    return Ok(());
-                }
-                since = Instant::now();
-                continue;
-            }
-            is_blocked_snapshot = is_snapshot(request)
-                && !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied()));
-            let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
-            if timeout_at(until, here.replica.released(&ids)).await.is_ok() {
-                since = Instant::now();
-                continue;
-            }
-            if Instant::now() >= deadline {
-                return Err(errors::locked(here.shard.id()));
-            }
-            let waited = since.elapsed();
-            let is_overdue = |holder: &Unfinished| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
-            let to_end = holders.iter().filter(|holder| is_overdue(holder) || is_older(request, holder));
-            to_end.for_each(|holder| self.spawn_end_of(holder));
-        }
-    }
-}
-
-/// Of a transaction that is to be prepared.
-fn age(request: &Request) -> Option<Age> {
-    let Request::Participate(part) = request else { return None };
-    let id = validate::session_tag(requests::header(request)).map(|tag| tag.transaction());
-    (part.step() == TransactionStep::Prepare).then_some((part.began, id))
-}
-
-fn is_prepare(request: &Request) -> bool {
-    matches!(request, Request::Participate(part) if part.step() == TransactionStep::Prepare)
-}
-
-/// Whether a request prepares a part of a snapshot.
-fn is_snapshot(request: &Request) -> bool {
-    matches!(request, Request::Participate(part) if part.keep_ms > 0)
-}
-
-/// The key that stands for all keys of a shard in the lock queue. It is no encoded key, because no keyspace has the id 0.
-fn whole_shard(shard: ShardId) -> [u8; 16] {
-    u128::from(shard.0).to_be_bytes()
 }
 
 /// How long writers wait for a snapshot that was first tried `age` ago. A snapshot needs several rounds of consensus in all
 /// shards without an abort. On slow nodes these take longer than [`WAIT`], so each attempt gets more time than the previous one.
-fn snapshot_grace(age: Duration) -> Duration {
+pub(super) fn snapshot_grace(age: Duration) -> Duration {
     age.saturating_mul(2).clamp(WAIT, SNAPSHOT_GRACE_MAX)
-}
-
-/// Transactions that keep a write out.
-fn holders(here: &Here, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
-    let session = validate::session_tag(requests::header(request));
-    let (conditions, operations) = requests::changes(request, keys)?;
-    Ok(here.replica.holders(&Command { session, conditions, operations }))
-}
-
-/// Whether a request is of a transaction that its client tried before another.
-fn is_older(request: &Request, other: &Unfinished) -> bool {
-    age(request).is_some_and(|age| age < (other.began.0, Some(other.id)))
 }
 
 #[cfg(test)]

@@ -1,0 +1,103 @@
+//! The values of a request and of its answer, wherever they stand, for keyspaces that seal them.
+//!
+//! Invariants: every kind is named: a new one does not compile before it says where its values are.
+
+use bytes::Bytes;
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::pb::v1::condition::Expected;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{Condition, KeyValue, WriteOperation};
+
+use crate::errors::internal;
+use crate::security::tenants::sealer::{SEAL_BYTES, Sealer};
+
+/// Seals all values of a request.
+pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceError> {
+    match request {
+        Request::Put(put) => put.value = sealed(sealer, &put.key, &put.value)?,
+        Request::CompareAndSet(cas) => {
+            let key = cas.condition.as_ref().map(|condition| condition.key.clone()).unwrap_or_default();
+            cas.condition.iter_mut().try_for_each(|condition| seal_condition(condition, sealer))?;
+            if let Some(value) = &mut cas.new_value {
+                *value = sealed(sealer, &key, value)?;
+            }
+        }
+        Request::BatchWrite(batch) => seal_writes(&mut batch.conditions, &mut batch.operations, sealer)?,
+        Request::Transact(either) => {
+            seal_writes(&mut either.conditions, &mut either.operations, sealer)?;
+            seal_writes(&mut [], &mut either.otherwise, sealer)?;
+        }
+        Request::Get(_)
+        | Request::Delete(_)
+        | Request::BatchGet(_)
+        | Request::Scan(_)
+        | Request::TakeSnapshot(_)
+        | Request::TakeTurn(_) => {}
+        // Between nodes: it was sealed by the one that coordinates.
+        Request::Participate(_) => {}
+    }
+    Ok(())
+}
+
+fn seal_writes(
+    conditions: &mut [Condition],
+    operations: &mut [WriteOperation],
+    sealer: &Sealer,
+) -> Result<(), ServiceError> {
+    conditions.iter_mut().try_for_each(|condition| seal_condition(condition, sealer))?;
+    for operation in operations {
+        if let Some(Operation::Put(put)) = &mut operation.operation {
+            put.value = sealed(sealer, &put.key, &put.value)?;
+        }
+    }
+    Ok(())
+}
+
+/// What is there may have been sealed by any of the tenant's keys.
+fn seal_condition(condition: &mut Condition, sealer: &Sealer) -> Result<(), ServiceError> {
+    if let Some(Expected::Value(value)) = &condition.expected {
+        let marks = sealer.marks(&condition.key, value).ok_or_else(not_sealed)?;
+        condition.expected = Some(Expected::SealedAs(marks));
+    }
+    Ok(())
+}
+
+fn sealed(sealer: &Sealer, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
+    let most = VALUE_BYTES_MAX - SEAL_BYTES;
+    if value.len() > most {
+        let why = format!("is {} bytes; at most {most} in a keyspace whose values are sealed", value.len());
+        return Err(ServiceError::invalid("value", why));
+    }
+    sealer.seal(key, value).ok_or_else(not_sealed)
+}
+
+fn not_sealed() -> ServiceError {
+    internal("a value could not be sealed", Outcome::NotApplied)
+}
+
+/// Opens all values of an answer.
+pub fn decrypt(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceError> {
+    let entries: &mut [KeyValue] = match response {
+        Response::Get(get) => get.entry.as_mut_slice(),
+        Response::CompareAndSet(cas) => cas.current.as_mut_slice(),
+        Response::BatchGet(batch) => &mut batch.entries,
+        Response::BatchWrite(batch) => batch.current.as_mut_slice(),
+        Response::Scan(scan) => &mut scan.entries,
+        Response::Put(_)
+        | Response::Delete(_)
+        | Response::Transact(_)
+        | Response::Participate(_)
+        | Response::TakeSnapshot(_)
+        | Response::TakeTurn(_)
+        | Response::Failure(_) => return Ok(()),
+    };
+    // Of a scan for keys alone there is none.
+    for entry in entries.iter_mut().filter(|entry| !entry.value.is_empty()) {
+        let lost = || internal("a value does not open with the keys of its tenant", Outcome::Unknown);
+        entry.value = sealer.open(&entry.key, &entry.value).ok_or_else(lost)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,231 @@
+//! Makes a write wait at the shard's leader while it conflicts with a transaction.
+//!
+//! A write waits, in this order, for:
+//! 1. keys reserved by a transaction that is retrying after a conflict;
+//! 2. blocked multi-key reads, if the write prepares a transaction;
+//! 3. the locks of prepared transactions, and older transactions queued for the same keys.
+//!
+//! Wound-wait breaks deadlocks: after a short wait, an older transaction forces the resolution of a younger lock holder.
+//!
+//! Not here: the reservations and queues themselves (`contention`); enforcing locks (the state machine in kv-raft).
+
+use std::time::Duration;
+use std::{iter, mem};
+
+use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
+use kv_proto::pb::v1::TransactionStep;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::timestamp::Timestamp;
+use kv_raft::command::Command;
+use kv_raft::transaction::Unfinished;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::resolve::snapshot_grace;
+use crate::contention::lock_queue::{Age, Place};
+use crate::contention::reservations::HELD;
+use crate::errors;
+use crate::requests::{self, Keys, validate};
+use crate::serve::{Here, Server};
+
+/// Whoever waits so long for a younger transaction ends it: it may itself wait for the older one. And a few round trips more.
+const WAIT_FOR_YOUNGER: Duration = Duration::from_millis(20);
+const ROUND_TRIPS: u32 = 4;
+
+/// How long a write waits for those whose turn it is.
+const TURN: Duration = Duration::from_millis(200);
+
+/// How long nobody prepares while somebody waits to read many keys, and how often that is looked at.
+const READERS_FIRST: Duration = Duration::from_millis(50);
+const READERS_LOOK: Duration = Duration::from_millis(1);
+
+/// The state of one write across its calls to [`Server::wait`].
+///
+/// Keep it until the write has been applied, so that the next transaction in the lock queue finds the lock taken.
+#[derive(Default)]
+pub struct Waiter<'q> {
+    is_retry: bool,
+    ticket: Option<Place<'q>>,
+}
+
+impl Server {
+    /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
+    pub(in crate::serve) fn is_blocked(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
+        // Only the slow path releases reservations.
+        let has_reservations = requests::header(request).reserve != 0;
+        has_reservations
+            || self.is_reserved(request, keys)
+            || self.must_yield(here, request, keys)
+            || !here.replica.is_unlocked() && holders(here, request, keys).is_ok_and(|holders| !holders.is_empty())
+    }
+
+    /// Waits until a write may be proposed. Reservations delay only its first attempt.
+    pub(in crate::serve) async fn wait<'q>(
+        &'q self,
+        here: &Here,
+        request: &Request,
+        keys: &Keys,
+        deadline: Instant,
+        waiter: &mut Waiter<'q>,
+    ) -> Result<(), ServiceError> {
+        let is_retry = mem::replace(&mut waiter.is_retry, true);
+        if !is_retry && !self.shared.reservations.is_empty() {
+            Box::pin(self.await_turn(request, keys, deadline)).await;
+        }
+        if !here.replica.is_unlocked() || self.must_yield(here, request, keys) {
+            Box::pin(self.await_locks(here, request, keys, deadline, &mut waiter.ticket)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a blocked read or an older transaction has priority over the request.
+    fn must_yield(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
+        Self::must_let_read(here, request) || self.older(here, request, keys).is_some()
+    }
+
+    /// An older snapshot that waits for this shard, or else an older transaction that waits to change what the request wants to
+    /// lock; and how long the request waits for it.
+    fn older(&self, here: &Here, request: &Request, keys: &Keys) -> Option<(Age, Duration)> {
+        let own = age(request).filter(|_| !is_snapshot(request))?;
+        let queue = &self.shared.lock_queue;
+        if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(here.shard.id()).as_slice())) {
+            return Some((snapshot, snapshot_grace(self.time_since(Timestamp(began)))));
+        }
+        queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
+    }
+
+    /// Whether somebody who reads many keys goes before a transaction.
+    fn must_let_read(here: &Here, request: &Request) -> bool {
+        is_prepare(request) && here.replica.has_waiting_readers()
+    }
+
+    /// Whether a key that a write changes is held for another transaction.
+    fn is_reserved(&self, request: &Request, keys: &Keys) -> bool {
+        let reservations = &self.shared.reservations;
+        !reservations.is_empty() && reservations.keep_out(keys.iter(), requests::header(request).reserve)
+    }
+
+    /// Waits until the keys of a write are held for no other transaction, for a moment at most.
+    async fn await_turn(&self, request: &Request, keys: &Keys, deadline: Instant) {
+        let by = deadline.min(Instant::now() + TURN);
+        loop {
+            // It hears of whatever is released after this line.
+            let released = self.shared.reservations.released();
+            if !self.is_reserved(request, keys) || Instant::now() >= by {
+                return;
+            }
+            let _ = timeout_at(by.min(Instant::now() + HELD), released).await;
+        }
+    }
+
+    /// The next one may have the keys of a write that has had its turn.
+    pub(in crate::serve) fn end_turn(&self, request: &Request, keys: &Keys) {
+        let owner = requests::header(request).reserve;
+        if owner != 0 {
+            self.shared.reservations.release(keys.iter(), owner);
+        }
+    }
+
+    /// Queues a request that prepares a transaction for the keys that it changes.
+    fn enter_queue(&self, here: &Here, request: &Request, keys: &Keys) -> Option<Place<'_>> {
+        let Request::Participate(part) = request else { return None };
+        // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
+        let shard = whole_shard(here.shard.id());
+        let wanted = keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
+        age(request).map(|age| self.shared.lock_queue.enter(age, wanted))
+    }
+
+    /// Waits until no transaction keeps a write out of this node's own replica. One that takes long is ended. Of transactions
+    /// that wait the oldest goes first.
+    async fn await_locks<'q>(
+        &'q self,
+        here: &Here,
+        request: &Request,
+        keys: &Keys,
+        deadline: Instant,
+        place: &mut Option<Place<'q>>,
+    ) -> Result<(), ServiceError> {
+        let mut since = Instant::now();
+        if is_prepare(request) {
+            if !here.replica.has_room_to_prepare() {
+                return Err(errors::overloaded("the shard's table of transactions"));
+            }
+            while Self::must_let_read(here, request) && since.elapsed() < READERS_FIRST {
+                sleep(READERS_LOOK).await;
+            }
+        }
+        let round_trip = self.shared.host.context().transport().farthest();
+        // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard meanwhile.
+        let mut is_blocked_snapshot = false;
+        // Who is let go first, and for how long: it may wait for something else.
+        let mut ahead: Option<(Age, Instant)> = None;
+        loop {
+            if is_blocked_snapshot {
+                *place = None;
+            } else if place.is_none() {
+                *place = self.enter_queue(here, request, keys);
+            }
+            // It hears of whoever leaves after this line.
+            let left = place.as_ref().map(Place::left);
+            let holders = holders(here, request, keys)?;
+            let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
+            if ids.is_empty() {
+                let Some((left, (older, wait))) = left.zip(self.older(here, request, keys)) else { return Ok(()) };
+                let known = ahead.filter(|(known, _)| *known == older);
+                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + wait)));
+                if timeout_at(deadline.min(until), left).await.is_err() {
+                    return Ok(());
+                }
+                since = Instant::now();
+                continue;
+            }
+            is_blocked_snapshot = is_snapshot(request)
+                && !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied()));
+            let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
+            if timeout_at(until, here.replica.released(&ids)).await.is_ok() {
+                since = Instant::now();
+                continue;
+            }
+            if Instant::now() >= deadline {
+                return Err(errors::locked(here.shard.id()));
+            }
+            let waited = since.elapsed();
+            let is_overdue = |holder: &Unfinished| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
+            let to_end = holders.iter().filter(|holder| is_overdue(holder) || is_older(request, holder));
+            to_end.for_each(|holder| self.spawn_end_of(holder));
+        }
+    }
+}
+
+/// Of a transaction that is to be prepared.
+fn age(request: &Request) -> Option<Age> {
+    let Request::Participate(part) = request else { return None };
+    let id = validate::session_tag(requests::header(request)).map(|tag| tag.transaction());
+    (part.step() == TransactionStep::Prepare).then_some((part.began, id))
+}
+
+fn is_prepare(request: &Request) -> bool {
+    matches!(request, Request::Participate(part) if part.step() == TransactionStep::Prepare)
+}
+
+/// Whether a request prepares a part of a snapshot.
+fn is_snapshot(request: &Request) -> bool {
+    matches!(request, Request::Participate(part) if part.keep_ms > 0)
+}
+
+/// The key that stands for all keys of a shard in the lock queue. It is no encoded key, because no keyspace has the id 0.
+fn whole_shard(shard: ShardId) -> [u8; 16] {
+    u128::from(shard.0).to_be_bytes()
+}
+
+/// Transactions that keep a write out.
+fn holders(here: &Here, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
+    let session = validate::session_tag(requests::header(request));
+    let (conditions, operations) = requests::changes(request, keys)?;
+    Ok(here.replica.holders(&Command { session, conditions, operations }))
+}
+
+/// Whether a request is of a transaction that its client tried before another.
+fn is_older(request: &Request, other: &Unfinished) -> bool {
+    age(request).is_some_and(|age| age < (other.began.0, Some(other.id)))
+}
