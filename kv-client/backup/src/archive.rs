@@ -160,7 +160,8 @@ impl Archive {
         let mut newest = Timestamp(0);
         let mut reached = after;
         loop {
-            let (mut writer, mut number) = (PartWriter::named(&self.name((after, 1)), key), 1);
+            let mut writer = PartWriter::named(&self.name((after, 1)), key);
+            let mut number = 1;
             let mut open_round = None;
             loop {
                 let polled = feed.poll(FEED_POLL_INTERVAL, |changes| {

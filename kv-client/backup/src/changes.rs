@@ -31,13 +31,15 @@ impl Copying<'_> {
             keys => keys.doing(|| format!("read what changed in keyspace {}", self.planned.name))?,
         };
         let Some(keys) = keys else { return Ok(None) };
-        let (mut copied, mut writer) = (Vec::new(), self.writer(&self.changes_name(0)));
+        let mut copied = Vec::new();
+        let mut writer = self.writer(&self.changes_name(0));
         let keys: Vec<Bytes> = keys.into_iter().collect();
         for keys in keys.chunks(PAGE) {
             let begun = Instant::now();
             let read = self.snapshot().batch_get(keys.iter().cloned()).in_full().await;
             let entries = read.map_err(|error| self.failed(error))?;
-            let (now_ms, mut bytes) = (now_ms(), 0);
+            let now_ms = now_ms();
+            let mut bytes = 0;
             for (key, entry) in keys.iter().zip(&entries) {
                 let deleted = || Entry { key: key.clone(), deleted: true, ..Entry::default() };
                 let entry = entry.as_ref().map_or_else(deleted, |entry| kept(entry, now_ms));

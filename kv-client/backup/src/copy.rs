@@ -117,7 +117,8 @@ impl Copying<'_> {
     }
 
     async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, End)> {
-        let (mut writer, mut cursor) = (self.writer(name), cursor.map(Cursor::from_bytes));
+        let mut writer = self.writer(name);
+        let mut cursor = cursor.map(Cursor::from_bytes);
         loop {
             let begun = Instant::now();
             let page = self.snapshot().scan().within(range.clone()).page_size(PAGE).page(cursor).in_full().await;

@@ -205,7 +205,8 @@ mod tests {
 
     /// The version of the key that a restore writes, or how far the archive reaches.
     async fn restored(target: &Target, since: u64, until: u64) -> std::result::Result<Option<u64>, Reach> {
-        let (since, until) = (Timestamp(since), Timestamp(until));
+        let since = Timestamp(since);
+        let until = Timestamp(until);
         let reach = Index::read(target, KEYSPACE, since).await.unwrap().reach(since, until);
         if reach.reached < until {
             return Err(reach);

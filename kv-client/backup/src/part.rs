@@ -126,7 +126,9 @@ impl PartWriter {
     pub(crate) fn new() -> Self {
         let mut file = BytesMut::from(MAGIC.as_slice());
         file.put_slice(&[FORMAT, 0, 0, 0]);
-        let (block, end, digest) = (BytesMut::new(), End::default(), Digest::default());
+        let block = BytesMut::new();
+        let end = End::default();
+        let digest = Digest::default();
         Self { file, block, end, digest, cipher: None, blocks: 0 }
     }
 
@@ -244,7 +246,8 @@ fn take_frame(rest: &mut Bytes) -> std::result::Result<Frame, &'static str> {
     let head = rest.first_chunk::<FRAME_BYTES>().copied().ok_or(SHORT)?;
     let [kind, l0, l1, l2, l3, u0, u1, u2, u3, c0, c1, c2, c3] = head;
     let number = |bytes| u32::from_le_bytes(bytes) as usize;
-    let (length, unpacked) = (number([l0, l1, l2, l3]), number([u0, u1, u2, u3]));
+    let length = number([l0, l1, l2, l3]);
+    let unpacked = number([u0, u1, u2, u3]);
     if rest.len() - FRAME_BYTES < length {
         return Err(SHORT);
     }
@@ -289,7 +292,8 @@ impl Part {
             _ => return Err("has a format of a newer version: use that one"),
         };
         let mut rest = file.slice(HEADER_BYTES..);
-        let (mut blocks, mut sealed) = (Vec::new(), None);
+        let mut blocks = Vec::new();
+        let mut sealed = None;
         if is_sealed {
             let lock = Some(take_frame(&mut rest)?).filter(|frame| frame.kind == 3);
             let lock = lock.and_then(|frame| Lock::decode(frame.bytes).ok()).ok_or("does not say what opens it")?;

@@ -58,7 +58,8 @@ fn archive_start(kept: &[&Manifest], bases: &[String], records: &BTreeMap<u32, R
         let records = records.values().filter(|record| record.is_deleted_by(from) == is_deleted);
         records.map(|record| &record.name).collect()
     };
-    let (deleted, existing) = (names(true), names(false));
+    let deleted = names(true);
+    let existing = names(false);
     let mut reduced: Vec<Manifest> = kept.iter().copied().cloned().collect();
     for manifest in &mut reduced {
         manifest.keyspaces.retain(|name, _| !deleted.contains(name) || existing.contains(name));
@@ -113,7 +114,8 @@ async fn prune_baselines(target: &Target, backups: &[Manifest], from: Timestamp)
 
 /// Deletes what is left of backups that were given up; tells which ones others are being made on top of.
 async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<String>> {
-    let (mut bases, now_ms) = (Vec::new(), now_ms());
+    let mut bases = Vec::new();
+    let now_ms = now_ms();
     for listed in listed {
         let Listed::Unfinished { id } = listed else { continue };
         let is_left = match plan(target, id).await? {
@@ -203,7 +205,8 @@ mod tests {
     #[test]
     fn the_last_backup_of_a_deleted_keyspace_does_not_hold_the_other_archives() {
         let only = |id, at, names: &[&str]| Manifest { has_all: false, ..backup(id, at, None, names) };
-        let (first, later) = (only("a", 10, &["k", "gone"]), only("b", 30, &["k"]));
+        let first = only("a", 10, &["k", "gone"]);
+        let later = only("b", 30, &["k"]);
         let mut records = BTreeMap::from([(2, Record::new("k", 1)), (3, Record::new("gone", 1))]);
         let start =
             |first, records: &BTreeMap<u32, Record>| archive_start(&[first, &later], &[], records, Timestamp(40)).0;

@@ -87,7 +87,8 @@ impl ValueWriter {
             return Ok(Completed { written: writes.complete.len() as u64, existed: 0 });
         }
         put_all(&self.keyspace, writes.staged).await?;
-        let (keyspace, mode) = (&self.keyspace, self.mode);
+        let keyspace = &self.keyspace;
+        let mode = self.mode;
         let outcomes = stream::iter(writes.complete).map(|value| publish(keyspace, mode, value));
         let outcomes: Vec<Outcome> = outcomes.buffer_unordered(PUBLICATIONS_MAX).try_collect().await?;
         let mut completed = Completed::default();

@@ -348,7 +348,8 @@ async fn check_names(
     check_homes(client, manifest, chosen, &listed).await?;
     let mut there = There::default();
     for keyspace in listed {
-        let (name, settings) = (keyspace.name.clone(), Settings::of(&keyspace));
+        let name = keyspace.name.clone();
+        let settings = Settings::of(&keyspace);
         if keyspace.keyspace_id != SYSTEM_KEYSPACE.0 && keyspace.state() == KeyspaceState::Ready {
             there.any.get_or_insert_with(|| name.clone());
         }

@@ -237,7 +237,8 @@ mod tests {
             let settings = read_with_files(variables, config, "").unwrap();
             [settings.region, settings.endpoint.unwrap_or_default(), settings.ca_bundle.unwrap_or_default()]
         };
-        let (work, key) = (("AWS_PROFILE", "work"), ("AWS_ACCESS_KEY_ID", "id"));
+        let work = ("AWS_PROFILE", "work");
+        let key = ("AWS_ACCESS_KEY_ID", "id");
         assert_eq!(place(&[]), ["eu-west-1", "http://default", ""]);
         assert_eq!(place(&[work, key]), ["eu-west-2", "http://s3:9000", "/home/ann/ca.pem"]);
         let all = [work, ("AWS_REGION", "r"), ("AWS_ENDPOINT_URL", "http://e"), ("AWS_CA_BUNDLE", "/c")];

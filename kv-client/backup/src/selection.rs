@@ -104,7 +104,8 @@ impl Candidate<'_> {
     }
 
     fn describe_end(&self) -> String {
-        let (name, manifest) = (self.name, &self.backup.manifest);
+        let name = self.name;
+        let manifest = &self.backup.manifest;
         if self.reach.reached > manifest.timestamp() {
             format!("the archive of keyspace {name} is whole only up to {}", format_time(self.last_restorable()))
         } else {

@@ -57,7 +57,8 @@ pub(crate) async fn fix(
 ) -> Result<(Timestamp, u64)> {
     let bytes = keyspaces.iter().map(|planned| planned.bytes).sum();
     let keep_ms = keep_ms(bytes, bytes_per_second, can_prolong(client).await?);
-    let (until_ms, mut at) = (now_ms() + keep_ms, Timestamp(0));
+    let until_ms = now_ms() + keep_ms;
+    let mut at = Timestamp(0);
     for planned in keyspaces {
         let snapshot = client.keyspace(&planned.name).snapshot().keep(Duration::from_millis(keep_ms)).await;
         // What is kept from a moment on can be read at every later one too.

@@ -243,7 +243,8 @@ fn present(then: &[Keyspace], restored: &BTreeMap<String, String>, same: &[Keysp
 
 /// Grants by the names of their keyspaces, and the keyspaces that have none.
 fn named(grants: &[Grant], names: &BTreeMap<u32, String>) -> (Vec<NamedGrant>, BTreeSet<u32>) {
-    let (mut known, mut lost) = (Vec::new(), BTreeSet::new());
+    let mut known = Vec::new();
+    let mut lost = BTreeSet::new();
     for Grant { verbs, keyspace_id, prefix } in grants {
         let keyspace = if *keyspace_id == 0 { Some(String::new()) } else { names.get(keyspace_id).cloned() };
         match keyspace {

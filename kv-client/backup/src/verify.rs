@@ -39,7 +39,8 @@ pub(crate) async fn verify_opened<'o>(
     let mut parts = Vec::new();
     for manifest in chain {
         for (name, keyspace) in manifest.keyspaces.iter().filter(|(name, _)| wants(name)) {
-            let (is_sealed, opener) = (keyspace.sealed_for.is_some(), opener(name, keyspace));
+            let is_sealed = keyspace.sealed_for.is_some();
+            let opener = opener(name, keyspace);
             let wanted = |listed| Wanted {
                 name: file(&manifest.id, &PartListing::clone(listed).file),
                 listed,

@@ -100,7 +100,8 @@ impl<'a> Writer<'a> {
 
     /// Writes entries of which each key is there once. Older files may still tell of them, unless these are the last.
     pub(crate) async fn write(&self, entries: impl Iterator<Item = Result<Entry>>, is_last: bool) -> Result<Written> {
-        let (mut result, now_ms) = (Written::default(), now_ms());
+        let mut result = Written::default();
+        let now_ms = now_ms();
         let mut puts = Vec::new();
         let mut parts = Vec::new();
         for entry in entries {

@@ -129,7 +129,8 @@ impl<'a> Comparison<'a> {
         after: &Bytes,
         keeps_others: bool,
     ) -> Self {
-        let (source, target) = (Reader::new(source, Some(at), after), Reader::new(target, None, after));
+        let source = Reader::new(source, Some(at), after);
+        let target = Reader::new(target, None, after);
         Self { source, target, keeps_others }
     }
 
@@ -155,7 +156,8 @@ fn difference(layout: Layout, wanted: Page<'_>, there: Page<'_>, now: Instant) -
         let taken = entries.drain(..entries.partition_point(is_in)).filter(|entry| entry.key != state::KEY);
         taken.map(|entry| (entry.key.clone(), entry)).collect()
     };
-    let (wanted, mut there) = (taken(wanted), taken(there));
+    let wanted = taken(wanted);
+    let mut there = taken(there);
     let mut writes = Vec::new();
     for (key, entry) in wanted {
         let before = there.remove(&key);
@@ -194,8 +196,10 @@ mod tests {
 
     /// What is written, up to where, and what is left of both.
     fn compared(wanted: (&str, bool), there: (&str, bool)) -> String {
-        let (mut one, mut other) = (entries(wanted.0), entries(there.0));
-        let (wanted, there) = ((&mut one, wanted.1), (&mut other, there.1));
+        let mut one = entries(wanted.0);
+        let mut other = entries(there.0);
+        let wanted = (&mut one, wanted.1);
+        let there = (&mut other, there.1);
         let Compared { writes, up_to } = difference(Layout::Range, wanted, there, Instant::now());
         let sign = |write: &Write| if write.put.is_some() { "+" } else { "-" };
         let mut told: Vec<_> =

@@ -140,7 +140,8 @@ impl Follower {
 
     /// Goes on where the keyspace is, or compares all keys if the source does not know what changed since.
     async fn begin(&self, chain: Option<Chain>, interval: Duration) -> Result<Bringing<'_>> {
-        let (source, target) = (Side::of(&self.source).await?, Side::of(&self.target).await?);
+        let source = Side::of(&self.source).await?;
+        let target = Side::of(&self.target).await?;
         let mut chain = match chain {
             Some(chain) => chain,
             None => Chain::begin(&self.target, self.begun_anew(&State::default()).await?).await?,
@@ -171,7 +172,9 @@ impl Follower {
         let place = Place::now(&self.source).await.doing(|| self.reading())?;
         // That of another copy says nothing of this one.
         let whole = if self.is_of(before) { before.whole } else { Timestamp(0) };
-        let (source, link, owner) = (self.source_id, self.link, self.owner);
+        let source = self.source_id;
+        let link = self.link;
+        let owner = self.owner;
         Ok(State { source, link, owner, place, compared: Some(Bytes::new()), is_torn: false, whole })
     }
 
@@ -201,12 +204,16 @@ impl Bringing<'_> {
     /// Compares some ranges, and brings those before them to the same moment.
     async fn compare_some(&mut self) -> Result<()> {
         let window = self.chain.beating(self.feed.now(KEPT)).await?.doing(|| self.follower.reading())?;
-        let (is_whole, at) = (window.is_whole, window.place.reached);
+        let is_whole = window.is_whole;
+        let at = window.place.reached;
         self.take_in(window).await?;
         let Some(after) = self.chain.state.compared.clone().filter(|_| is_whole) else { return Ok(()) };
-        let (source, target, chain) = (&self.source, &self.target, &mut self.chain);
+        let source = &self.source;
+        let target = &self.target;
+        let chain = &mut self.chain;
         let mut comparison = Comparison::new((source, at), target, &after, self.follower.merges);
-        let (mut compared, until) = (Some(comparison.next().await?), Instant::now() + ROUND);
+        let mut compared = Some(comparison.next().await?);
+        let until = Instant::now() + ROUND;
         while let Some(Compared { writes, up_to }) = compared.take() {
             // The next range is read while this one is written.
             let goes_on = up_to.is_some() && Instant::now() < until;
@@ -226,8 +233,8 @@ impl Bringing<'_> {
         let written: Vec<_> = written.filter(|(_, write)| is_here(write)).collect();
         let shard_of = |key: &[u8]| self.target.shard_of(key);
         let state = &self.chain.state;
-        let (was_torn, room) =
-            (state.is_torn, state.room().min(State { place: place.clone(), ..state.clone() }.room()));
+        let was_torn = state.is_torn;
+        let room = state.room().min(State { place: place.clone(), ..state.clone() }.room());
         let mut pieces = if is_whole {
             pieces(written, room, shard_of)
         } else {

@@ -102,7 +102,8 @@ impl Site {
     }
 
     pub(crate) async fn link(&self, role: LinkRole) -> Result<KeyspaceLink> {
-        let (role, address) = (role.into(), self.address.clone());
+        let role = role.into();
+        let address = self.address.clone();
         Ok(KeyspaceLink { role, cluster_id: self.id().await?, address, number: 0 })
     }
 }
@@ -136,7 +137,8 @@ impl Pair {
     /// # Errors
     /// If it has keys of its own, follows another cluster, or has taken over; or if a cluster does not answer.
     pub async fn follow(&self, source: &Keyspace, terms: Terms) -> Result<Follower> {
-        let (client, name) = (&self.target.client, source.name.as_str());
+        let client = &self.target.client;
+        let name = source.name.as_str();
         if is_tied(source, &COPIES, &self.target.id().await?) {
             let why =
                 format!("keyspace {name} of the source follows the one of this cluster, which has to hand over first");
@@ -175,7 +177,8 @@ impl Pair {
             let why = format!("keyspace {name} orders its keys in another way than the one of the source");
             return Err(MirrorError::refused(why, format!("kvctl keyspace delete {name} deletes it here")));
         }
-        let (known, id) = (target.link.clone().unwrap_or_default(), self.source.id().await?);
+        let known = target.link.clone().unwrap_or_default();
+        let id = self.source.id().await?;
         if known.role() == LinkRole::TookOver {
             let why = format!("keyspace {name} has taken over from cluster {}", known.cluster_id);
             let advice = "if what it has is not needed, kvctl keyspace delete deletes it, and it can follow anew";

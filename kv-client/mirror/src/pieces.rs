@@ -64,7 +64,8 @@ impl Write {
     pub(crate) fn of(change: KeyChange, now: Instant) -> Option<(Timestamp, Self)> {
         let entry = change.entry.filter(|entry| entry.key != state::KEY)?;
         let is_there = !change.deleted && !is_leased(&entry);
-        let (at, key) = (Timestamp(entry.commit_timestamp), entry.key.clone());
+        let at = Timestamp(entry.commit_timestamp);
+        let key = entry.key.clone();
         Some((at, Self { key, put: is_there.then(|| Put::of(entry, now)) }))
     }
 
@@ -100,7 +101,8 @@ impl Filling {
 
     /// A batch of one.
     fn of(write: Write, shard: ShardId) -> Self {
-        let (bytes, shards) = (write.bytes(), BTreeSet::from([shard]));
+        let bytes = write.bytes();
+        let shards = BTreeSet::from([shard]);
         Self { writes: BTreeMap::from([(write.key.clone(), write)]), shards, bytes, reached: None }
     }
 
@@ -126,7 +128,8 @@ pub(crate) fn pieces(
     bytes_max: usize,
     shard_of: impl Fn(&[u8]) -> ShardId,
 ) -> Vec<Piece> {
-    let (mut done, mut filling) = (Vec::new(), Filling::default());
+    let mut done = Vec::new();
+    let mut filling = Filling::default();
     for commit in writes.chunk_by(|(one, _), (other, _)| one == other) {
         let mut parts = parts(commit, bytes_max, &shard_of);
         let Some(mut last) = parts.pop() else { continue };

@@ -101,7 +101,8 @@ impl Mirror {
     pub async fn follow_reporting(&self, told: impl Fn(News), warn: impl Fn(Warning)) -> Result<Infallible> {
         let rejected = |rejection| warn(Warning::Rejected(rejection));
         let routes = self.keyspace.routes().await?;
-        let (cluster, keyspace) = (routes.cluster_id().to_owned(), self.keyspace.name().to_owned());
+        let cluster = routes.cluster_id().to_owned();
+        let keyspace = self.keyspace.name().to_owned();
         let source = Source { cluster, keyspace, id: routes.keyspace() };
         let mut session = self.server.connect().await?;
         session.warnings.drain(..).map(Warning::Connection).for_each(&warn);
@@ -171,7 +172,8 @@ impl Mirror {
         table.clear().await?;
         let place = Place::now(&self.keyspace).await?;
         let mut feed = Feed::open(self.keyspace.clone(), place, self.interval).await?;
-        let (mut pages, mut changed) = (pin!(self.pages()), HashSet::new());
+        let mut pages = pin!(self.pages());
+        let mut changed = HashSet::new();
         loop {
             tokio::select! {
                 window = feed.next() => {

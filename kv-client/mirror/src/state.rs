@@ -100,7 +100,8 @@ impl State {
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let Self { source, link, owner, compared, is_torn, .. } = self.clone();
-        let (place, whole) = (self.place.to_bytes(), self.whole.0);
+        let place = self.place.to_bytes();
+        let whole = self.whole.0;
         [MAGIC, &Stored { source, owner, place, compared, is_torn, whole, link }.encode_to_vec()].concat()
     }
 
@@ -109,7 +110,8 @@ impl State {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let Stored { source, owner, place, compared, is_torn, whole, link } =
             Stored::decode(bytes.strip_prefix(MAGIC)?).ok()?;
-        let (place, whole) = (Place::from_bytes(&place)?, Timestamp(whole));
+        let place = Place::from_bytes(&place)?;
+        let whole = Timestamp(whole);
         Some(Self { source, link, owner, place, compared, is_torn, whole })
     }
 }

@@ -66,7 +66,8 @@ pub async fn switch(
     force: bool,
     frozen: impl Fn(),
 ) -> Result<Vec<(String, Timestamp)>> {
-    let (source, target) = (&pair.source.client, &pair.target.client);
+    let source = &pair.source.client;
+    let target = &pair.target.client;
     await_nodes(source, &[], (Instant::now() + ANSWER, force)).await?;
     let heirs = heirs(pair, sources).await?;
     // Most of it comes while the source still takes writes.
@@ -95,8 +96,10 @@ fn failed<'a, T>(ended: impl Iterator<Item = (&'a str, Result<T>)>) -> Option<(S
 
 /// The copies of these keyspaces, each under a new link.
 async fn heirs(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Heir>> {
-    let (target, id) = (&pair.target.client, pair.source.id().await?);
-    let (there, mut following) = (keyspaces(target).await?, Vec::new());
+    let target = &pair.target.client;
+    let id = pair.source.id().await?;
+    let there = keyspaces(target).await?;
+    let mut following = Vec::new();
     for keyspace in sources {
         let name = &keyspace.name;
         let tied = there.iter().find(|other| other.name == *name);
@@ -154,7 +157,8 @@ async fn hand_over(pair: &Pair, copies: &mut [Bringing<'_>], closed: &mut Vec<Cl
     let source = &pair.source.client;
     close(pair, copies, closed).await?;
     let until = Instant::now() + WITHIN;
-    let (known, all) = (Barrier::new(copies.len() + 1), Barrier::new(copies.len()));
+    let known = Barrier::new(copies.len() + 1);
+    let all = Barrier::new(copies.len());
     let knowing = async {
         await_nodes(source, closed, (until, force)).await?;
         known.wait().await;
@@ -169,7 +173,8 @@ async fn hand_over(pair: &Pair, copies: &mut [Bringing<'_>], closed: &mut Vec<Cl
 
 /// Notes in `closed` what takes no more writes, also if others fail.
 async fn close(pair: &Pair, copies: &[Bringing<'_>], closed: &mut Vec<Closed>) -> Result<()> {
-    let (source, link) = (&pair.source.client, pair.target.link(LinkRole::HandedOver).await?);
+    let source = &pair.source.client;
+    let link = pair.target.link(LinkRole::HandedOver).await?;
     let there = keyspaces(source).await?;
     let link = &link;
     let tied = copies.iter().map(|copy| patiently(move || tie(source, copy.name(), link.clone())));

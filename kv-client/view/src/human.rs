@@ -24,7 +24,9 @@ pub fn size_on_disk(bytes: u64) -> String {
 /// The two largest units: `3d 4h`, `12m 5s`, `850ms`.
 pub fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     if days > 0 {
         format!("{days}d {hours}h")
     } else if hours > 0 {

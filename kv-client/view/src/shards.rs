@@ -73,7 +73,8 @@ pub fn range(shard: &Shard, kinds: &Kinds) -> String {
             format!("slots {first}-{last}")
         }
         Layout::Range => {
-            let (start, end) = (bound(&shard.start, shard.keyspace_id), bound(&shard.end, shard.keyspace_id));
+            let start = bound(&shard.start, shard.keyspace_id);
+            let end = bound(&shard.end, shard.keyspace_id);
             let shown = |key: &Bytes| text::shorten(&text::show(key), KEY_SHOWN);
             match (start.as_ref().map(shown), end.as_ref().map(shown)) {
                 (None, None) => "all keys".to_owned(),

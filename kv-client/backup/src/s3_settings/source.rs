@@ -286,7 +286,8 @@ source_profile = none
     }
 
     fn role(arn: &str, sts_endpoint: &str) -> Role {
-        let (sts_endpoint, session_name) = (sts_endpoint.into(), DEFAULT_SESSION_NAME.into());
+        let sts_endpoint = sts_endpoint.into();
+        let session_name = DEFAULT_SESSION_NAME.into();
         Role { sts_endpoint, arn: arn.into(), session_name, external_id: None, duration_seconds: None }
     }
 
@@ -319,8 +320,8 @@ source_profile = none
 
     #[test]
     fn instance_metadata_is_used_only_on_request() {
-        let (endpoint, disabled) =
-            (("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://[::1]/"), ("AWS_EC2_METADATA_DISABLED", "true"));
+        let endpoint = ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://[::1]/");
+        let disabled = ("AWS_EC2_METADATA_DISABLED", "true");
         assert_eq!(choose(&[]).unwrap_err(), NO_CREDENTIALS);
         assert_eq!(choose(&[endpoint, disabled]).unwrap_err(), NO_CREDENTIALS);
         assert_eq!(choose(&[endpoint]), Ok(Source::Instance { endpoint: "http://[::1]".into() }));

@@ -27,7 +27,9 @@ impl Host {
     /// At least one host.
     pub(super) fn all(parameters: &Parameters) -> Result<Vec<Self>> {
         let list = |name| parameters.get(name).map_or_else(Vec::new, |text| text.split(',').collect::<Vec<_>>());
-        let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+        let names = list("host");
+        let addresses = list("hostaddr");
+        let ports = list("port");
         let count = names.len().max(addresses.len()).max(1);
         if ![0, count].contains(&names.len()) || ![0, count].contains(&addresses.len()) {
             let why = format!("{} host names do not match {} hostaddr values", names.len(), addresses.len());

@@ -43,7 +43,8 @@ impl FromStr for TableName {
     type Err = NoTableName;
 
     fn from_str(text: &str) -> Result<Self, NoTableName> {
-        let (mut names, mut is_quoted) = (vec![String::new()], false);
+        let mut names = vec![String::new()];
+        let mut is_quoted = false;
         let mut letters = text.chars().peekable();
         while let Some(letter) = letters.next() {
             let name = names.last_mut().ok_or(NoTableName)?;
@@ -57,7 +58,8 @@ impl FromStr for TableName {
         if is_quoted || names.iter().any(|name| name.is_empty() || name.contains('\0')) {
             return Err(NoTableName);
         }
-        let (table, schema) = (names.pop().ok_or(NoTableName)?, names.pop());
+        let table = names.pop().ok_or(NoTableName)?;
+        let schema = names.pop();
         if names.is_empty() { Ok(Self { schema, table }) } else { Err(NoTableName) }
     }
 }

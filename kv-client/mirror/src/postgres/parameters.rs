@@ -232,7 +232,8 @@ fn split_url(url: &str) -> Result<Vec<(String, Vec<u8>)>> {
     }
     let endpoints = authority.split(',').map(split_endpoint).collect::<Option<(Vec<_>, Vec<_>)>>();
     let (hosts, ports) = endpoints.ok_or_else(|| invalid("an IPv6 address in the URL is not [ADDRESS]:PORT"))?;
-    let (hosts, ports) = (hosts.join(","), ports.join(","));
+    let hosts = hosts.join(",");
+    let ports = ports.join(",");
     let parts = [
         ("user", user),
         ("password", password),

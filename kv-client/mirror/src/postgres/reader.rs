@@ -208,7 +208,8 @@ impl TableReader {
 
 /// Selects each `bytea` expression, or NULL if it is too large, followed by its length.
 fn query(table: &str, expressions: &[String]) -> String {
-    let (mut inner, mut outer) = (Vec::new(), Vec::new());
+    let mut inner = Vec::new();
+    let mut outer = Vec::new();
     for (number, expression) in expressions.iter().enumerate() {
         let length = format!("octet_length(c{number})");
         inner.push(format!("{expression} AS c{number}"));

@@ -86,7 +86,8 @@ fn has_nul(json: &str) -> bool {
 
 /// What stands outside of strings in JSON, between signs.
 fn numbers(json: &str) -> impl Iterator<Item = &str> {
-    let (mut is_string, mut is_escaped) = (false, false);
+    let mut is_string = false;
+    let mut is_escaped = false;
     let words = json.split(move |c: char| {
         if is_string {
             (is_string, is_escaped) = (is_escaped || c != '"', !is_escaped && c == '\\');
@@ -129,7 +130,8 @@ impl<'e> Rows<'e> {
 
     /// What all changes together have come to.
     pub(crate) fn of_changes(changes: &'e [KeyChange], values: Values, now_ms: u64) -> Self {
-        let (mut rows, mut seen) = (Self::default(), HashSet::new());
+        let mut rows = Self::default();
+        let mut seen = HashSet::new();
         for change in changes.iter().rev() {
             let Some(entry) = change.entry.as_ref().filter(|entry| seen.insert(&entry.key)) else { continue };
             if change.deleted {

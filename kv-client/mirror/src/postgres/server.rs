@@ -281,7 +281,8 @@ fn is_shared(file: &Path) -> bool {
 /// The password of the first line `HOST:PORT:DATABASE:USER:PASSWORD` that matches. A backslash escapes the next character.
 fn password(text: &str, wanted: [&str; 4]) -> Option<String> {
     text.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
-        let (mut fields, mut letters) = (vec![String::new()], line.chars());
+        let mut fields = vec![String::new()];
+        let mut letters = line.chars();
         while let Some(letter) = letters.next() {
             match letter {
                 ':' if fields.len() <= wanted.len() => fields.push(String::new()),

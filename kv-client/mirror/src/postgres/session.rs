@@ -49,7 +49,8 @@ impl Session {
         // The client's calls report how the connection ended.
         driver.spawn(async { drop(connection.await) });
         let state = client.query_typed_one(STATE, &[]).await?;
-        let (is_standby, is_read_only) = (state.try_get(0)?, state.try_get(1)?);
+        let is_standby = state.try_get(0)?;
+        let is_read_only = state.try_get(1)?;
         let is_pooled = match client.query_typed(IS_DIRECT, &[(&config.get_application_name(), Type::TEXT)]).await {
             // Hardened databases revoke the access to pg_settings.
             Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => true,

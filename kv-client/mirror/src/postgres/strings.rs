@@ -32,7 +32,9 @@ mod tests {
     #[test]
     fn only_the_strings_of_a_database_have_rows() {
         let put = |row| change(KeyChange { entry: Some(row), ..KeyChange::default() }).map(|change| change.deleted);
-        let (text, hash, page) = (row(b"a", b"text"), row(b"a", b"\xffkv\x01\x01"), row(b"\xffp{ab}1", b"page"));
+        let text = row(b"a", b"text");
+        let hash = row(b"a", b"\xffkv\x01\x01");
+        let page = row(b"\xffp{ab}1", b"page");
         assert_eq!([text.clone(), hash.clone(), page.clone()].map(entry), [Some(text.clone()), None, None]);
         assert_eq!([text, hash, page].map(put), [Some(false), Some(true), None]);
     }

@@ -96,7 +96,8 @@ impl Table {
         source: &Source,
         values: Option<Values>,
     ) -> Result<Self> {
-        let (mirrors, client) = (name.beside(MIRRORS).quoted(), &session.client);
+        let mirrors = name.beside(MIRRORS).quoted();
+        let client = &session.client;
         let name = name.quoted();
         let encoding: String = client.query_typed_one("SELECT getdatabaseencoding()::text", &[]).await?.get(0);
         if encoding != "UTF8" {
@@ -299,7 +300,8 @@ impl Table {
     /// Called when all rows of a write were refused. Fails if the fault seems to be the table's, such as a trigger that refuses
     /// every write: continuing would delete the row of each key that changes. An existing row, written again, serves as the test.
     async fn check_accepts_rows(&self, refused_rows: usize, cause: &str) -> Result<()> {
-        let (client, name) = (&self.session.client, &self.name);
+        let client = &self.session.client;
+        let name = &self.name;
         let columns = "key, value, raw, version, expires_at";
         let rewrite =
             format!("INSERT INTO {name} ({columns}) SELECT {columns} FROM {name} ORDER BY key LIMIT 1 {ON_CONFLICT}");
@@ -346,7 +348,8 @@ impl Table {
              WHERE mirror = $1 AND place IS NOT DISTINCT FROM $5",
             self.mirrors
         );
-        let (reached, id) = (millis(place.reached), i64::from(source.id.0));
+        let reached = millis(place.reached);
+        let id = i64::from(source.id.0);
         let parameters: [(&(dyn ToSql + Sync), Type); 5] = [
             (&self.oid, Type::OID),
             (&new, Type::BYTEA),

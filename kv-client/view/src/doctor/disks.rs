@@ -29,7 +29,8 @@ enum Shortage {
 
 impl Shortage {
     fn of(status: &NodeStatus) -> Option<Self> {
-        let (free, total) = (status.disk_free_bytes, status.disk_total_bytes);
+        let free = status.disk_free_bytes;
+        let total = status.disk_total_bytes;
         if status.read_only {
             Some(Self::Refuses)
         } else if total > 0 && free < status.disk_free_min_bytes.saturating_mul(NEAR) {
@@ -75,7 +76,8 @@ pub(super) fn filling(picture: &Picture<'_>) -> Vec<Finding> {
         let status = status.filter(|status| !status.read_only)?;
         let forecast =
             status.disk_forecast.filter(|forecast| forecast.days_min.is_some_and(|days| days <= DAYS_AHEAD))?;
-        let (daily, when) = (human::size(forecast.bytes_per_day.unsigned_abs()), crate::nodes::forecast(status));
+        let daily = human::size(forecast.bytes_per_day.unsigned_abs());
+        let when = crate::nodes::forecast(status);
         let what = format!("the disk of {} fills by {daily} a day, and is {when}", picture.name(id));
         let found = finding(Severity::Warning, "disk-filling", "", what).of_nodes(&[id]);
         Some(found.help("see what is large", "kvctl shard list").help("add a node", picture.add_node()))
@@ -97,7 +99,8 @@ fn finding_of(picture: &Picture<'_>, Short { shortage, status, ids, folders, .. 
         0 => String::new(),
         needed => format!("; writes need {}", human::size(needed)),
     };
-    let (free, total) = (human::size(status.disk_free_bytes), human::size(status.disk_total_bytes));
+    let free = human::size(status.disk_free_bytes);
+    let total = human::size(status.disk_total_bytes);
     let space = format!("{free} of {total} free{place}{needed}");
     let names = picture.names(ids);
     // Disks of one size that are as full may still be several.

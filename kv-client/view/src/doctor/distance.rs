@@ -23,7 +23,8 @@ pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
     ways.retain(|(_, pair, _)| named.insert(*pair));
     let told = ways.into_iter().map(|(round_trip, [one, other], why)| {
         let way = human::duration(Duration::from_micros(round_trip));
-        let (one_name, other_name) = (picture.name(one), picture.name(other));
+        let one_name = picture.name(one);
+        let other_name = picture.name(other);
         let what = format!("a message from {one_name} to {other_name} and back takes {way}: {why}");
         finding(Severity::Warning, "nodes-far-apart", format!("nodes {one} and {other}"), what)
             .help("see how far each of its peers is", format!("kvctl node status {one}"))

@@ -23,7 +23,8 @@ pub(super) fn finding_of(picture: &Picture<'_>) -> Option<Finding> {
         let found = finding(Severity::Note, "balance-paused", "cluster", what);
         return balance.paused.then(|| found.help("let the cluster go on", "kvctl balance resume"));
     }
-    let (facts, nodes) = (picture.facts, may_lead(picture)?);
+    let facts = picture.facts;
+    let nodes = may_lead(picture)?;
     let now = uneven(&nodes, &facts.shards)?;
     // One look cannot tell what passes from what stays.
     uneven(&nodes, &facts.earlier)?;
@@ -72,9 +73,11 @@ fn uneven(nodes: &[u64], shards: &[ShardListing]) -> Option<Uneven> {
         leaders.entry(leader.node_id).and_modify(|number| *number += 1);
     }
     let total = leaders.values().sum::<usize>();
-    let (most, least) = (leaders.iter().max_by_key(|(_, n)| **n)?, leaders.iter().min_by_key(|(_, n)| **n)?);
+    let most = leaders.iter().max_by_key(|(_, n)| **n)?;
+    let least = leaders.iter().min_by_key(|(_, n)| **n)?;
     let too_many = most.1.saturating_sub(total.div_ceil(nodes.len())) >= UNEVEN_MIN;
     let too_few = (total / nodes.len()).saturating_sub(*least.1) >= UNEVEN_MIN;
-    let (most, least) = (*most.0, *least.0);
+    let most = *most.0;
+    let least = *least.0;
     (too_many || too_few).then_some(Uneven { leaders, most, least })
 }

@@ -134,7 +134,8 @@ fn links(picture: &Picture<'_>) -> Vec<Finding> {
     }
     let mut findings = Vec::new();
     while let Some((node, peers)) = most_cut_off(&cut) {
-        let (name, others) = (picture.name(node), picture.names(&peers));
+        let name = picture.name(node);
+        let others = picture.names(&peers);
         let reaches = !peers.iter().any(|peer| cut.contains(&(node, *peer)));
         let is_reached = !peers.iter().any(|peer| cut.contains(&(*peer, node)));
         let what = match (reaches, is_reached) {

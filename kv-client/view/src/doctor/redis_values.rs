@@ -34,7 +34,8 @@ impl ValueCheck {
         let subject = format!("keyspace redis{database}");
         let mut findings = Vec::new();
         if !self.damaged.is_empty() {
-            let (count, keys) = (human::count(self.damaged.len(), "damaged key"), key_list(&self.damaged));
+            let count = human::count(self.damaged.len(), "damaged key");
+            let keys = key_list(&self.damaged);
             let what = format!("Redis database {database} has {count} whose pages are missing, so reads fail: {keys}");
             let restore = format!("kvctl backup restore TARGET --only redis{database} --rename redis{database}=before");
             let copy =

@@ -153,7 +153,8 @@ fn leadership(listing: &ShardListing, shard: &Shard) -> Option<Trouble> {
 /// Fewer voters than the keyspace asks for.
 fn voters(picture: &Picture<'_>, listing: &ShardListing, shard: &Shard) -> Option<Trouble> {
     let keyspace = picture.facts.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == shard.keyspace_id)?;
-    let (have, want) = (voters_of(shard).count(), keyspace.replicas as usize);
+    let have = voters_of(shard).count();
+    let want = keyspace.replicas as usize;
     if have >= want {
         return None;
     }
@@ -183,7 +184,8 @@ fn explain(picture: &Picture<'_>, trouble: &Trouble, shards: &Shards) -> Finding
         Trouble::CutOff { leader, alive, voters } => cut_off(picture, shards, *leader, (*alive, *voters)),
         Trouble::UnderReplicated { have, want, remedy } => under_replicated(picture, shards, (*have, *want), *remedy),
         Trouble::ReplicaDown { node } => {
-            let (verb, of) = (shards.verbs.1, &shards.title);
+            let verb = shards.verbs.1;
+            let of = &shards.title;
             let noun = if shards.ids.len() == 1 { "the replica" } else { "replicas" };
             let what = format!("{noun} of {of} {verb} on {}, though that node answers", picture.name(*node));
             finding(Severity::Warning, "replica-down", shards.subject(), what).help(
@@ -242,7 +244,8 @@ fn cut_off(picture: &Picture<'_>, shards: &Shards, leader: u64, (alive, voters):
 
 fn under_replicated(picture: &Picture<'_>, shards: &Shards, (have, want): (usize, usize), remedy: Remedy) -> Finding {
     let severity = if remedy == Remedy::Running { Severity::Note } else { Severity::Warning };
-    let (verb, asks) = (shards.verbs.0, if shards.ids.len() == 1 { "its keyspace asks" } else { "is asked" });
+    let verb = shards.verbs.0;
+    let asks = if shards.ids.len() == 1 { "its keyspace asks" } else { "is asked" };
     let what = format!("{} {verb} {} of the {want} {asks} for", shards.title, human::count(have, "voter"));
     let found = finding(severity, "under-replicated", shards.subject(), what);
     let id = shards.first();
@@ -280,8 +283,10 @@ fn wrong_replicas(picture: &Picture<'_>, listing: &ShardListing, shard: &Shard) 
 /// Keys that a transaction keeps locked for long.
 fn old_lock(listing: &ShardListing, shard: &Shard) -> Option<Finding> {
     let lock = leader_of(listing)?.oldest_lock.as_ref().filter(|lock| lock.age_ms >= OLD_LOCK_MS)?;
-    let (id, age) = (shard.shard_id, human::duration(Duration::from_millis(lock.age_ms)));
-    let (keyspace, shards) = (crate::text::show(listing.keyspace.as_bytes()), human::shards(&lock.shard_ids));
+    let id = shard.shard_id;
+    let age = human::duration(Duration::from_millis(lock.age_ms));
+    let keyspace = crate::text::show(listing.keyspace.as_bytes());
+    let shards = human::shards(&lock.shard_ids);
     let what = format!(
         "keys in shard {id} of keyspace {keyspace} are locked by a transaction over {shards} that was begun {age} ago: it ends once \
          all of them have a leader that a majority answers"

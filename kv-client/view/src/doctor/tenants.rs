@@ -8,7 +8,8 @@ use crate::human;
 /// A warning and not critical, because the cluster works as configured and serves all other tenants.
 pub(super) fn finding_of(tenant: &FullTenant) -> Finding {
     let name = &tenant.name;
-    let (used, quota) = (human::size(tenant.used_bytes), human::size(tenant.quota_bytes));
+    let used = human::size(tenant.used_bytes);
+    let quota = human::size(tenant.quota_bytes);
     let what = format!(
         "tenant {name} uses {used} of its space quota of {quota}, so its writes are refused; reads and deletes still work. \
          Deleted keys count until their keyspace's retention and its snapshots have expired: an export keeps a snapshot for \
