@@ -28,6 +28,27 @@ pub fn parse_timer(text: &str) -> Result<Duration, String> {
     if duration > TIMER_MAX { Err("must be at most 10000 years".to_owned()) } else { Ok(duration) }
 }
 
+/// Parses a TTL, or another duration in which the ambiguous unit `M` is refused.
+///
+/// # Errors
+/// If the text is not a duration, or uses the unit `M`.
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    if has_ambiguous_unit(text) { Err("M could be minutes or months: write 1m or 30d".to_owned()) } else { parse(text) }
+}
+
+/// Returns a warning for the user if the text is a duration with the unit `M`.
+///
+/// [`parse`] reads `30M` as 30 months, because released flags and settings do, but users usually mean minutes.
+#[must_use]
+pub fn months_warning(text: &str) -> Option<String> {
+    (has_ambiguous_unit(text) && parse(text).is_ok())
+        .then(|| format!("the M in {text:?} means months: write m for minutes, or months to avoid this warning"))
+}
+
+fn has_ambiguous_unit(text: &str) -> bool {
+    text.contains('M')
+}
+
 /// Splits the text after each unit.
 fn terms(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
@@ -64,6 +85,17 @@ mod tests {
             "307445734561825860m 15s 1000ms and more",
         ] {
             assert_eq!(parse(text), Err("the duration is too long".to_owned()), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_capital_m_is_refused_in_a_ttl_and_means_months_with_a_warning_elsewhere() {
+        assert!(parse_ttl("30M").unwrap_err().contains("minutes or months"));
+        assert_eq!(parse_ttl("30m"), Ok(Duration::from_secs(1800)));
+        assert_eq!(parse("30M").unwrap(), parse("30months").unwrap());
+        assert!(months_warning("1h 30M").unwrap().contains("means months"));
+        for text in ["30m", "30months", "30MiB", ""] {
+            assert_eq!(months_warning(text), None, "{text}");
         }
     }
 
