@@ -1,10 +1,11 @@
-//! Administration: every call of `kv.admin.v1`, over whichever endpoint answers.
+//! The client of the administration and access APIs (`kv.admin.v1`, `kv.access.v1`). Calls go to any reachable
+//! endpoint.
 //!
 //! Invariants:
-//! - a call that changes something is sent again only if it was surely not carried out, or carries a session;
-//! - a dry run reaches only nodes that know of it: others would make the change.
+//! - a mutating call is retried only if it certainly had no effect, or if it carries a session;
+//! - a dry run is sent only to a cluster that supports dry runs, because older nodes would make the change.
 //!
-//! Not here: what the calls mean (kv-proto, `kv.admin.v1`).
+//! Not here: the meaning of each call (the `.proto` files of kv-proto).
 
 use std::future::Future;
 use std::marker::PhantomData;
@@ -30,18 +31,18 @@ use crate::error::{Error, Result};
 use crate::execute::Deadline;
 use crate::keyspace::Keyspace;
 use crate::retry::{Attempt, Decision, decide};
-use crate::trouble::Troubles;
+use crate::root_cause::FailureHistory;
 
-/// With requests that are to change nothing: a node answers what it would begin, or why it would not.
+/// The request header that makes a node validate a change and report its plan without applying it.
 const DRY_RUN: &str = "kv-dry-run";
 
-/// The messages of `kv.admin.v1` as they were released first: they never change. Later fields are in [`crate::latest`].
+/// The messages of `kv.admin.v1`, frozen as first released. Later fields are in [`crate::latest`].
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 pub mod pb {
     tonic::include_proto!("kv.admin.v1");
 }
 
-/// Nodes, keyspaces, shards, membership and status. Cheap to clone.
+/// Administers nodes, keyspaces, shards and users. Cheap to clone.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -54,7 +55,7 @@ pub mod pb {
 /// # Ok(()) }
 /// ```
 ///
-/// Its calls take and give the messages in `M`: those in [`pb`], or after [`Admin::latest`] all that nodes know today.
+/// `M` selects the message types: the frozen ones in [`pb`], or the current ones after [`Admin::latest`].
 pub struct Admin<M = Released> {
     core: Arc<Core>,
     timeout: Duration,
@@ -63,24 +64,24 @@ pub struct Admin<M = Released> {
     messages: PhantomData<M>,
 }
 
-/// The messages in [`pb`].
+/// Selects the frozen messages in [`pb`].
 #[derive(Clone, Copy, Debug)]
 pub struct Released;
 
-/// The messages in [`crate::latest::admin`].
+/// Selects the current messages in [`crate::latest::admin`].
 #[derive(Clone, Copy, Debug)]
 pub struct Latest;
 
-/// Whether a call may be sent again after it was perhaps carried out.
+/// Decides whether a call may be retried after an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
     Reads,
     Changes,
-    /// Changes something, once however often it is sent.
+    /// A change that its session makes idempotent.
     InSession,
 }
 
-/// The same calls, once with each kind of messages.
+/// Generates the calls once for each set of message types.
 macro_rules! calls {
     ($($kind:ident: $messages:ident, $service:ty);+ => $calls:tt) => {
         $(calls!(@$kind $messages $service, $calls);)+
@@ -90,7 +91,7 @@ macro_rules! calls {
             $($(#[$doc])*
             ///
             /// # Errors
-            /// What the cluster answered, or that no endpoint did.
+            /// If the cluster returns an error, or no endpoint responds.
             pub async fn $name(&self, request: $messages::$request) -> Result<$messages::$response> {
                 let send = async |channel, request| {
                     let client = <$service>::new(channel);
@@ -106,25 +107,25 @@ macro_rules! calls {
 calls! {
     Released: pb, pb::admin_service_client::AdminServiceClient<Channel>;
     Latest: latest, AdminServiceClient<Channel> => {
-    /// The whole catalog as one node knows it.
+    /// Returns one node's copy of the catalog.
     Reads get_catalog(GetCatalogRequest) -> GetCatalogResponse;
-    /// All nodes, with what each says of itself where it answers.
+    /// Lists all nodes, with the status of those that are reachable.
     Reads list_nodes(ListNodesRequest) -> ListNodesResponse;
-    /// A node's own account of itself; see [`Admin::only`] to choose the node.
+    /// Returns the status of one node. Choose the node with [`Admin::only`].
     Reads get_node_status(GetNodeStatusRequest) -> GetNodeStatusResponse;
     /// Moves leaders and replicas off a node.
     Changes drain_node(DrainNodeRequest) -> DrainNodeResponse;
-    /// Takes a drain back.
+    /// Cancels a drain.
     Changes undrain_node(UndrainNodeRequest) -> UndrainNodeResponse;
     /// Removes a drained node, or a dead one whose replicas have been replaced.
     Changes remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     /// Creates a keyspace.
     Changes create_keyspace(CreateKeyspaceRequest) -> CreateKeyspaceResponse;
-    /// All keyspaces.
+    /// Lists all keyspaces.
     Reads list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse;
     /// Deletes a keyspace with all its data.
     Changes delete_keyspace(DeleteKeyspaceRequest) -> DeleteKeyspaceResponse;
-    /// Shards with the state of each replica.
+    /// Lists shards with the state of each replica.
     Reads list_shards(ListShardsRequest) -> ListShardsResponse;
     /// Adds a learner replica of a shard on a node.
     Changes add_learner(AddLearnerRequest) -> AddLearnerResponse;
@@ -134,110 +135,110 @@ calls! {
     Changes change_voters(ChangeVotersRequest) -> ChangeVotersResponse;
     /// Removes a shard's replica from a node.
     Changes remove_replica(RemoveReplicaRequest) -> RemoveReplicaResponse;
-    /// Adds on one node, catches up, promotes, removes from the other.
+    /// Moves a replica: adds a learner on the target node, promotes it, and removes the source replica.
     Changes move_replica(MoveReplicaRequest) -> MoveReplicaResponse;
-    /// Hands a shard's leadership to the replica on a node.
+    /// Transfers a shard's leadership to the replica on a node.
     Changes transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
     /// Compares the content of a shard's replicas.
     Reads check_shard(CheckShardRequest) -> CheckShardResponse;
-    /// Long actions and how far they are.
+    /// Lists long-running actions and their progress.
     Reads list_actions(ListActionsRequest) -> ListActionsResponse;
-    /// Ends an action before its next step.
+    /// Cancels an action before its next step.
     Changes cancel_action(CancelActionRequest) -> CancelActionResponse;
 } }
 
 calls! { Latest: latest, AdminServiceClient<Channel> => {
-    /// Changes what can be changed while a keyspace is used.
+    /// Changes the mutable options of a keyspace.
     Changes update_keyspace(UpdateKeyspaceRequest) -> UpdateKeyspaceResponse;
-    /// Raises the feature level to the newest that all nodes know; no node can go back to a build that does not know it.
+    /// Raises the feature level to the highest that all nodes support. Nodes cannot be downgraded below it afterwards.
     Changes finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeResponse;
-    /// Cuts a shard in two at a key.
+    /// Splits a shard at a key.
     Changes split_shard(SplitShardRequest) -> SplitShardResponse;
-    /// Has a shard take over the keys of the one after it.
+    /// Merges a shard with the next one in key order.
     Changes merge_shards(MergeShardsRequest) -> MergeShardsResponse;
-    /// Says where a node stands and how much it takes.
+    /// Sets a node's zone and weight.
     Changes update_node(UpdateNodeRequest) -> UpdateNodeResponse;
-    /// What shards cost lately, the busiest first.
+    /// Lists the recent load of shards, busiest first.
     Reads list_loads(ListLoadsRequest) -> ListLoadsResponse;
-    /// What the cluster would do next by itself to spread its load.
+    /// Returns the next steps that automatic rebalancing would take.
     Reads get_balance(GetBalanceRequest) -> GetBalanceResponse;
-    /// Has the cluster do nothing by itself for balance, or do so again.
+    /// Pauses or resumes automatic rebalancing.
     Changes set_balance(SetBalanceRequest) -> SetBalanceResponse;
-    /// Backups that the cluster makes by itself.
+    /// Lists backup schedules.
     Reads list_backup_schedules(ListBackupSchedulesRequest) -> ListBackupSchedulesResponse;
-    /// Has the cluster make backups by itself.
+    /// Creates a backup schedule.
     Changes create_backup_schedule(CreateBackupScheduleRequest) -> CreateBackupScheduleResponse;
-    /// Ends that.
+    /// Deletes a backup schedule.
     Changes delete_backup_schedule(DeleteBackupScheduleRequest) -> DeleteBackupScheduleResponse;
 } }
 
 calls! { Latest: access, AccessServiceClient<Channel> => {
-    /// Who this client is to the cluster, and what it may do.
+    /// Returns this client's user and permissions.
     Reads get_caller(GetCallerRequest) -> GetCallerResponse;
-    /// All users.
+    /// Lists all users.
     Reads list_users(ListUsersRequest) -> ListUsersResponse;
-    /// Makes a user or changes one.
+    /// Creates or updates a user.
     Changes save_user(SaveUserRequest) -> SaveUserResponse;
-    /// Ends all that a user may do.
+    /// Deletes a user, which revokes its access.
     Changes delete_user(DeleteUserRequest) -> DeleteUserResponse;
-    /// All roles.
+    /// Lists all roles.
     Reads list_roles(ListRolesRequest) -> ListRolesResponse;
-    /// Makes a role or changes one.
+    /// Creates or updates a role.
     Changes save_role(SaveRoleRequest) -> SaveRoleResponse;
-    /// Takes a role from all that have it.
+    /// Deletes a role and removes it from all users.
     Changes delete_role(DeleteRoleRequest) -> DeleteRoleResponse;
-    /// Makes a key for a program that acts as a user.
+    /// Creates an API key for a user.
     Changes create_key(CreateKeyRequest) -> CreateKeyResponse;
-    /// Ends a key.
+    /// Revokes an API key.
     Changes delete_key(DeleteKeyRequest) -> DeleteKeyResponse;
-    /// Who did what.
+    /// Queries the audit log.
     Reads query_audit(QueryAuditRequest) -> QueryAuditResponse;
-    /// Whether the audit logs are as they were written.
+    /// Checks the audit logs for tampering.
     Reads verify_audit(VerifyAuditRequest) -> VerifyAuditResponse;
-    /// All tenants, with what they use.
+    /// Lists all tenants with their usage.
     Reads list_tenants(ListTenantsRequest) -> ListTenantsResponse;
-    /// Makes a tenant or changes its limits.
+    /// Creates a tenant or changes its quotas.
     Changes save_tenant(SaveTenantRequest) -> SaveTenantResponse;
-    /// Seals what is written from now on by a new key.
+    /// Rotates a tenant's encryption key. Later writes use the new key.
     Changes rotate_tenant_key(RotateTenantKeyRequest) -> RotateTenantKeyResponse;
-    /// Destroys the keys of a sealed tenant.
+    /// Destroys the encryption keys of a tenant.
     Changes erase_tenant(EraseTenantRequest) -> EraseTenantResponse;
-    /// Ends a tenant without keyspaces.
+    /// Deletes a tenant that has no keyspaces.
     Changes delete_tenant(DeleteTenantRequest) -> DeleteTenantResponse;
-    /// Gives a new key for files that are to hold what is sealed in the cluster.
+    /// Creates a data key for files that hold an encrypted tenant's data (envelope encryption).
     Reads create_data_key(CreateDataKeyRequest) -> CreateDataKeyResponse;
-    /// Opens such a key again.
+    /// Decrypts a data key.
     Reads open_data_key(OpenDataKeyRequest) -> OpenDataKeyResponse;
-    /// The keys of a sealed tenant, protected by a passphrase.
+    /// Exports a tenant's encryption keys, protected by a passphrase.
     Reads export_tenant_keys(ExportTenantKeysRequest) -> ExportTenantKeysResponse;
-    /// Takes keys of a tenant that were exported; doing so twice is as good as once.
+    /// Imports exported encryption keys of a tenant. Idempotent.
     Reads import_tenant_keys(ImportTenantKeysRequest) -> ImportTenantKeysResponse;
-    /// All users with the hashes of their passwords and keys.
+    /// Exports all users with the hashes of their passwords and API keys.
     Reads export_users(ExportUsersRequest) -> ExportUsersResponse;
-    /// Makes a token by which one new node joins.
+    /// Creates a join token for one new node.
     Changes create_node_token(CreateNodeTokenRequest) -> CreateNodeTokenResponse;
-    /// Says whether callers must say who they are.
+    /// Sets whether authentication is required.
     Changes set_security(SetSecurityRequest) -> SetSecurityResponse;
-    /// Gives a token for a password.
+    /// Exchanges a password for a token.
     Changes login(LoginRequest) -> LoginResponse;
 } }
 
 calls! {
     Latest: latest, latest::settings_service_client::SettingsServiceClient<Channel> => {
-        /// All settings as they hold on one node; see [`Admin::only`] to choose it.
+        /// Lists the effective settings of one node. Choose the node with [`Admin::only`].
         Reads list_settings(ListSettingsRequest) -> ListSettingsResponse;
-        /// Changes settings for all nodes, while they run.
+        /// Changes settings on all nodes without a restart.
         Changes update_settings(UpdateSettingsRequest) -> UpdateSettingsResponse;
     }
 }
 
 calls! {
     Latest: latest, latest::activity_service_client::ActivityServiceClient<Channel> => {
-        /// The slowest requests of the last hour, or the latest.
+        /// Lists the slowest requests of the last hour, or the latest requests.
         Reads list_requests(ListRequestsRequest) -> ListRequestsResponse;
-        /// Why a request took as long as it did; see [`crate::Trace`].
+        /// Explains where a request spent its time; see [`crate::Trace`].
         Reads explain(ExplainRequest) -> ExplainResponse;
-        /// Requests over time, and over the parts of a keyspace.
+        /// Returns request counts over time and by key range.
         Reads get_activity(GetActivityRequest) -> GetActivityResponse;
     }
 }
@@ -248,13 +249,13 @@ impl Admin {
         Self { core, timeout, only: None, is_dry_run: false, messages: PhantomData }
     }
 
-    /// Of the cluster that a keyspace is in.
+    /// Returns the administration client of a keyspace's cluster.
     #[must_use]
     pub fn of(keyspace: &Keyspace) -> Self {
         Self::new(keyspace.0.core.clone())
     }
 
-    /// The same calls with messages that hold all that nodes know today.
+    /// Switches to the current message types, which also enables the calls added since the first release.
     #[must_use]
     pub fn latest(self) -> Admin<Latest> {
         let Self { core, timeout, only, is_dry_run, .. } = self;
@@ -263,12 +264,11 @@ impl Admin {
 }
 
 impl Admin<Latest> {
-    /// Has changes only tried out: each answers with what it would begin, or with the refusal, and changes nothing. Calls that do more than
-    /// change the catalog, such as a transfer of leadership, are refused.
+    /// Makes all changes dry runs: each returns its plan or its refusal and changes nothing. Calls that do more than
+    /// change the catalog, such as a leader transfer, are refused.
     ///
     /// # Errors
-    /// What the cluster answered, that no endpoint did, or that the cluster is at a feature level whose nodes do not know of this and would
-    /// make the changes.
+    /// If the cluster returns an error, no endpoint responds, or the cluster's feature level does not support dry runs.
     pub async fn dry_run(self) -> Result<Self> {
         let catalog = self.get_catalog(latest::GetCatalogRequest {}).await?.catalog.unwrap_or_default();
         let (level, _) = of_catalog(catalog.feature_level, catalog.next_feature_level);
@@ -281,32 +281,32 @@ impl Admin<Latest> {
 }
 
 impl<M> Admin<M> {
-    /// Time each call gets instead of the client's.
+    /// Overrides the client's timeout for each call.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Asks this address (`host:port`) and no other.
+    /// Sends calls only to this address (`host:port`).
     #[must_use]
     pub fn only(mut self, address: &str) -> Self {
         self.only = Some(Arc::from(address));
         self
     }
 
-    /// The addresses it asks, in the order of their liveness.
+    /// Returns the addresses that calls go to, reachable nodes first.
     #[must_use]
     pub fn addresses(&self) -> Vec<Arc<str>> {
         self.only.clone().map_or_else(|| self.core.addresses(None), |only| vec![only])
     }
 
-    /// Time that one node gets for what may be sent again.
+    /// Returns the timeout of one attempt of a retryable call.
     pub(crate) fn attempt_timeout(&self) -> Duration {
         self.core.timeouts.attempt.max(self.timeout / 2)
     }
 
-    /// Sends a write that carries a session, until some node answers.
+    /// Sends a write that carries a session, and retries until a node responds.
     pub(crate) async fn call_in_session<Q, A, F>(&self, request: Q, send: F) -> Result<A>
     where
         Q: Clone,
@@ -320,11 +320,11 @@ impl<M> Admin<M> {
         Q: Clone,
         F: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     {
-        // What changes nothing may as well be asked for twice.
+        // A dry run changes nothing, so it is safe to retry.
         let effect = if self.is_dry_run { Effect::Reads } else { effect };
         let deadline = Deadline::after(self.timeout);
         let (mut number, mut outcome) = (0, Outcome::NotApplied);
-        let (mut turns, mut troubles) = (Turns::default(), Troubles::default());
+        let (mut rotation, mut history) = (EndpointRotation::default(), FailureHistory::default());
         let loaded = self.core.pool.load_first_token(deadline.at).await;
         loaded.map_err(|error| Error::from_call(error, outcome, 0))?;
         let met = self.core.meet(deadline.at.min(Instant::now() + self.core.timeouts.attempt)).await;
@@ -337,7 +337,7 @@ impl<M> Admin<M> {
         let mut token: Option<Arc<Token>> = None;
         let mut repeatable = effect != Effect::Changes;
         loop {
-            let address = turns.next(self.addresses()).ok_or_else(|| Error::usage("no endpoints"))?;
+            let address = rotation.next(self.addresses()).ok_or_else(|| Error::usage("no endpoints"))?;
             number += 1;
             let error = match self
                 .ask(effect, &address, deadline, async |channel, until| {
@@ -371,8 +371,8 @@ impl<M> Admin<M> {
                 }
                 Err(error) => error,
             };
-            troubles.note(&address, &error, self.core.pool.get(&address).trouble());
-            // What does not know the call has not done it.
+            history.note(&address, &error, self.core.pool.get(&address).last_error());
+            // A server that does not implement the call has not executed it.
             let foreign = matches!(error.service(), Some(ServiceError::Foreign { code: Code::Unimplemented, .. }));
             if effect != Effect::Reads && error.outcome() == Outcome::Unknown && !foreign {
                 outcome = Outcome::Unknown;
@@ -380,34 +380,36 @@ impl<M> Admin<M> {
             let remaining = deadline.at.saturating_duration_since(Instant::now());
             let attempt = Attempt { number, repeatable, remaining, budget: true };
             // Fail early once every endpoint has refused, a single one twice. A slow node is waited for unless it was singled out.
-            turns.reached |= !matches!(&error, CallFailure::Connection(error) if !error.sent());
+            rotation.reached |= !matches!(&error, CallFailure::Connection(error) if !error.sent());
             let all_refuse = || self.addresses().iter().all(|address| self.core.pool.get(address).refuses());
-            let all_silent = !turns.reached && number > 1 && turns.all_asked && (self.only.is_some() || all_refuse());
-            // A node may be a moment behind the catalog; once all were asked, there is no such shard.
-            let unknown_to_all = matches!(error.service(), Some(ServiceError::ShardNotFound { .. })) && turns.all_asked;
+            let all_silent =
+                !rotation.reached && number > 1 && rotation.all_asked && (self.only.is_some() || all_refuse());
+            // One node's catalog may lag, so the shard counts as missing only after all endpoints were tried.
+            let unknown_to_all =
+                matches!(error.service(), Some(ServiceError::ShardNotFound { .. })) && rotation.all_asked;
             match decide(&error, attempt) {
                 Decision::Retry { least, window, .. } if !remaining.is_zero() && !all_silent && !unknown_to_all => {
                     let pause = least + window.mul_f64(rand::random());
                     sleep_until((Instant::now() + pause).min(deadline.at)).await;
                     // An attempt without time would replace the cause with a timeout.
                     if deadline.remaining().is_zero() {
-                        return Err(Error::from_call(troubles.tell(error), outcome, number));
+                        return Err(Error::from_call(history.root_cause(error), outcome, number));
                     }
                 }
                 Decision::Fail => return Err(Error::from_call(error, outcome, number)),
                 Decision::Retry { .. } | Decision::TooLate => {
-                    return Err(Error::from_call(troubles.tell(error), outcome, number));
+                    return Err(Error::from_call(history.root_cause(error), outcome, number));
                 }
             }
         }
     }
 
-    /// Asks one node.
+    /// Sends one attempt to one node.
     async fn ask<A, F>(&self, effect: Effect, address: &Arc<str>, deadline: Deadline, send: F) -> Result<A, CallFailure>
     where
         F: AsyncFnOnce(Channel, Instant) -> Result<Response<A>, Status>,
     {
-        // A change may take long and must not be asked for twice; a read may as well be answered by another node.
+        // A change may be slow and cannot be retried, so it gets all the time. Another node can serve a read.
         let until = match effect {
             Effect::Reads | Effect::InSession => deadline.at.min(Instant::now() + self.attempt_timeout()),
             Effect::Changes => deadline.at,
@@ -418,17 +420,17 @@ impl<M> Admin<M> {
     }
 }
 
-/// Whose turn it is: every endpoint's once, then everyone's again. Their order may change between two turns.
+/// Round robin over the endpoints, whose order may change between attempts.
 #[derive(Debug, Default)]
-struct Turns {
+struct EndpointRotation {
     asked: Vec<Arc<str>>,
-    /// Whether all have had their turn.
+    /// Whether every endpoint has been tried.
     all_asked: bool,
-    /// Whether anyone was reached.
+    /// Whether any endpoint was reached.
     reached: bool,
 }
 
-impl Turns {
+impl EndpointRotation {
     fn next(&mut self, addresses: Vec<Arc<str>>) -> Option<Arc<str>> {
         if addresses.iter().all(|address| self.asked.contains(address)) {
             self.asked.clear();
@@ -451,14 +453,14 @@ async fn flatten<A>(
     }
 }
 
-/// A status with a source is the transport's, not the node's.
+/// Classifies a status. One with a source error comes from the transport, not from the node.
 fn to_error(status: &Status, address: &Arc<str>) -> CallFailure {
-    let told = Explained::from_status(status);
-    if matches!(told.error, ServiceError::Foreign { .. }) && std::error::Error::source(status).is_some() {
+    let received = Explained::from_status(status);
+    if matches!(received.error, ServiceError::Foreign { .. }) && std::error::Error::source(status).is_some() {
         let why = status.message().to_owned();
         return ConnectionError::Lost { address: address.clone(), why, sent: true }.into();
     }
-    told.into()
+    received.into()
 }
 
 impl<M> Clone for Admin<M> {
@@ -479,18 +481,18 @@ impl<M> std::fmt::Debug for Admin<M> {
 mod tests {
     use super::*;
 
-    fn turn(turns: &mut Turns, order: &[&str]) -> (String, bool) {
-        let address = turns.next(order.iter().map(|address| Arc::from(*address)).collect()).unwrap();
-        (address.to_string(), turns.all_asked)
+    fn turn(rotation: &mut EndpointRotation, order: &[&str]) -> (String, bool) {
+        let address = rotation.next(order.iter().map(|address| Arc::from(*address)).collect()).unwrap();
+        (address.to_string(), rotation.all_asked)
     }
 
     #[test]
     fn everyone_is_asked_once_though_a_dead_node_changes_places() {
-        let mut turns = Turns::default();
-        assert_eq!(turn(&mut turns, &["dead", "live"]), ("dead".to_owned(), false));
-        assert_eq!(turn(&mut turns, &["live", "dead"]), ("live".to_owned(), true));
-        assert_eq!(turn(&mut turns, &["live", "dead"]), ("live".to_owned(), true));
-        assert_eq!(turn(&mut turns, &["live", "dead"]), ("dead".to_owned(), true));
-        assert!(Turns::default().next(Vec::new()).is_none());
+        let mut rotation = EndpointRotation::default();
+        assert_eq!(turn(&mut rotation, &["dead", "live"]), ("dead".to_owned(), false));
+        assert_eq!(turn(&mut rotation, &["live", "dead"]), ("live".to_owned(), true));
+        assert_eq!(turn(&mut rotation, &["live", "dead"]), ("live".to_owned(), true));
+        assert_eq!(turn(&mut rotation, &["live", "dead"]), ("dead".to_owned(), true));
+        assert!(EndpointRotation::default().next(Vec::new()).is_none());
     }
 }

@@ -1,21 +1,21 @@
-//! How many retries the whole client may spend: a token bucket filled by successes.
+//! The client's retry budget: a token bucket that successful requests refill.
 //!
-//! While a shard elects a leader every request on it retries a few times; the bucket covers that. When most requests
-//! fail for long it runs dry, and retries go on at a slower pace (retry), so that clients never multiply an overload.
+//! The bucket covers the few retries of each request during a leader election. When most requests fail for a long time,
+//! the bucket empties and retries slow down, so that clients do not amplify an overload.
 //!
-//! Invariants: never more than [`CAPACITY`] tokens.
+//! Invariants: the bucket never holds more than [`CAPACITY`].
 //!
-//! Not here: what a retry waits (retry).
+//! Not here: the backoff between retries (`retry`).
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Thousandths of a retry that one success earns.
 const EARNED: u32 = 200;
 
-/// Thousandths of a retry at most: some hundred requests that wait for an election of a second or two.
+/// The bucket's size in thousandths of a retry: enough for several hundred requests during an election of 1 to 2 s.
 const CAPACITY: u32 = 4_000_000;
 
-/// Thousandths.
+/// The remaining budget, in thousandths of a retry.
 #[derive(Debug)]
 pub(crate) struct Budget(AtomicU32);
 
@@ -24,7 +24,7 @@ impl Budget {
         Self(AtomicU32::new(CAPACITY))
     }
 
-    /// A request succeeded.
+    /// Refills the budget after a successful request.
     pub(crate) fn earn(&self) {
         if self.0.load(Ordering::Relaxed) < CAPACITY {
             self.change(|tokens| Some(tokens.saturating_add(EARNED).min(CAPACITY)));

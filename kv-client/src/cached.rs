@@ -1,8 +1,8 @@
-//! Keys that are kept in memory and follow what becomes of them.
+//! A client-side cache of a key prefix, filled from a snapshot and kept current by a watch, like a Kubernetes informer.
 //!
-//! Invariants: what one request changed in a shard is seen whole; no key goes back to an older version.
+//! Invariants: the changes of one request in one shard appear atomically; no key reverts to an older version.
 //!
-//! Not here: how changes come (requests, watch).
+//! Not here: the watch itself (`requests::watch`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -21,13 +21,13 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
-use crate::requests::{Broken, Commit, Event, TakeSnapshot, Watch, WatchStream};
+use crate::requests::{Commit, DisconnectedSince, Event, TakeSnapshot, Watch, WatchStream};
 use crate::scope::Scope;
 
-/// Before the keys are read again that cannot be followed.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The pause before the cache reloads after its watch has failed.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Keeps keys in memory: awaited it reads them once.
+/// Builds a [`Cached`]. Awaiting the request loads the keys.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "nothing is kept before this is awaited"]
+#[must_use = "the cache is not loaded until this is awaited"]
 pub struct CacheRequest {
     scope: Arc<Scope>,
     prefix: Bytes,
@@ -47,26 +47,26 @@ impl CacheRequest {
         Self { scope: scope.clone(), prefix: Bytes::new() }
     }
 
-    /// Only keys that begin so. Without it all keys of the keyspace.
+    /// Caches only keys with this prefix, instead of the whole keyspace.
     pub fn prefix(mut self, prefix: impl Into<Data>) -> Self {
         self.prefix = prefix.into().0;
         self
     }
 
     async fn run(self) -> Result<Cached> {
-        let (changes, kept) = self.read().await?;
-        let (kept, news) = (Arc::new(RwLock::new(kept)), watch::Sender::new(0));
-        let (stop, changed, own) = (CancellationToken::new(), news.subscribe(), Arc::clone(&kept));
+        let (changes, state) = self.read().await?;
+        let (state, news) = (Arc::new(RwLock::new(state)), watch::Sender::new(0));
+        let (stop, changed, own) = (CancellationToken::new(), news.subscribe(), Arc::clone(&state));
         let stopped = stop.clone();
         let pool = self.scope.core.clone();
         pool.pool.spawn(async move {
             stopped.run_until_cancelled(self.follow(changes, &own, &news)).await;
         });
-        Ok(Cached { kept, changed, _following: stop.drop_guard() })
+        Ok(Cached { state, changed, _following: stop.drop_guard() })
     }
 
-    /// The keys as of one moment, with what came of them since, and what follows.
-    async fn read(&self) -> Result<(WatchStream, Kept)> {
+    /// Loads the keys from a snapshot, applies concurrent changes, and returns the watch that continues from there.
+    async fn read(&self) -> Result<(WatchStream, CacheState)> {
         let mut changes = Watch::new(&self.scope).prefix(self.prefix.clone()).await?;
         let snapshot = TakeSnapshot::new(&self.scope).await?;
         let scan = snapshot.scan().prefix(self.prefix.clone()).stream();
@@ -75,35 +75,35 @@ impl CacheRequest {
         let entries = loop {
             tokio::select! {
                 entries = &mut scan => break entries?,
-                // Nobody knows them any more if they are not taken now.
+                // Read changes during the scan, or they could be compacted before it ends.
                 next = changes.try_next() => meanwhile.extend(next?),
             }
         };
-        let mut kept =
-            Kept { entries, read_at: snapshot.timestamp(), broken: changes.broken(), lost: None, error: None };
-        meanwhile.into_iter().for_each(|commit| kept.take_in(commit));
-        Ok((changes, kept))
+        let mut state =
+            CacheState { entries, read_at: snapshot.timestamp(), broken: changes.broken(), lost: None, error: None };
+        meanwhile.into_iter().for_each(|commit| state.take_in(commit));
+        Ok((changes, state))
     }
 
-    async fn follow(self, mut changes: WatchStream, kept: &RwLock<Kept>, news: &watch::Sender<u64>) {
+    async fn follow(self, mut changes: WatchStream, state: &RwLock<CacheState>, news: &watch::Sender<u64>) {
         loop {
             while let Ok(Some(commit)) = changes.try_next().await {
-                kept.write().take_in(commit);
+                state.write().take_in(commit);
                 news.send_modify(|news| *news += 1);
             }
-            // Some of what changed is not known any more.
-            kept.write().lost.get_or_insert_with(Instant::now);
+            // The watch has ended, so changes may be missed.
+            state.write().lost.get_or_insert_with(Instant::now);
             changes = loop {
-                sleep(PAUSE).await;
+                sleep(RETRY_BACKOFF).await;
                 match self.read().await {
                     Ok((changes, read)) => {
-                        *kept.write() = read;
+                        *state.write() = read;
                         news.send_modify(|news| *news += 1);
                         break changes;
                     }
                     Err(error) if error.passes() => {}
                     Err(error) => {
-                        if kept.write().error.replace(error).is_none() {
+                        if state.write().error.replace(error).is_none() {
                             news.send_modify(|news| *news += 1);
                         }
                     }
@@ -125,19 +125,19 @@ impl IntoFuture for CacheRequest {
 type Entries = BTreeMap<Bytes, Entry>;
 
 #[derive(Debug)]
-struct Kept {
+struct CacheState {
     entries: Entries,
-    /// They have all that came up to then.
+    /// The timestamp of the snapshot from which the entries were loaded.
     read_at: Timestamp,
-    broken: Broken,
-    /// Since when it is not known what changes.
+    broken: DisconnectedSince,
+    /// When the watch ended, if the cache has not reloaded since.
     lost: Option<Instant>,
     /// Why the keys cannot be read again, if the reason is not temporary.
     error: Option<Error>,
 }
 
-impl Kept {
-    /// The watch began before the keys were read.
+impl CacheState {
+    /// Applies a commit. Skips old changes, because the watch started before the snapshot.
     fn take_in(&mut self, commit: Commit) {
         let read_at = self.read_at;
         let is_newer = |entries: &Entries, key: &Bytes, version: Timestamp| {
@@ -157,59 +157,60 @@ impl Kept {
     }
 }
 
-/// Keys in memory, each as it was a moment ago. It follows them until it is dropped, and reads them again if it has to.
+/// An eventually consistent in-memory copy of keys. It updates itself until dropped, and reloads if its watch fails.
 #[derive(Debug)]
 pub struct Cached {
-    kept: Arc<RwLock<Kept>>,
+    state: Arc<RwLock<CacheState>>,
     changed: watch::Receiver<u64>,
     _following: DropGuard,
 }
 
 impl Cached {
-    /// A key, if it is there.
+    /// Returns the cached entry of a key.
     #[must_use]
     pub fn get(&self, key: impl Into<Data>) -> Option<Entry> {
-        self.kept.read().entries.get(&key.into().0).cloned()
+        self.state.read().entries.get(&key.into().0).cloned()
     }
 
-    /// All keys that begin so, in their order.
+    /// Returns the entries with this prefix, in key order.
     #[must_use]
     pub fn with_prefix(&self, prefix: impl Into<Data>) -> Vec<Entry> {
         let prefix = prefix.into().0;
-        let kept = self.kept.read();
-        let from = kept.entries.range::<Bytes, _>((Bound::Included(&prefix), Bound::Unbounded));
+        let state = self.state.read();
+        let from = state.entries.range::<Bytes, _>((Bound::Included(&prefix), Bound::Unbounded));
         from.take_while(|(key, _)| key.starts_with(&prefix)).map(|(_, entry)| entry.clone()).collect()
     }
 
-    /// How many keys there are.
+    /// Returns the number of cached keys.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.kept.read().entries.len()
+        self.state.read().entries.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the cache is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.kept.read().entries.is_empty()
+        self.state.read().entries.is_empty()
     }
 
-    /// For how long it has not known what changes, if it does not.
+    /// Returns how long the cache has been disconnected from the change stream, or `None` while it is connected.
     #[must_use]
     pub fn behind(&self) -> Option<Duration> {
-        let kept = self.kept.read();
-        kept.lost.map(|since| since.elapsed()).or_else(|| kept.broken.elapsed())
+        let state = self.state.read();
+        state.lost.map(|since| since.elapsed()).or_else(|| state.broken.elapsed())
     }
 
-    /// Why the cache cannot follow its keys, if an outage is not the reason: its keyspace or its permission is gone, or another cluster has
-    /// replaced the client's (`CLUSTER_MISMATCH`, or an untrusted certificate), which takes a new client. The cache keeps its old entries and continues to retry.
+    /// Returns why the cache cannot update, unless the cause is an outage: its keyspace or permission is gone, or the
+    /// cluster was replaced (`CLUSTER_MISMATCH` or an untrusted certificate), which requires a new client. The cache
+    /// keeps its old entries and continues to retry.
     #[must_use]
     pub fn error(&self) -> Option<Error> {
-        self.kept.read().error.clone()
+        self.state.read().error.clone()
     }
 
     /// Waits until something has changed since the last time, or an [error](Self::error) has appeared.
     pub async fn changed(&mut self) {
-        // It is told of changes for as long as it lives.
+        // The sender lives as long as the cache.
         let _ = self.changed.changed().await;
     }
 }

@@ -1,27 +1,27 @@
-//! Which node an attempt goes to.
+//! Chooses the node for each attempt of a request.
 //!
-//! The leader, if it can be reached. A leader that just failed is about to be replaced, which the other replicas know
-//! first. A leader that was never reached may well be alive behind a name or a network that is not ours, as those of
-//! containers and tunnels are: then whoever is connected sends the request on.
+//! The client prefers the shard's leader. If the leader has just failed, the client tries the other replicas, which
+//! learn of the new leader first. A leader that was never reachable may be healthy behind a container network or a
+//! tunnel, so the client then has a connected node forward the request.
 //!
-//! Not here: what to do about a failed attempt (retry).
+//! Not here: whether to retry a failed attempt (`retry`).
 
 use std::sync::Arc;
 
 use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::WrongNode;
 
-use crate::connection::{NodeConnection, Standing};
+use crate::connection::{NodeConnection, Reachability};
 use crate::data::Consistency;
 use crate::routes::{ReplicaRoute, ShardRoute};
 use crate::scope::Scope;
 
-/// What a request does there.
+/// The kind of a request, which determines the replicas that can serve it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Changes something; under a session.
+    /// A write, which carries a session.
     Write,
-    /// Reads what only the leader knows.
+    /// A read that only the leader can serve.
     Read,
     /// Reads from any replica.
     ReadAnywhere,
@@ -33,52 +33,52 @@ impl Kind {
     }
 }
 
-/// Where an attempt goes.
-pub(crate) struct Choice {
+/// The node chosen for an attempt.
+pub(crate) struct NodeChoice {
     pub(crate) connection: NodeConnection,
-    /// The replica's node; None if it only sends the request on.
+    /// The replica's node, or `None` if the chosen node only forwards the request.
     pub(crate) node: Option<NodeId>,
-    /// Whether connecting may take all the time there is.
+    /// Whether there is no better alternative, so that connecting may use the attempt's whole timeout.
     pub(crate) is_only: bool,
 }
 
-impl Choice {
-    /// What the node does if it does not serve the shard.
+impl NodeChoice {
+    /// Returns whether the node should redirect or forward a request that it cannot serve.
     pub(crate) fn wrong_node(&self) -> WrongNode {
         if self.node.is_some() { WrongNode::Redirect } else { WrongNode::Forward }
     }
 }
 
-/// What the attempts before tell.
+/// The input from earlier attempts to the choice of a node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Before<'a> {
-    /// Did not serve the last one.
+pub(crate) struct PreviousAttempts<'a> {
+    /// The node at which the previous attempt failed.
     pub(crate) avoid: Option<&'a Arc<str>>,
-    /// Where the turn through the replicas begins.
+    /// The start of the round robin over the replicas.
     pub(crate) turn: usize,
 }
 
 impl Scope {
-    pub(crate) fn choose(&self, route: &ShardRoute, kind: Kind, before: Before<'_>) -> Option<Choice> {
+    pub(crate) fn choose(&self, route: &ShardRoute, kind: Kind, before: PreviousAttempts<'_>) -> Option<NodeChoice> {
         let connection = |replica: &ReplicaRoute| self.core.pool.get(&replica.address);
         let is_fresh = |replica: &&ReplicaRoute| Some(&replica.address) != before.avoid;
         let leader = route.replicas().iter().find(|replica| Some(replica.node) == route.leader());
         let leader = leader.filter(|_| kind != Kind::ReadAnywhere);
-        let direct = |replica: &ReplicaRoute, is_only| Choice {
+        let direct = |replica: &ReplicaRoute, is_only| NodeChoice {
             connection: connection(replica),
             node: Some(replica.node),
             is_only,
         };
         let detour = || self.detour(before);
-        let live = |replica: &ReplicaRoute| match connection(replica).standing() {
-            Standing::Up => Some(direct(replica, true)),
-            Standing::Untried => Some(direct(replica, detour().is_none())),
-            Standing::Failed | Standing::Beyond => None,
+        let live = |replica: &ReplicaRoute| match connection(replica).reachability() {
+            Reachability::Up => Some(direct(replica, true)),
+            Reachability::Untried => Some(direct(replica, detour().is_none())),
+            Reachability::Failed | Reachability::Unreachable => None,
         };
         if let Some(choice) = leader.filter(is_fresh).and_then(live) {
             return Some(choice);
         }
-        if leader.is_some_and(|leader| connection(leader).standing() == Standing::Beyond)
+        if leader.is_some_and(|leader| connection(leader).reachability() == Reachability::Unreachable)
             && let Some(choice) = detour()
         {
             return Some(choice);
@@ -97,11 +97,12 @@ impl Scope {
             .or_else(|| any().map(|replica| direct(replica, true)))
     }
 
-    /// A connected node that sends on what it does not serve.
-    fn detour(&self, before: Before<'_>) -> Option<Choice> {
+    /// Returns a connected node that can forward the request.
+    fn detour(&self, before: PreviousAttempts<'_>) -> Option<NodeChoice> {
         let addresses = self.routes.addresses();
         let mut connections = addresses.iter().map(|address| self.core.pool.get(address));
-        let is_up = |node: &NodeConnection| node.standing() == Standing::Up && Some(node.address()) != before.avoid;
-        connections.find(is_up).map(|connection| Choice { connection, node: None, is_only: true })
+        let is_up =
+            |node: &NodeConnection| node.reachability() == Reachability::Up && Some(node.address()) != before.avoid;
+        connections.find(is_up).map(|connection| NodeChoice { connection, node: None, is_only: true })
     }
 }

@@ -1,6 +1,6 @@
-//! The client: connects, hands out keyspaces.
+//! [`Client`] and its builder: connects to a cluster and creates handles for keyspaces.
 //!
-//! Not here: the requests (requests), administration (admin).
+//! Not here: the request builders (`requests`) and administration (`admin`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,19 +29,19 @@ use crate::requests::{
 use crate::routes::Routes;
 use crate::scope::DEFAULT;
 
-/// Between two rounds over endpoints that are slow; their circuits say when to connect again.
-const REACH_PAUSE: Duration = Duration::from_millis(50);
+/// The pause between rounds of connection attempts. Each circuit breaker decides when its node is dialled again.
+const CONNECT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long `close` waits for the releases of dropped locks and leases.
 const RELEASE_TIMEOUT_AT_CLOSE: Duration = Duration::from_secs(1);
 
-/// Time a request gets unless it says otherwise: several elections of a shard fit.
+/// The default timeout of a request, long enough for several leader elections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that neither answers nor breaks the connection costs this; well above a slow answer, below a request's time.
+/// The default timeout of an attempt: well above a slow response, and below the request timeout.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Handles kept by name, so that asking for a keyspace again finds its routes. More are not kept.
+/// The maximum number of keyspace handles that the client caches, with their routes.
 const KEYSPACES_KEPT_MAX: usize = 1024;
 
 /// A connection to a cluster. Cheap to clone; clones share connections, routes and the retry budget.
@@ -63,7 +63,7 @@ pub struct Client {
     keyspaces: Arc<Mutex<BTreeMap<Arc<str>, Keyspace>>>,
 }
 
-/// How to connect; made by [`Client::builder`].
+/// Connection options, created by [`Client::builder`].
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ClientBuilder {
@@ -75,65 +75,65 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Addresses of nodes, `host:port`; any one that answers is enough, the others are learned from it.
+    /// Sets the addresses of nodes, as `host:port`. One reachable node is enough to discover the others.
     pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints = endpoints.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Time a request gets, retries included, unless it sets its own. Default 5 s, at most 60 s.
+    /// Sets the default timeout of a request, including retries. Default 5 s, at most 60 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.request = timeout;
         self
     }
 
-    /// Time one attempt gets before another node is asked. Default 2 s.
+    /// Sets the timeout of one attempt, after which the client tries another node. Default 2 s.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.attempt = timeout;
         self
     }
 
-    /// Time a node gets to accept a connection. Default 1 s.
+    /// Sets the timeout for connecting to a node. Default 1 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connection.connect_timeout = timeout;
         self
     }
 
-    /// How often a silent connection is pinged, and how long the answer may take. Default 500 ms and 1 s.
+    /// Sets the interval and timeout of keepalive pings. Default 500 ms and 1 s.
     pub fn keepalive(mut self, interval: Duration, timeout: Duration) -> Self {
         self.connection.keepalive_interval = interval;
         self.connection.keepalive_timeout = timeout;
         self
     }
 
-    /// How connections are secured; without it they are not. See [`crate::tls`].
+    /// Enables TLS; see [`crate::tls`]. Connections are unencrypted by default.
     pub fn tls(mut self, tls: Connector) -> Self {
         self.connection.tls = tls;
         self
     }
 
-    /// Who this client is, to clusters that ask.
+    /// Sets the credentials for a cluster that requires authentication.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.connection.credentials = credentials;
         self
     }
 
-    /// Refuse any other cluster. Without it the first answer tells which cluster this client is of.
+    /// Refuses nodes of any other cluster. By default the client adopts the cluster id of the first response.
     pub fn cluster_id(mut self, id: impl AsRef<str>) -> Self {
         self.cluster_id = Some(Arc::from(id.as_ref()));
         self
     }
 
-    /// The keyspace of requests that begin at the client itself; `default` unless set.
+    /// Sets the keyspace that the client's own request methods use. Default `default`.
     pub fn keyspace(mut self, name: impl AsRef<str>) -> Self {
         self.keyspace = Arc::from(name.as_ref());
         self
     }
 
-    /// A client that connects when it is first used.
+    /// Builds a client that connects on first use.
     ///
     /// # Errors
-    /// [`Error::Usage`] without endpoints, or if one is no `host:port`, with what to write instead.
+    /// [`Error::Usage`] if there is no endpoint, or an endpoint is not `host:port`.
     pub fn build_lazy(self) -> Result<Client> {
         let endpoints = kv_proto::address::list(self.endpoints.iter().map(String::as_str));
         let endpoints = endpoints.map_err(|fault| Error::usage(format!("endpoint {fault}")))?;
@@ -148,7 +148,7 @@ impl ClientBuilder {
         Ok(Client { core, default, keyspaces })
     }
 
-    /// A client that has reached the cluster.
+    /// Builds a client and connects to the cluster.
     ///
     /// # Errors
     /// As [`ClientBuilder::build_lazy`], or if all endpoints refuse, or none answers within the timeout, or a token file or
@@ -159,10 +159,10 @@ impl ClientBuilder {
         Ok(client)
     }
 
-    /// The same as [`ClientBuilder::build`].
+    /// An alias of [`ClientBuilder::build`].
     ///
     /// # Errors
-    /// As there.
+    /// See [`ClientBuilder::build`].
     pub async fn connect(self) -> Result<Client> {
         self.build().await
     }
@@ -177,7 +177,7 @@ impl Client {
         Self::builder().endpoints(endpoints).build().await
     }
 
-    /// Begins with default options.
+    /// Returns a builder with default options.
     pub fn builder() -> ClientBuilder {
         ClientBuilder {
             endpoints: vec![],
@@ -188,7 +188,7 @@ impl Client {
         }
     }
 
-    /// A keyspace by name. It need not exist yet; requests on it fail until it does.
+    /// Returns a handle for a keyspace. The keyspace need not exist yet; requests fail until it does.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Keyspace {
         let mut keyspaces = self.keyspaces.lock();
@@ -203,19 +203,19 @@ impl Client {
         keyspace
     }
 
-    /// The commands of Redis on one of its databases, 0 to 15.
+    /// Returns a handle for Redis commands on a database, 0 to 15.
     #[must_use]
     pub fn redis(&self, database: u32) -> Redis {
         Redis::new(self.core.clone(), database)
     }
 
-    /// Nodes, keyspaces, shards, membership.
+    /// Returns the administration client.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::new(self.core.clone())
     }
 
-    /// The cluster's id, once a node has told it.
+    /// Returns the cluster's id, once it is known.
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         self.core.cluster().map(|id| &**id)
@@ -236,27 +236,27 @@ impl Client {
         self.default.delete(key)
     }
 
-    /// How long a key still exists; see [`Keyspace::ttl`].
+    /// Reads a key's remaining TTL; see [`Keyspace::ttl`].
     pub fn ttl(&self, key: impl Into<Data>) -> GetTimeToLive {
         self.default.ttl(key)
     }
 
-    /// Has a key cease to exist after this time; see [`Keyspace::expire`].
+    /// Sets a key's TTL; see [`Keyspace::expire`].
     pub fn expire(&self, key: impl Into<Data>, ttl: Duration) -> Expire {
         self.default.expire(key, ttl)
     }
 
-    /// Has a key cease to exist at this moment; see [`Keyspace::expire_at`].
-    pub fn expire_at(&self, key: impl Into<Data>, moment: SystemTime) -> Expire {
-        self.default.expire_at(key, moment)
+    /// Sets a key's expiry time; see [`Keyspace::expire_at`].
+    pub fn expire_at(&self, key: impl Into<Data>, time: SystemTime) -> Expire {
+        self.default.expire_at(key, time)
     }
 
-    /// Has a key exist until it is deleted; see [`Keyspace::persist`].
+    /// Removes a key's TTL; see [`Keyspace::persist`].
     pub fn persist(&self, key: impl Into<Data>) -> Expire {
         self.default.persist(key)
     }
 
-    /// Changes a key if it is as expected; see [`Keyspace::compare_and_set`].
+    /// Writes or deletes a key conditionally; see [`Keyspace::compare_and_set`].
     pub fn compare_and_set(&self, key: impl Into<Data>) -> CompareAndSet {
         self.default.compare_and_set(key)
     }
@@ -266,17 +266,17 @@ impl Client {
         self.default.batch_get(keys)
     }
 
-    /// Collects writes; see [`Keyspace::batch`].
+    /// Starts an atomic batch of writes; see [`Keyspace::batch`].
     pub fn batch(&self) -> Batch {
         self.default.batch()
     }
 
-    /// Runs a function whose reads and writes take effect together; see [`RunTransaction`].
+    /// Runs a function as a serializable transaction; see [`RunTransaction`].
     pub fn transaction<F>(&self, run: F) -> RunTransaction<F> {
         self.default.transaction(run)
     }
 
-    /// Takes a snapshot, from which everything is read as of one moment; see [`TakeSnapshot`].
+    /// Takes a snapshot for consistent reads at one timestamp; see [`TakeSnapshot`].
     pub fn snapshot(&self) -> TakeSnapshot {
         self.default.snapshot()
     }
@@ -286,41 +286,41 @@ impl Client {
         self.default.scan()
     }
 
-    /// Tells of changes as they are committed; see [`Keyspace::watch`].
+    /// Streams changes as they are committed; see [`Keyspace::watch`].
     pub fn watch(&self) -> Watch {
         self.default.watch()
     }
 
-    /// Keeps keys in memory; see [`Keyspace::cached`].
+    /// Caches keys in memory; see [`Keyspace::cached`].
     pub fn cached(&self) -> CacheRequest {
         self.default.cached()
     }
 
-    /// Joins a consumer; see [`Keyspace::consumer`].
+    /// Joins a consumer group; see [`Keyspace::consumer`].
     pub fn consumer(&self, name: impl Into<String>) -> ConsumerRequest {
         self.default.consumer(name)
     }
 
-    /// Claims a lock; see [`Keyspace::lock`].
+    /// Acquires a lock; see [`Keyspace::lock`].
     pub fn lock(&self, name: impl Into<String>) -> LockRequest {
         self.default.lock(name)
     }
 
-    /// Begins a lease; see [`Keyspace::lease`].
+    /// Grants a lease; see [`Keyspace::lease`].
     pub fn lease(&self, ttl: Duration) -> LeaseRequest {
         self.default.lease(ttl)
     }
 
-    /// Where the keyspace's shards are served; see [`Keyspace::routes`].
+    /// Returns the routes to the keyspace's shards.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Keyspace::routes`].
     pub async fn routes(&self) -> Result<Arc<Routes>> {
         self.default.routes().await
     }
 
-    /// Fails what is in flight, closes all connections and waits for it. Dropping all clones closes them as well,
-    /// without waiting. Before that, the releases of dropped locks and leases get up to a second to finish.
+    /// Fails requests in flight, closes all connections and waits until they are closed. Releases of dropped locks and
+    /// leases first get up to a second to finish. Dropping all clones also closes the connections, without waiting.
     pub async fn close(&self) {
         // A claim or lease that is not deleted in time expires.
         let _ = tokio::time::timeout(RELEASE_TIMEOUT_AT_CLOSE, self.finish_releases()).await;
@@ -333,17 +333,19 @@ impl Client {
         self.core.pool.finish_releases().await;
     }
 
-    /// Any node's answer will do: a cluster that is still starting has no keyspace yet.
+    /// Waits until a node responds. Most errors count as a response, because a starting cluster has no keyspace yet.
     async fn reach(&self) -> Result<()> {
         let deadline = Deadline::after(self.core.timeouts.request);
         let loaded = self.core.pool.load_first_token(deadline.at).await;
         loaded.map_err(|error| Error::from_call(error, Outcome::NotApplied, 0))?;
-        // What is slow may be this process, so only a refusal by all is told before the time is up.
+        // This process may be the slow one, so fail before the deadline only if every endpoint refuses.
         let all_refuse = || self.core.endpoints().iter().all(|address| self.core.pool.get(address).refuses());
         loop {
             let Err(error) = self.default.0.routes.refresh(deadline.at).await else { return Ok(()) };
             match error.service() {
-                None if !all_refuse() && deadline.remaining() > REACH_PAUSE => tokio::time::sleep(REACH_PAUSE).await,
+                None if !all_refuse() && deadline.remaining() > CONNECT_BACKOFF => {
+                    tokio::time::sleep(CONNECT_BACKOFF).await
+                }
                 Some(ServiceError::ClusterMismatch { .. } | ServiceError::Invalid { .. }) | None => {
                     return Err(Error::from_call(error, Outcome::NotApplied, 1));
                 }

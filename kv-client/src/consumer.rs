@@ -1,21 +1,21 @@
-//! Consumers: programs that are told of changes, share them among each other, and remember by name how far they have come.
+//! Consumer groups: named groups of programs that share a change stream and store their progress in the cluster.
 //!
-//! A consumer is made of ordinary keys, so any node serves it, and it outlives its members. What it follows is divided into parts by the hash slots of the keys,
-//! so that all changes of a key come one after the other. Each member reads some of the parts, and writes the position of a part when its program
-//! acknowledges what it was given.
+//! A group's state is ordinary keys, so any node serves it and it outlives its members. The watched keys are divided by
+//! hash slot into parts, like Kafka's partitions, which keeps the changes of each key in order. Each member reads some
+//! of the parts, and stores a part's position when the application acknowledges a delivery.
 //!
 //! Invariants:
-//! - each change comes until it is acknowledged, and never after that;
-//! - whoever lost a part acknowledges nothing of it any more.
+//! - a change is redelivered until it is acknowledged, and never afterwards;
+//! - a member that has lost a part cannot acknowledge its changes.
 //!
-//! Not here: how changes come (requests, watch); whose turn it is (lock).
+//! Not here: the change stream (`requests::watch`) and the locks that assign parts (`lock`).
 
 mod state;
 mod part;
 mod member;
 mod ready;
 mod delivery;
-mod place;
+mod checkpoint;
 mod keys;
 
 use std::fmt;
@@ -30,9 +30,9 @@ use tokio_util::task::TaskTracker;
 
 pub use self::delivery::Delivery;
 use self::keys::{Definition, Keys};
-use self::member::{Member, Share, watch_part};
+use self::member::{Member, PartAssignment, watch_part};
 use self::part::Part;
-use self::ready::Ready;
+use self::ready::DeliveryQueue;
 pub(crate) use self::state::list;
 pub use self::state::{ConsumerListing, ConsumerPart, ConsumerState};
 use crate::data::Data;
@@ -40,19 +40,19 @@ use crate::error::{Error, Result};
 use crate::requests::{Batch, Get, WatchPosition};
 use crate::scope::Scope;
 
-/// As many members share a new consumer, unless it says otherwise.
+/// The default number of parts.
 const PARTS: u16 = 8;
 
-/// Each costs a watch and a lock.
+/// The maximum number of parts. Each part costs a watch and a lock.
 const PARTS_MAX: u16 = 256;
 
-/// A member that the cluster did not hear of for so long is gone, unless it says otherwise.
+/// The default time after which an unresponsive member loses its parts.
 const LEASE: Duration = Duration::from_secs(10);
 
-/// Changes of a delivery, unless it says otherwise.
+/// The default number of changes in a delivery.
 const FULL_AT: usize = 100;
 
-/// Joins a consumer, which is created if there is none of that name.
+/// Joins a consumer group, and creates the group if it does not exist.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -64,7 +64,7 @@ const FULL_AT: usize = 100;
 ///         let order = String::from_utf8_lossy(event.key());
 ///         batch = batch.put(format!("mail/{order}"), if event.value().is_some() { "changed" } else { "cancelled" });
 ///     }
-///     // Both or none, whatever happens: there is one mail for each change.
+///     // The batch and the acknowledgement commit atomically: one mail per change.
 ///     delivery.acknowledge_with(batch).await?;
 /// }
 /// # }
@@ -96,38 +96,39 @@ impl ConsumerRequest {
         }
     }
 
-    /// Follows keys that begin so; without it what the consumer follows already, or if it is new all keys but those of consumers. A consumer that follows
-    /// others is not joined.
+    /// Sets the key prefix to consume. Joining fails if the group exists with another prefix. By default an existing
+    /// group keeps its prefix, and a new group consumes all keys except the state of consumer groups.
     pub fn prefix(mut self, prefix: impl Into<Data>) -> Self {
         self.prefix = Some(prefix.into().0);
         self
     }
 
-    /// If the consumer is new: how many members can share its keys, from 1 to 256. Default 8.
+    /// Sets the number of parts of a new group, which bounds its active members: 1 to 256. Default 8.
     pub fn parts(mut self, parts: u16) -> Self {
         self.parts = parts;
         self
     }
 
-    /// If the consumer is new, or [reset](Self::reset): begins where a watch of the same keys had come to, and not now.
+    /// Starts a new or [reset](Self::reset) group after the position of a watch of the same keys, instead of now.
     pub fn after(mut self, position: WatchPosition) -> Self {
         self.after = Some(position);
         self
     }
 
-    /// Who the member is, for people who look.
+    /// Sets the member's display name.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = owner.into();
         self
     }
 
-    /// After so long without a sign of life its parts go to other members; at least a second. Default 10 s.
+    /// Sets the time after which an unresponsive member loses its parts. Default 10 s, at least 1 s.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.lease = lease;
         self
     }
 
-    /// How many changes make a delivery full. It has more if one request made them; 1 gives each request's by themselves. Default 100.
+    /// Sets the target number of changes per delivery. Default 100. The changes of one request are never divided, so 1
+    /// delivers each request separately.
     pub fn full_at(mut self, changes: usize) -> Self {
         self.full_at = changes;
         self
@@ -145,12 +146,12 @@ impl ConsumerRequest {
             owner: self.owner,
             lease: self.lease,
             full_at: self.full_at,
-            ready: Ready::default(),
+            ready: DeliveryQueue::default(),
             left: left.clone(),
         });
         let place = member.join().await?;
         let (tasks, pool) = (TaskTracker::new(), &member.scope.core.pool);
-        let (share, own) = watch::channel(Share::default());
+        let (share, own) = watch::channel(PartAssignment::default());
         pool.spawn(tasks.track_future(member.clone().stay(place, share)));
         for part in 0..member.definition.parts {
             pool.spawn(tasks.track_future(Part::new(&member, part, own.clone()).run()));
@@ -158,20 +159,20 @@ impl ConsumerRequest {
         Ok(Consumer { member, tasks, _leaving: left.drop_guard() })
     }
 
-    /// What the consumer follows, which is written by the first who asks.
+    /// Reads the group's definition, or creates it if it does not exist.
     async fn define(&self, keys: &Keys) -> Result<Definition> {
         loop {
             if let Some(known) = self.defined(keys).await? {
                 return match &self.prefix {
                     Some(asked) if *asked != known.prefix => {
                         let (known, asked) = (keys::described(&known.prefix), keys::described(asked));
-                        Err(Error::usage(format!("consumer {:?} follows {known}, not {asked}", self.name)))
+                        Err(Error::usage(format!("consumer {:?} watches {known}, not {asked}", self.name)))
                     }
                     Some(_) | None => Ok(known),
                 };
             }
             if !(1..=PARTS_MAX).contains(&self.parts) {
-                return Err(Error::usage(format!("a consumer has 1 to {PARTS_MAX} parts, not {}", self.parts)));
+                return Err(Error::usage(format!("a consumer must have 1 to {PARTS_MAX} parts, not {}", self.parts)));
             }
             let new = Definition { prefix: self.prefix.clone().unwrap_or_default(), parts: self.parts };
             let batch =
@@ -182,20 +183,21 @@ impl ConsumerRequest {
         }
     }
 
-    /// None if there is no such consumer.
+    /// Reads the group's definition, if the group exists.
     async fn defined(&self, keys: &Keys) -> Result<Option<Definition>> {
         let Some(entry) = Get::new(&self.scope, keys.definition().into()).await? else { return Ok(None) };
         let read = Definition::read(&entry.value);
-        read.map(Some).ok_or_else(|| Error::usage(format!("key {} defines no consumer", keys.definition())))
+        read.map(Some)
+            .ok_or_else(|| Error::usage(format!("key {} is not a valid consumer definition", keys.definition())))
     }
 
-    /// Adds to a batch where each part begins.
+    /// Adds the initial position of each part to a batch.
     async fn begin(&self, keys: &Keys, definition: &Definition, batch: Batch) -> Result<Batch> {
         let positions = self.positions(definition, self.after.as_ref()).await?;
         Ok((0..).zip(positions).fold(batch, |batch, (part, position)| batch.put(keys.part(part), position.to_bytes())))
     }
 
-    /// Of each part the position from which on it can be read: after this one, or now.
+    /// Returns the start position of each part: at `after`, or at the current time.
     async fn positions(&self, definition: &Definition, after: Option<&WatchPosition>) -> Result<Vec<WatchPosition>> {
         let position = |part| async move {
             let watch = watch_part(&self.scope, definition, part)?.keys_only();
@@ -215,7 +217,7 @@ impl IntoFuture for ConsumerRequest {
     }
 }
 
-/// A member of a consumer, until it leaves, or is dropped.
+/// A member of a consumer group. Dropping it leaves the group.
 pub struct Consumer {
     member: Arc<Member>,
     tasks: TaskTracker,
@@ -223,16 +225,17 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Waits for changes in a part that this member reads. Several tasks may wait at once: each is given another part's.
+    /// Waits for changes in one of this member's parts. Concurrent callers receive different parts.
     ///
     /// # Errors
-    /// If a part cannot be read. Others go on, and so does this one if it is asked again and what was wrong has passed. If changes are not known any more
-    /// ([`Error::is_position_collected`]), the consumer has to be [reset](ConsumerRequest::reset).
+    /// If a part cannot be read. Other parts continue, and so does this part once the cause is gone. If its position
+    /// was compacted ([`Error::is_position_collected`]), [reset](ConsumerRequest::reset) the group.
     pub async fn next(&self) -> Result<Delivery> {
         self.member.ready.take().await
     }
 
-    /// Gives its parts to other members at once; so does dropping it, without waiting for that. What was not acknowledged comes to them.
+    /// Leaves the group and waits until the member's parts are released; dropping does so without waiting.
+    /// Unacknowledged changes go to other members.
     pub async fn leave(self) {
         self.member.left.cancel();
         self.tasks.close();

@@ -1,8 +1,8 @@
-//! What all handles of one client share: options, the connection pool, the cluster's id, the retry budget.
+//! State that all handles of one client share: timeouts, the connection pool, the cluster id and the retry budget.
 //!
-//! Invariants: once the cluster's id is known, an answer of another cluster is an error.
+//! Invariants: once the cluster id is known, a response from another cluster is an error.
 //!
-//! Not here: anything about one keyspace (keyspace).
+//! Not here: the state of one keyspace (`scope`).
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,46 +17,48 @@ use tokio::time::Instant;
 use crate::budget::Budget;
 use crate::connection::NodePool;
 use crate::routes::Routes;
-use crate::session::Lane;
+use crate::session::WriteSequencer;
 
-/// Most time kept for an answer on its way: also between busy machines it takes less.
-const WAY_BACK: Duration = Duration::from_millis(50);
+/// The largest part of a timeout that is reserved for the response to travel back, enough even for busy machines.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
 
 /// Time limits of requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// Of a whole request, unless it says otherwise.
+    /// The default timeout of a request, including retries.
     pub(crate) request: Duration,
-    /// Of one attempt: a node that neither answers nor breaks the connection costs this.
+    /// The timeout of one attempt, which bounds the wait for a hung node.
     pub(crate) attempt: Duration,
 }
 
-/// Shared by all handles.
+/// The state that all handles of one client share.
 pub(crate) struct Core {
     pub(crate) pool: NodePool,
     pub(crate) timeouts: Timeouts,
     pub(crate) budget: Budget,
-    /// Of writes over several shards.
-    pub(crate) lane: Arc<Lane>,
+    /// Numbers cross-shard writes.
+    pub(crate) sequencer: Arc<WriteSequencer>,
     endpoints: Vec<Arc<str>>,
     /// Position in `endpoints` of the one that answered last.
     answered: AtomicUsize,
-    /// Of whichever keyspace: one that has no routes yet asks their nodes too.
+    /// The latest routes of any keyspace. Their nodes serve as extra endpoints for a keyspace without routes.
     pub(crate) last_routes: ArcSwapOption<Routes>,
     cluster: OnceLock<Arc<str>>,
-    /// The highest timestamp that a node told: what is written from then on gets a later one, in whatever shard.
+    /// The highest timestamp in any response. Later writes get higher timestamps in every shard, which preserves
+    /// causality.
     seen: AtomicU64,
 }
 
 impl Core {
     pub(crate) fn new(pool: NodePool, endpoints: Vec<Arc<str>>, timeouts: Timeouts, cluster: Option<Arc<str>>) -> Self {
         let cluster = cluster.map_or_else(OnceLock::new, OnceLock::from);
-        let (budget, lane, answered) = (Budget::new(), Lane::new(), AtomicUsize::new(0));
+        let (budget, sequencer, answered) = (Budget::new(), WriteSequencer::new(), AtomicUsize::new(0));
         let last_routes = ArcSwapOption::empty();
-        Self { pool, timeouts, budget, lane, endpoints, answered, last_routes, cluster, seen: AtomicU64::new(0) }
+        Self { pool, timeouts, budget, sequencer, endpoints, answered, last_routes, cluster, seen: AtomicU64::new(0) }
     }
 
-    /// Whom to ask for what any node knows: live nodes first, beginning with the one that answered last.
+    /// Returns the addresses for a request that any node can serve: reachable nodes first, starting with the last that
+    /// responded.
     pub(crate) fn addresses(&self, routes: Option<&Routes>) -> Vec<Arc<str>> {
         let first = self.answered.load(Ordering::Relaxed);
         let endpoints = self.endpoints.iter().cycle().skip(first).take(self.endpoints.len());
@@ -70,22 +72,22 @@ impl Core {
         addresses
     }
 
-    /// Remembers who answered.
+    /// Records the endpoint that responded.
     pub(crate) fn answered(&self, address: &str) {
         if let Some(position) = self.endpoints.iter().position(|endpoint| **endpoint == *address) {
             self.answered.store(position, Ordering::Relaxed);
         }
     }
 
-    /// Notes up to where an answer shows what was committed.
+    /// Records the timestamp of a response.
     pub(crate) fn note_seen(&self, timestamp: u64) {
-        // Most answers are of shards that others have written to since.
+        // Most responses do not raise the maximum, so avoid the atomic write.
         if timestamp > self.seen.load(Ordering::Relaxed) {
             self.seen.fetch_max(timestamp, Ordering::Relaxed);
         }
     }
 
-    /// See [`Core::note_seen`].
+    /// Returns the highest timestamp in any response.
     pub(crate) fn seen(&self) -> u64 {
         self.seen.load(Ordering::Relaxed)
     }
@@ -94,12 +96,12 @@ impl Core {
         &self.endpoints
     }
 
-    /// The cluster's id, once a node has told it.
+    /// Returns the cluster id, once it is known.
     pub(crate) fn cluster(&self) -> Option<&Arc<str>> {
         self.cluster.get()
     }
 
-    /// The same as requests name it.
+    /// Returns the cluster id for a request header; empty while unknown.
     pub(crate) fn cluster_name(&self) -> &str {
         self.cluster.get().map_or("", |cluster| cluster)
     }
@@ -112,19 +114,19 @@ impl Core {
         if **ours == *theirs {
             return Ok(());
         }
-        // As that node would have answered: it is of one cluster, this client of another.
+        // The fields are from the node's point of view.
         Err(ServiceError::ClusterMismatch { ours: theirs.to_owned(), theirs: ours.to_string() })
     }
 }
 
-/// Header of a request to this cluster that waits until `deadline`. The node is told a little less, so that it says what it waited for
-/// before this client gives it up.
+/// Builds a request header. The node's timeout ends shortly before `deadline`, so that its error, which names the
+/// cause, arrives in time.
 pub(crate) fn header(cluster_id: String, deadline: Instant) -> pb::RequestHeader {
     let left = deadline.saturating_duration_since(Instant::now());
-    let told = left.saturating_sub((left / 10).min(WAY_BACK)).as_millis();
+    let received = left.saturating_sub((left / 10).min(RESPONSE_MARGIN)).as_millis();
     pb::RequestHeader {
         cluster_id,
-        timeout_ms: u32::try_from(told).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX),
+        timeout_ms: u32::try_from(received).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX),
         wrong_node: pb::WrongNode::Redirect.into(),
         ..pb::RequestHeader::default()
     }

@@ -1,6 +1,6 @@
-//! What goes in and comes out: bytes from whatever the caller has, entries, read promises.
+//! Basic types of the client API: keys and values, entries, TTLs and read consistency levels.
 //!
-//! Not here: how keys are encoded (kv-proto, keys).
+//! Not here: the encoding of keys (`kv_proto::keys`).
 
 use std::time::Duration;
 
@@ -52,8 +52,7 @@ pub struct Entry {
     pub key: Bytes,
     /// The value; empty in a scan of keys only.
     pub value: Bytes,
-    /// Commit timestamp of the write that left it; pass it to `expect_version` to change the key only if it is still
-    /// the same.
+    /// The commit timestamp of the last write. Pass it to `expect_version` for a compare-and-set.
     pub version: Timestamp,
 }
 
@@ -63,39 +62,40 @@ impl From<pb::KeyValue> for Entry {
     }
 }
 
-/// Until when a key exists.
+/// The remaining lifetime of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeToLive {
-    /// Until it is deleted.
+    /// The key has no TTL.
     Forever,
-    /// For so long.
+    /// The key expires after this time.
     Left(Duration),
 }
 
 impl TimeToLive {
-    /// An entry, and how long it still exists.
+    /// Splits a wire entry into the entry and its TTL.
     pub(crate) fn beside(read: pb::KeyValue) -> (Entry, Self) {
         let ttl = read.ttl_ms.map_or(Self::Forever, |ms| Self::Left(Duration::from_millis(ms)));
         (read.into(), ttl)
     }
 }
 
-/// What a read promises.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Sees every write acknowledged before the read began. Trusts no clock.
+    /// Sees every write acknowledged before the read began. Does not depend on clocks.
     #[default]
     Linearizable,
-    /// The same while clocks drift less than the documented bound; saves the round to a quorum.
+    /// Linearizable while clock drift stays within the documented bound. Uses the leader's lease to avoid a quorum
+    /// round trip.
     Lease,
-    /// The state of any replica. With a bound it sees every write acknowledged so long before the read began.
+    /// Reads from any replica. With a bound, sees every write acknowledged at least that long before the read began.
     Stale {
-        /// At most this old; zero for however old.
+        /// The maximum staleness; zero for no bound.
         max: Duration,
     },
     /// The state at a commit timestamp; needs a keyspace with retention.
     Snapshot {
-        /// Which.
+        /// The timestamp to read at.
         at: Timestamp,
     },
 }
@@ -118,7 +118,7 @@ impl Consistency {
             Self::Linearizable => options(pb::Consistency::Linearizable),
             Self::Lease => options(pb::Consistency::Lease),
             Self::Stale { max } => {
-                // Up: less than a millisecond must not become 0, which is no bound.
+                // Round up, because 0 means no bound.
                 let max_staleness_ms = u64::try_from(max.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
                 pb::ReadOptions { max_staleness_ms, ..options(pb::Consistency::Stale) }
             }

@@ -1,8 +1,8 @@
-//! What a caller sees of a failure.
+//! The error that a request returns to the application after all retries.
 //!
 //! Invariants: [`Error::outcome`] is [`Outcome::NotApplied`] only if no attempt of the write can have been applied.
 //!
-//! Not here: errors of one attempt (connection), what is retried (retry).
+//! Not here: errors of one attempt (`connection`) and the retry rules (`retry`).
 
 use std::time::Duration;
 
@@ -15,45 +15,45 @@ use crate::service_error::ServiceError;
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a request failed for good.
+/// The final error of a request.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The cluster answered with an error that sending again would not change, or the client foresaw that answer.
+    /// The cluster returned an error that a retry would not change, or the client detected that error before sending.
     #[error("{error}")]
     Service {
-        /// What it answered.
+        /// The cluster's error.
         error: ServiceError,
-        /// What became of the write, over all attempts.
+        /// Whether any attempt may have been applied.
         outcome: Outcome,
-        /// How often it was sent.
+        /// The number of attempts.
         attempts: u32,
     },
     /// A node did not answer, and sending again might apply the request twice. Also ends a watch that finds only servers of an unknown CA.
     #[error("{error}")]
     Connection {
-        /// Why not.
+        /// The connection error.
         error: ConnectionError,
-        /// What became of the write.
+        /// Whether any attempt may have been applied.
         outcome: Outcome,
-        /// How often it was sent.
+        /// The number of attempts.
         attempts: u32,
     },
-    /// The time was up before an attempt succeeded.
-    #[error("no success within {}, in {attempts} attempts{}", limit(*timeout), because(last.as_deref()))]
+    /// The request timed out.
+    #[error("timed out after {} (attempts: {attempts}){}", limit(*timeout), because(last.as_deref()))]
     DeadlineExceeded {
         /// The request's timeout.
         timeout: Duration,
-        /// How often it was sent.
+        /// The number of attempts.
         attempts: u32,
-        /// What became of the write, over all attempts.
+        /// Whether any attempt may have been applied.
         outcome: Outcome,
-        /// What kept it from succeeding.
+        /// The error that kept the request from succeeding.
         last: Option<Box<CallError>>,
     },
-    /// What was given to the client is not usable.
+    /// An argument or option is invalid.
     #[error("{why}")]
     Usage {
-        /// In one line.
+        /// A one-line explanation.
         why: String,
     },
 }
@@ -67,12 +67,12 @@ impl Error {
         Self::Usage { why: why.into() }
     }
 
-    /// An answer the client foresaw without asking.
+    /// Returns a service error that the client detected without sending a request.
     pub(crate) fn foreseen(error: impl Into<ServiceError>) -> Self {
         Self::Service { error: error.into(), outcome: Outcome::NotApplied, attempts: 0 }
     }
 
-    /// The same of a batch that had nothing to apply.
+    /// Marks the error of a read-only batch as not applied.
     pub(crate) fn of_no_write(mut self) -> Self {
         match &mut self {
             Self::Service { outcome, .. }
@@ -85,12 +85,12 @@ impl Error {
 
     pub(crate) fn from_call(error: CallFailure, outcome: Outcome, attempts: u32) -> Self {
         match error {
-            CallFailure::Service(told) => Self::Service { error: told.into(), outcome, attempts },
+            CallFailure::Service(received) => Self::Service { error: received.into(), outcome, attempts },
             CallFailure::Connection(error) => Self::Connection { error, outcome, attempts },
         }
     }
 
-    /// What became of the write. For a read always [`Outcome::NotApplied`].
+    /// Returns whether the write may have been applied. Always [`Outcome::NotApplied`] for a read.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -101,7 +101,7 @@ impl Error {
         }
     }
 
-    /// Whether it is worth another try without a word to anybody.
+    /// Returns whether the error is transient, so that a background task retries without reporting it.
     pub(crate) fn passes(&self) -> bool {
         match self {
             Self::Connection { error, .. } => !error.is_untrusted(),
@@ -111,7 +111,7 @@ impl Error {
         }
     }
 
-    /// What the cluster answered last, if it answered.
+    /// Returns the cluster's last error, if the cluster responded.
     #[must_use]
     pub fn service(&self) -> Option<&ServiceError> {
         match self {
@@ -124,8 +124,8 @@ impl Error {
         }
     }
 
-    /// Whether a watch cannot go on where it was, since the changes after that are not known any more, or the position is from another
-    /// cluster. Begin a new one, then read the keys.
+    /// Returns whether a watch cannot resume because its position was compacted or belongs to another cluster. Start a
+    /// new watch, then read the keys again.
     #[must_use]
     pub fn is_position_collected(&self) -> bool {
         self.service().is_some_and(|error| error.reason() == "POSITION_COLLECTED")
@@ -137,7 +137,7 @@ impl Error {
         self.service().is_some_and(|error| error.code() == tonic::Code::Unauthenticated)
     }
 
-    /// How often the request was sent.
+    /// Returns the number of attempts.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         match self {

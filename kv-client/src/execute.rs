@@ -1,11 +1,11 @@
-//! One request, from its first attempt to its result: find the shard, choose a node, send, and do what retry decides.
+//! The client's request loop: finds the shard, chooses a node, sends an attempt, and retries until the deadline.
 //!
 //! Invariants:
-//! - all attempts of a write carry the same client and sequence;
-//! - the request ends by its deadline;
-//! - the outcome told is Unknown once any attempt was.
+//! - all attempts of a write carry the same client id and sequence number, unless its transaction was aborted;
+//! - a request ends by its deadline;
+//! - once an attempt has an unknown outcome, the request reports an unknown outcome.
 //!
-//! Not here: what to do about a failed attempt (retry), which keys go together (requests).
+//! Not here: the retry decisions (`retry`), and grouping keys into requests (`requests`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,26 +16,26 @@ use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::v1::{self as pb, pipeline_call, pipeline_reply};
 use tokio::time::{Instant, sleep_until};
 
-use crate::choice::Before;
 pub(crate) use crate::choice::Kind;
-use crate::connection::{CallFailure, PATIENCE, REAUTHENTICATIONS_MAX, Standing, Token, user_changed};
+use crate::choice::PreviousAttempts;
+use crate::connection::{CallFailure, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX, Reachability, Token, user_changed};
 use crate::core::{Core, header};
 use crate::error::Error;
-use crate::membership::without_strangers;
+use crate::membership::reject_foreign_node;
 use crate::retry::{Attempt, Decision, RetryStep, decide};
+use crate::root_cause::FailureHistory;
 use crate::routes::{Routes, ShardRoute};
 use crate::scope::Scope;
-use crate::session::{Lane, Write};
-use crate::trouble::Troubles;
+use crate::session::{Write, WriteSequencer};
 
-/// What a request is about.
+/// The keys by which a request is routed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target<'a> {
     /// A user's key.
     Key(&'a Bytes),
     /// Users' keys that must lie in one shard; not empty.
     Keys(&'a [&'a Bytes]),
-    /// Users' keys of any shards, not empty: the leader of the first one's shard is asked.
+    /// User keys in any shards; not empty. The request goes to the leader of the first key's shard.
     Spread(&'a [&'a Bytes]),
     /// An encoded key.
     Position(&'a Bytes),
@@ -50,7 +50,7 @@ pub(crate) struct Operation<'a> {
     pub(crate) message: &'a (dyn Fn(pb::RequestHeader) -> pipeline_call::Request + Send + Sync),
 }
 
-/// When a request ends, and how long that was from its beginning.
+/// A request's deadline, with the timeout from which it was computed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     pub(crate) at: Instant,
@@ -68,12 +68,12 @@ impl Deadline {
 }
 
 /// A response and the route it came by.
-pub(crate) struct Answer {
+pub(crate) struct RoutedResponse {
     pub(crate) response: pipeline_reply::Response,
     pub(crate) route: Arc<ShardRoute>,
 }
 
-/// What is remembered between attempts.
+/// The state that a request keeps between attempts.
 struct RetryState {
     /// Attempts made.
     number: u32,
@@ -82,21 +82,21 @@ struct RetryState {
     outcome: Outcome,
     /// The rotating token of the attempt that made the outcome unknown; until then, that of the last attempt.
     token: Option<Arc<Token>>,
-    /// Did not serve the last attempt.
+    /// The node at which the last attempt failed.
     avoid: Option<Arc<str>>,
-    /// Where the turn through the replicas begins; random, so that clients spread.
+    /// The start of the round robin over replicas; random, to spread the load of many clients.
     turn: usize,
     write: Option<Write>,
-    /// When it was tried first, as a node said that had it begin again.
+    /// The start timestamp of an aborted transaction, with which its retry keeps its priority.
     began: u64,
-    troubles: Troubles,
+    history: FailureHistory,
 }
 
-/// Why one attempt failed: a node did, if it came to one, or the request does not fit one shard.
-enum Miss {
+/// Why one attempt failed.
+enum AttemptError {
     Failed {
         error: CallFailure,
-        asked: Option<Asked>,
+        asked: Option<AttemptTarget>,
     },
     CrossShard(ServiceError),
     /// The write may have been applied, and a repeat would carry the token of another user.
@@ -104,10 +104,10 @@ enum Miss {
 }
 
 /// The node that an attempt went to.
-struct Asked {
+struct AttemptTarget {
     shard: ShardId,
     address: Arc<str>,
-    /// None if it was to send the request on.
+    /// `None` if the node only forwarded the request.
     node: Option<NodeId>,
 }
 
@@ -123,12 +123,12 @@ impl Scope {
         key: &'a Bytes,
         timeout: Option<Duration>,
         message: &'a (dyn Fn(pb::RequestHeader) -> pipeline_call::Request + Send + Sync),
-    ) -> impl Future<Output = Result<Answer, Error>> + 'a {
+    ) -> impl Future<Output = Result<RoutedResponse, Error>> + 'a {
         let (target, deadline) = (Target::Key(key), self.deadline(timeout));
         self.execute(Operation { target, kind: Kind::Write, deadline, message })
     }
 
-    pub(crate) async fn execute(&self, operation: Operation<'_>) -> Result<Answer, Error> {
+    pub(crate) async fn execute(&self, operation: Operation<'_>) -> Result<RoutedResponse, Error> {
         let turn = usize::from(rand::random::<u16>());
         let mut state = RetryState {
             number: 0,
@@ -139,7 +139,7 @@ impl Scope {
             turn,
             write: None,
             began: 0,
-            troubles: Troubles::default(),
+            history: FailureHistory::default(),
         };
         loop {
             state.number += 1;
@@ -148,14 +148,14 @@ impl Scope {
                     self.core.budget.earn();
                     return Ok(answer);
                 }
-                Err(Miss::CrossShard(error)) => {
+                Err(AttemptError::CrossShard(error)) => {
                     let attempts = state.number - 1;
                     return Err(Error::Service { error: error.into(), outcome: state.outcome, attempts });
                 }
-                Err(Miss::UserChanged(shard)) => {
+                Err(AttemptError::UserChanged(shard)) => {
                     return Err(Error::from_call(user_changed(shard).into(), state.outcome, state.number - 1));
                 }
-                Err(Miss::Failed { error, asked }) => (error, asked),
+                Err(AttemptError::Failed { error, asked }) => (error, asked),
             };
             if let CallFailure::Connection(error) = &error
                 && let Some(refusal) = error.refusal()
@@ -167,15 +167,15 @@ impl Scope {
                 state.reauthentications += 1;
                 continue;
             }
-            // If nobody was asked it failed while it was routed: nothing of the write was sent.
+            // Without a target node the attempt failed during routing, so the write was not sent.
             if operation.kind == Kind::Write && asked.is_some() && error.outcome() == Outcome::Unknown {
                 state.outcome = Outcome::Unknown;
             }
             state.note(&error, asked.as_ref(), &self.core);
-            if let CallFailure::Service(told) = &error
-                && let ServiceError::Yielded { began, .. } = told.error
+            if let CallFailure::Service(received) = &error
+                && let ServiceError::Yielded { began, .. } = received.error
             {
-                // Nothing that was sent under its number will ever be applied: it begins again under another one.
+                // The transaction was aborted for good under this sequence number, so it restarts under a new one.
                 (state.write, state.outcome, state.began) = (None, Outcome::NotApplied, began);
             }
             let remaining = operation.deadline.remaining();
@@ -187,10 +187,10 @@ impl Scope {
             match decide(&error, attempt) {
                 Decision::Fail => return Err(Error::from_call(error, state.outcome, state.number)),
                 Decision::TooLate => {
-                    return Err(Error::from_call(state.troubles.tell(error), state.outcome, state.number));
+                    return Err(Error::from_call(state.history.root_cause(error), state.outcome, state.number));
                 }
                 Decision::Retry { step, least, window } => {
-                    tracing::debug!(attempt = state.number, ?step, %error, "sending again");
+                    tracing::debug!(attempt = state.number, ?step, %error, "retrying the request");
                     self.learn(&operation, &error, asked.as_ref());
                     let goes_elsewhere = step == RetryStep::Elsewhere || step == RetryStep::Refresh;
                     state.avoid = asked.filter(|_| goes_elsewhere).map(|asked| asked.address);
@@ -200,7 +200,7 @@ impl Scope {
                         sleep_until((Instant::now() + pause).min(operation.deadline.at)).await;
                     }
                     if step == RetryStep::Refresh {
-                        // Old routes do until better ones can be had.
+                        // If the refresh fails, keep using the cached routes.
                         let _ = self.routes.refresh(self.attempt_deadline(operation.deadline)).await;
                     }
                     if operation.deadline.remaining().is_zero() {
@@ -211,7 +211,7 @@ impl Scope {
         }
     }
 
-    /// The routes as far as known, to plan a request over many shards; waits until there are some.
+    /// Returns the cached routes for planning a multi-shard request. Fetches them, with retries, if there are none.
     pub(crate) async fn known_routes(&self, deadline: Deadline) -> Result<Arc<Routes>, Error> {
         let mut number = 0;
         loop {
@@ -234,13 +234,13 @@ impl Scope {
         }
     }
 
-    async fn attempt(&self, operation: &Operation<'_>, state: &mut RetryState) -> Result<Answer, Miss> {
+    async fn attempt(&self, operation: &Operation<'_>, state: &mut RetryState) -> Result<RoutedResponse, AttemptError> {
         let deadline = self.attempt_deadline(operation.deadline);
         let route = self.find(operation.target, deadline).await?;
-        let before = Before { avoid: state.avoid.as_ref(), turn: state.turn };
-        let choice = self.choose(&route, operation.kind, before).ok_or_else(|| Miss::no_replica(&route))?;
+        let before = PreviousAttempts { avoid: state.avoid.as_ref(), turn: state.turn };
+        let choice = self.choose(&route, operation.kind, before).ok_or_else(|| AttemptError::no_replica(&route))?;
         let session = (operation.kind == Kind::Write)
-            .then(|| state.write.get_or_insert_with(|| self.lane(operation.target, &route).begin()).session());
+            .then(|| state.write.get_or_insert_with(|| self.sequencer(operation.target, &route).begin()).session());
         let began = state.began;
         let seen_timestamp = if operation.kind == Kind::Write { self.core.seen() } else { 0 };
         let message = |cluster| {
@@ -262,17 +262,19 @@ impl Scope {
         };
         let (node, cluster) = (&choice.connection, self.core.cluster_name());
         let failed = |error: CallFailure| {
-            let asked = Some(Asked { shard: route.shard(), address: node.address().clone(), node: choice.node });
-            Miss::Failed { error: without_strangers(error, node), asked }
+            let asked =
+                Some(AttemptTarget { shard: route.shard(), address: node.address().clone(), node: choice.node });
+            AttemptError::Failed { error: reject_foreign_node(error, node), asked }
         };
         // A slow connection is not waited for if a connected node can be asked.
-        let connect_deadline = if choice.is_only { deadline } else { deadline.min(Instant::now() + PATIENCE) };
+        let connect_deadline =
+            if choice.is_only { deadline } else { deadline.min(Instant::now() + FAST_CONNECT_TIMEOUT) };
         let link = node.link(connect_deadline).await.map_err(|error| failed(error.into()))?;
         if state.outcome == Outcome::Unknown
             && let (Some(first), Some(next)) = (&state.token, link.rotating_token())
             && !first.has_same_user(next)
         {
-            return Err(Miss::UserChanged(route.shard()));
+            return Err(AttemptError::UserChanged(route.shard()));
         }
         match link.call(cluster, message, deadline).await {
             Ok(response) => {
@@ -282,7 +284,7 @@ impl Scope {
                         route.learn_leader(NodeId(header.node_id));
                     }
                 }
-                Ok(Answer { response, route })
+                Ok(RoutedResponse { response, route })
             }
             Err(error) => {
                 if state.outcome != Outcome::Unknown {
@@ -293,15 +295,16 @@ impl Scope {
         }
     }
 
-    /// Numbers for a write. Those over several shards share one lane, or each shard would get to know one for each other.
-    fn lane(&self, target: Target<'_>, route: &ShardRoute) -> Arc<Lane> {
+    /// Returns the sequencer for a write. Cross-shard writes share one, or every shard would store a session for each
+    /// other shard.
+    fn sequencer(&self, target: Target<'_>, route: &ShardRoute) -> Arc<WriteSequencer> {
         let routes = self.routes.known();
         let is_elsewhere = |key: &&Bytes| {
             routes.as_ref().and_then(|routes| routes.shard_of(key)).is_none_or(|of| of.shard() != route.shard())
         };
         match target {
-            Target::Spread(keys) if keys.iter().any(is_elsewhere) => Arc::clone(&self.core.lane),
-            Target::Key(_) | Target::Keys(_) | Target::Spread(_) | Target::Position(_) => Arc::clone(route.lane()),
+            Target::Spread(keys) if keys.iter().any(is_elsewhere) => Arc::clone(&self.core.sequencer),
+            Target::Key(_) | Target::Keys(_) | Target::Spread(_) | Target::Position(_) => Arc::clone(route.sequencer()),
         }
     }
 
@@ -309,31 +312,34 @@ impl Scope {
         deadline.at.min(Instant::now() + self.core.timeouts.attempt)
     }
 
-    /// The route to the target; fetches routes if there are none, or a hole where it should be.
-    async fn find(&self, target: Target<'_>, deadline: Instant) -> Result<Arc<ShardRoute>, Miss> {
-        let routes = self.routes.get(deadline).await.map_err(Miss::from)?;
+    /// Returns the route to the target, and fetches routes if none covers it.
+    async fn find(&self, target: Target<'_>, deadline: Instant) -> Result<Arc<ShardRoute>, AttemptError> {
+        let routes = self.routes.get(deadline).await.map_err(AttemptError::from)?;
         if let Some(route) = locate(&routes, target)? {
             return Ok(route);
         }
-        let routes = self.routes.refresh(deadline).await.map_err(Miss::from)?;
+        let routes = self.routes.refresh(deadline).await.map_err(AttemptError::from)?;
         locate(&routes, target)?.ok_or_else(|| {
             let why = format!("keyspace {:?} has no shard for the key yet", self.name);
-            Miss::from(CallFailure::from(ServiceError::NotReady { why, retry_after: Duration::from_millis(20) }))
+            AttemptError::from(CallFailure::from(ServiceError::NotReady {
+                why,
+                retry_after: Duration::from_millis(20),
+            }))
         })
     }
 
-    /// Corrects the routes by what the failure says.
-    fn learn(&self, operation: &Operation<'_>, error: &CallFailure, asked: Option<&Asked>) {
+    /// Updates the cached routes from a failed attempt.
+    fn learn(&self, operation: &Operation<'_>, error: &CallFailure, asked: Option<&AttemptTarget>) {
         match error {
-            CallFailure::Service(told) => {
-                if let Some(hint) = told.error.route_hint() {
+            CallFailure::Service(received) => {
+                if let Some(hint) = received.error.route_hint() {
                     self.routes.merge(hint);
                 }
             }
             CallFailure::Connection(_) => {
                 let (Some(routes), Some(asked)) = (self.routes.known(), asked) else { return };
-                // A leader that was never reached may lead all the same.
-                let may_lead = self.core.pool.get(&asked.address).standing() == Standing::Beyond;
+                // A leader that this client cannot reach may still be the leader.
+                let may_lead = self.core.pool.get(&asked.address).reachability() == Reachability::Unreachable;
                 if let (Ok(Some(route)), Some(node)) = (locate(&routes, operation.target), asked.node)
                     && !may_lead
                 {
@@ -344,8 +350,8 @@ impl Scope {
     }
 }
 
-/// The one shard that holds the target; None in a hole.
-fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>, Miss> {
+/// Returns the shard that holds the target, or `None` if no route covers it.
+fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>, AttemptError> {
     match target {
         Target::Key(key) => Ok(routes.shard_of(key).cloned()),
         Target::Position(encoded) => Ok(routes.at(encoded).cloned()),
@@ -356,7 +362,7 @@ fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>
                 let Some(second) = routes.shard_of(key) else { return Ok(None) };
                 if second.shard() != first.shard() {
                     let error = ServiceError::CrossShard { first: first.shard(), second: second.shard() };
-                    return Err(Miss::CrossShard(error));
+                    return Err(AttemptError::CrossShard(error));
                 }
             }
             Ok(Some(first.clone()))
@@ -364,32 +370,32 @@ fn locate(routes: &Routes, target: Target<'_>) -> Result<Option<Arc<ShardRoute>>
     }
 }
 
-impl Miss {
+impl AttemptError {
     fn no_replica(route: &ShardRoute) -> Self {
         let why = format!("no replica of shard {} is known yet", route.shard());
         CallFailure::from(ServiceError::NotReady { why, retry_after: Duration::from_millis(20) }).into()
     }
 }
 
-impl From<CallFailure> for Miss {
+impl From<CallFailure> for AttemptError {
     fn from(error: CallFailure) -> Self {
         Self::Failed { error, asked: None }
     }
 }
 
 impl RetryState {
-    fn note(&mut self, error: &CallFailure, asked: Option<&Asked>, core: &Core) {
+    fn note(&mut self, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
         match asked {
-            Some(Asked { shard, address, .. }) => {
-                self.troubles.shard = Some(*shard);
-                self.troubles.note(address, error, core.pool.get(address).trouble());
+            Some(AttemptTarget { shard, address, .. }) => {
+                self.history.shard = Some(*shard);
+                self.history.note(address, error, core.pool.get(address).last_error());
             }
-            None => self.troubles.note(&Arc::from("routes"), error, None),
+            None => self.history.note(&Arc::from("routes"), error, None),
         }
     }
 
     fn out_of_time(&self, deadline: Deadline, last: CallFailure) -> Error {
-        let last = Some(Box::new(self.troubles.tell(last).into()));
+        let last = Some(Box::new(self.history.root_cause(last).into()));
         Error::DeadlineExceeded { timeout: deadline.timeout, attempts: self.number, outcome: self.outcome, last }
     }
 }

@@ -1,6 +1,6 @@
-//! A keyspace: the handle that requests on keys begin at.
+//! [`Keyspace`], the handle of a named set of keys, whose methods create all data requests.
 //!
-//! Not here: the requests themselves (requests).
+//! Not here: the request builders (`requests`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,55 +40,54 @@ impl Keyspace {
         Self(Scope::new(core, name, 0))
     }
 
-    /// The same for writes that bring it the changes of another cluster's keyspace, which it follows by the link of this number: others it
-    /// does not take.
+    /// Returns a handle whose writes carry the id of a replication link. A standby keyspace accepts only such writes.
     #[must_use]
     pub fn following(&self, link: u64) -> Self {
         Self(Scope::new(Arc::clone(&self.0.core), Arc::clone(&self.0.name), link))
     }
 
-    /// Its name.
+    /// Returns the keyspace's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Reads a key: `Option<Entry>`.
+    /// Reads a key. Resolves to `None` if the key does not exist.
     pub fn get(&self, key: impl Into<Data>) -> Get {
         Get::new(&self.0, key.into())
     }
 
-    /// Writes a key: its new version.
+    /// Writes a key. Resolves to its new version.
     pub fn put(&self, key: impl Into<Data>, value: impl Into<Data>) -> Put {
         Put::new(&self.0, key.into(), value.into())
     }
 
-    /// Deletes a key; deleting an absent one succeeds and says so.
+    /// Deletes a key. Deleting a missing key succeeds; the result says whether it existed.
     pub fn delete(&self, key: impl Into<Data>) -> Delete {
         Delete::new(&self.0, key.into())
     }
 
-    /// How long a key still exists: `Option<TimeToLive>`.
+    /// Reads a key's remaining TTL. Resolves to `None` if the key does not exist.
     pub fn ttl(&self, key: impl Into<Data>) -> GetTimeToLive {
         GetTimeToLive::new(&self.0, key.into())
     }
 
-    /// Has a key cease to exist after this time, instead of when it would have: whether there is such a key.
+    /// Sets or replaces a key's TTL. Resolves to whether the key exists.
     pub fn expire(&self, key: impl Into<Data>, ttl: Duration) -> Expire {
         Expire::new(&self.0, key.into(), Some(after(ttl)))
     }
 
-    /// Has a key cease to exist at this moment, or now if that has passed: whether there is such a key.
-    pub fn expire_at(&self, key: impl Into<Data>, moment: SystemTime) -> Expire {
-        Expire::new(&self.0, key.into(), Some(at(moment)))
+    /// Sets a key's expiry time; a past time deletes the key. Resolves to whether the key existed.
+    pub fn expire_at(&self, key: impl Into<Data>, time: SystemTime) -> Expire {
+        Expire::new(&self.0, key.into(), Some(at(time)))
     }
 
-    /// Has a key exist until it is deleted: whether there is such a key.
+    /// Removes a key's TTL. Resolves to whether the key exists.
     pub fn persist(&self, key: impl Into<Data>) -> Expire {
         Expire::new(&self.0, key.into(), None)
     }
 
-    /// Writes or deletes a key if it is as expected.
+    /// Writes or deletes a key if a condition on it holds (compare-and-set).
     pub fn compare_and_set(&self, key: impl Into<Data>) -> CompareAndSet {
         CompareAndSet::new(&self.0, key.into())
     }
@@ -98,22 +97,22 @@ impl Keyspace {
         BatchGet::new(&self.0, keys.into_iter().map(Into::into).collect())
     }
 
-    /// Collects writes that are applied together.
+    /// Starts an atomic batch of writes.
     pub fn batch(&self) -> Batch {
         Batch::new(&self.0)
     }
 
-    /// Runs a function whose reads and writes take effect together; see [`RunTransaction`].
+    /// Runs a function as a serializable transaction; see [`RunTransaction`].
     pub fn transaction<F>(&self, run: F) -> RunTransaction<F> {
         RunTransaction::new(&self.0, run)
     }
 
-    /// Takes a snapshot, from which everything is read as of one moment; see [`TakeSnapshot`].
+    /// Takes a snapshot for consistent reads at one timestamp; see [`TakeSnapshot`].
     pub fn snapshot(&self) -> TakeSnapshot {
         TakeSnapshot::new(&self.0)
     }
 
-    /// Everything as it was at a moment, as long as that can be read: of a keyspace with retention, or after a snapshot that was taken before.
+    /// Reads the keyspace at a past timestamp, which must be covered by its retention or by an earlier snapshot.
     #[must_use]
     pub fn as_of(&self, at: Timestamp) -> Snapshot {
         Snapshot::new(&self.0, at)
@@ -124,64 +123,64 @@ impl Keyspace {
         Scan::new(&self.0)
     }
 
-    /// Tells of changes as they are committed.
+    /// Streams changes as they are committed.
     pub fn watch(&self) -> Watch {
         Watch::new(&self.0)
     }
 
-    /// Keeps keys in memory; see [`CacheRequest`].
+    /// Caches keys in memory; see [`CacheRequest`].
     pub fn cached(&self) -> CacheRequest {
         CacheRequest::new(&self.0)
     }
 
-    /// Joins a consumer, whose members share what changes and remember how far they have come; see [`ConsumerRequest`].
+    /// Joins a consumer group, whose members share the change stream and store their progress; see [`ConsumerRequest`].
     pub fn consumer(&self, name: impl Into<String>) -> ConsumerRequest {
         ConsumerRequest::new(&self.0, name)
     }
 
-    /// All consumers.
+    /// Lists the consumer groups.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If the request to the cluster fails.
     pub async fn consumers(&self) -> Result<Vec<ConsumerListing>> {
         consumer::list(&self.0).await
     }
 
-    /// Claims a lock, which is a name of its own beside the keys; see [`LockRequest`].
+    /// Acquires a named lock, which is independent of any key of that name; see [`LockRequest`].
     pub fn lock(&self, name: impl Into<String>) -> LockRequest {
         LockRequest::new(&self.0, name)
     }
 
-    /// Begins a lease, as long as which other keys live; see [`LeaseRequest`].
+    /// Grants a lease, to which keys can be attached; see [`LeaseRequest`].
     pub fn lease(&self, ttl: Duration) -> LeaseRequest {
         LeaseRequest::new(&self.0, ttl)
     }
 
-    /// All leases of the keyspace.
+    /// Lists the leases of the keyspace.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If the request to the cluster fails.
     pub async fn leases(&self) -> Result<Vec<LeaseInfo>> {
         lease::list(&self.0).await
     }
 
-    /// Renews a lease that another process began: for how long, None if it has ended.
+    /// Renews a lease by its id. Returns its TTL, or `None` if it has ended.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If the request to the cluster fails.
     pub async fn renew_lease(&self, lease: LeaseId) -> Result<Option<Duration>> {
         lease::renew(&self.0, lease).await
     }
 
-    /// Ends a lease that another process began: whether there was such a one. What lives as long as it is deleted within about a second.
+    /// Revokes a lease by its id, and returns whether it existed. Its keys are deleted within about a second.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If the request to the cluster fails.
     pub async fn revoke_lease(&self, lease: LeaseId) -> Result<bool> {
         lease::revoke(&self.0, lease).await
     }
 
-    /// Where the keyspace's shards are served, as the cluster knows it now.
+    /// Fetches the current routes to the keyspace's shards.
     ///
     /// # Errors
     /// If no node can be reached, or the keyspace does not exist.

@@ -1,8 +1,8 @@
-//! What grows: the messages and errors of this version of the cluster, with all their fields.
+//! The evolving part of the API: the current messages and errors with all their fields, and building blocks for tools.
 //!
-//! Programs match the enums of this crate without an arm for others and write its structs as literals. So those stay as
-//! they were released, and what came later is here. In this module every version may add fields, variants and calls:
-//! fill messages up with their defaults, and end a match with an arm for others.
+//! The crate's other enums and structs are frozen as released, because programs match them exhaustively and build them
+//! from literals. In this module any version may add fields, variants and calls, so complete messages with
+//! `..Default::default()` and give each match a wildcard arm.
 //!
 //! ```no_run
 //! # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -13,7 +13,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Not here: what a field means (kv-proto).
+//! Not here: the meaning of the fields (kv-proto).
 
 pub use kv_proto::errors::{Explained, ServiceError};
 /// The messages of `kv.access.v1`.
@@ -25,4 +25,19 @@ pub use kv_proto::pb::v1 as data;
 
 pub use crate::admin::Latest;
 pub use crate::connection::CallFailure;
-pub use crate::session::{Lane, Write};
+pub use crate::local_retry::{LocalRetry, RetryPolicy};
+pub use crate::session::{Write, WriteSequencer};
+
+// Released names of renamed items.
+#[doc(hidden)]
+pub use crate::session::WriteSequencer as Lane;
+
+/// A stream of changes with resolved timestamps, for backups, mirrors and other change data capture.
+pub mod changefeed {
+    pub use crate::changefeed::*;
+}
+
+/// Writes many keys in parallel batches, without atomicity.
+pub mod bulk {
+    pub use crate::bulk::*;
+}

@@ -1,11 +1,11 @@
-//! Leases: keys that live as long as whoever wrote them.
+//! Leases, as in etcd: attached keys exist only while their owner keeps renewing the lease.
 //!
-//! A lease is a key that its owner renews, [`LeaseId::key`]; other keys name it. Once the cluster has not heard of the owner for the lease's time, the lease is
-//! deleted, and soon after it everything that named it. Time in which the cluster could not serve does not count.
+//! A lease is itself a key, [`LeaseId::key`]. If it is not renewed within its TTL, the cluster deletes it, and soon
+//! afterwards the attached keys. Time during which the cluster is unavailable does not count.
 //!
-//! Invariants: a lease counts as over here once it may be over for the cluster.
+//! Invariants: the client stops considering a lease alive no later than the cluster could expire it.
 //!
-//! Not here: when it is over for the cluster (kv-raft, replica, leases).
+//! Not here: expiry on the server (kv-raft's `replica`).
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -27,11 +27,11 @@ use crate::error::{Error, Result};
 use crate::requests::{Batch, BatchResult, Delete, Expire, GetTimeToLive, Scan, leased};
 use crate::scope::Scope;
 
-/// A lease is renewed so many times while it lasts.
+/// The number of renewals per TTL.
 const RENEWALS: u32 = 3;
 
-/// Leases that are asked for what is left of them at once.
-const ASKED_AT_ONCE: usize = 32;
+/// The number of concurrent TTL reads when leases are listed.
+const TTL_READS_MAX: usize = 32;
 
 /// Follows the time until which the cluster cannot give a lock to another client. Each renewal extends it.
 ///
@@ -54,18 +54,18 @@ impl Validity {
     }
 }
 
-/// A key that is renewed until this is dropped, or the cluster says that it is gone.
+/// Renews a leased key in the background, until dropped or until the cluster reports the key gone.
 #[derive(Debug)]
-pub(crate) struct Kept {
-    /// Until when it surely lasts; None once it is gone.
+pub(crate) struct KeepAlive {
+    /// The earliest time at which the key can expire, or `None` once it is gone.
     until: watch::Receiver<Option<Instant>>,
     /// Why the last renewal failed, if it did.
     error: Arc<Mutex<Option<Error>>>,
     _renewing: DropGuard,
 }
 
-impl Kept {
-    /// Of a key that was written as a lease by a request which was sent then.
+impl KeepAlive {
+    /// Starts renewing a key. `sent` is the time at which the request that created the key was sent.
     pub(crate) fn new(scope: &Arc<Scope>, key: Bytes, ttl: Duration, sent: Instant) -> Self {
         let (lasts, stop) = (watch::Sender::new(Some(sent + ttl)), CancellationToken::new());
         let (until, stopped, own) = (lasts.subscribe(), stop.clone(), Arc::clone(scope));
@@ -81,7 +81,7 @@ impl Kept {
         self.error.lock().clone()
     }
 
-    /// Whether it is there as far as this process knows: a moment later it may not be.
+    /// Returns whether the last successful renewal is still valid.
     pub(crate) fn lasts(&self) -> bool {
         self.until.borrow().is_some_and(|until| Instant::now() < until)
     }
@@ -90,14 +90,14 @@ impl Kept {
         Validity(self.until.clone())
     }
 
-    /// Waits until the cluster says that it is gone.
+    /// Waits until the cluster reports the key gone.
     pub(crate) async fn gone(&self) {
         let mut until = self.until.clone();
-        // It is told for as long as this lives.
+        // The sender lives as long as `self`.
         let _ = until.wait_for(Option::is_none).await;
     }
 
-    /// Waits until it is gone, or nobody can tell any more that it is not.
+    /// Waits until the key is gone or may have expired.
     pub(crate) async fn lost(&self) {
         let mut until = self.until.clone();
         loop {
@@ -110,7 +110,8 @@ impl Kept {
     }
 }
 
-/// It lasts from when the last renewal was sent that succeeded. The cluster may not have counted the time in which it could not be reached.
+/// The renewal loop. Validity counts from when the last successful renewal was sent. Renewals continue after that
+/// lapses, because the cluster does not count its own downtime.
 async fn keep(
     scope: &Arc<Scope>,
     key: &Bytes,
@@ -150,7 +151,7 @@ async fn is_orphaned(scope: &Scope, deadline: Instant) -> bool {
         || scope.core.is_replaced(&scope.routes.addresses())
 }
 
-/// Begins a lease: awaited it is kept until it is revoked or dropped.
+/// Grants a lease when awaited. The client renews it until it is revoked or dropped.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -158,7 +159,7 @@ async fn is_orphaned(scope: &Scope, deadline: Instant) -> bool {
 ///
 /// let lease = client.lease(Duration::from_secs(10)).await?;
 /// client.put("service/mail/7", "10.0.0.7:25").lease(&lease).await?;
-/// // The key is there for as long as this process is, and 10 s longer at most.
+/// // The key is deleted about 10 s after this process stops renewing.
 /// lease.lost().await;
 /// # Ok(()) }
 /// ```
@@ -176,16 +177,16 @@ impl LeaseRequest {
         Self { scope: scope.clone(), owner, ttl }
     }
 
-    /// Whose it is, for people who look.
+    /// Sets the owner's display name.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = owner.into();
         self
     }
 
-    /// Begins it without keeping it: somebody has to renew it.
+    /// Grants the lease without renewing it in the background. The caller must renew it.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If the request to the cluster fails.
     pub async fn grant(&self) -> Result<LeaseId> {
         let id = LeaseId(rand::random_range(1..=u64::MAX));
         let written = describe(self.ttl, &self.owner);
@@ -193,7 +194,7 @@ impl LeaseRequest {
         match batch.await? {
             BatchResult::Applied { .. } => Ok(id),
             BatchResult::Refused { .. } => {
-                Err(Error::foreseen(ServiceError::invalid("lease_id", "is another lease's: draw another one")))
+                Err(Error::foreseen(ServiceError::invalid("lease_id", "is already in use: retry with another id")))
             }
         }
     }
@@ -201,8 +202,8 @@ impl LeaseRequest {
     async fn run(self) -> Result<Lease> {
         let sent = Instant::now();
         let id = self.grant().await?;
-        let kept = Kept::new(&self.scope, id.key(), self.ttl, sent);
-        Ok(Lease { id, scope: self.scope, kept, ended: false })
+        let keep_alive = KeepAlive::new(&self.scope, id.key(), self.ttl, sent);
+        Ok(Lease { id, scope: self.scope, keep_alive, ended: false })
     }
 }
 
@@ -215,49 +216,49 @@ impl IntoFuture for LeaseRequest {
     }
 }
 
-/// A lease that is kept until it is revoked, dropped, or lost because the cluster did not hear of this process in time.
+/// A lease that is renewed until it is revoked or dropped, or expires because renewals did not arrive in time.
 #[derive(Debug)]
 pub struct Lease {
     id: LeaseId,
     scope: Arc<Scope>,
-    kept: Kept,
+    keep_alive: KeepAlive,
     ended: bool,
 }
 
 impl Lease {
-    /// By which other processes know it.
+    /// Returns the id by which keys and other processes refer to the lease.
     #[must_use]
     pub fn id(&self) -> LeaseId {
         self.id
     }
 
-    /// Has a batch applied only while the lease lives: by the cluster's time, whatever this process thinks.
+    /// Adds the condition that the lease still exists to a batch. The cluster checks it at commit.
     pub fn guard(&self, batch: Batch) -> Batch {
         batch.require_exists(self.id.key())
     }
 
-    /// Whether it lives as far as this process knows: a moment later it may not.
+    /// Returns whether the lease is certainly alive now. It may expire right afterwards; see [`Lease::guard`].
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.kept.lasts()
+        self.keep_alive.lasts()
     }
 
     /// Waits until it is over, its keyspace or cluster is gone, or its TTL has passed without a valid token. This does not return while the
     /// cluster is unreachable: see [`Lease::is_alive`].
     pub async fn lost(&self) {
-        self.kept.gone().await;
+        self.keep_alive.gone().await;
     }
 
     /// Why the last renewal failed; None if the cluster answered it.
     #[must_use]
     pub fn renewal_error(&self) -> Option<Error> {
-        self.kept.renewal_error()
+        self.keep_alive.renewal_error()
     }
 
-    /// Ends it. What lives as long as it is deleted within about a second.
+    /// Revokes the lease. Its keys are deleted within about a second.
     ///
     /// # Errors
-    /// If the cluster cannot be told: then it ends by itself.
+    /// If the request fails. The lease then expires after its TTL.
     pub async fn revoke(mut self) -> Result<()> {
         self.ended = true;
         revoke(&self.scope, self.id).await.map(drop)
@@ -272,7 +273,7 @@ impl From<&Lease> for LeaseId {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // Nobody need wait until it ends by itself; outside of a runtime nobody can be told.
+        // Revoke early if there is a runtime to send the request. Otherwise the lease expires.
         if !self.ended && Handle::try_current().is_ok() {
             let (scope, id) = (Arc::clone(&self.scope), self.id);
             self.scope.core.pool.spawn_release(async move { drop(revoke(&scope, id).await) });
@@ -280,21 +281,21 @@ impl Drop for Lease {
     }
 }
 
-/// A lease as others see it.
+/// A lease in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaseInfo {
-    /// By which keys name it.
+    /// The lease's id.
     pub id: LeaseId,
-    /// As it calls itself.
+    /// The owner's display name.
     pub owner: String,
-    /// It lasts so long without being renewed.
+    /// The TTL that each renewal restores.
     pub ttl: Duration,
-    /// What is left if it is not renewed.
+    /// The remaining TTL.
     pub left: Duration,
 }
 
-/// All of a keyspace, in the order of their numbers.
+/// Lists the leases of a keyspace, ordered by id.
 pub(crate) async fn list(scope: &Arc<Scope>) -> Result<Vec<LeaseInfo>> {
     let entries: Vec<Entry> = Scan::new(scope).prefix(LEASE_PREFIX).stream().try_collect().await?;
     let infos = stream::iter(entries.into_iter().map(|entry| async move {
@@ -302,14 +303,14 @@ pub(crate) async fn list(scope: &Arc<Scope>) -> Result<Vec<LeaseInfo>> {
         let (ttl, owner) = read(&entry.value);
         Ok(match GetTimeToLive::new(scope, (&entry.key).into()).await? {
             Some(TimeToLive::Left(left)) => Some(LeaseInfo { id, owner, ttl, left }),
-            // It has ended meanwhile, or somebody has written a key of its own there.
+            // The lease has just ended, or this is an ordinary key with the same prefix.
             Some(TimeToLive::Forever) | None => None,
         })
     }));
-    infos.buffered(ASKED_AT_ONCE).try_filter_map(|info| async move { Ok(info) }).try_collect().await
+    infos.buffered(TTL_READS_MAX).try_filter_map(|info| async move { Ok(info) }).try_collect().await
 }
 
-/// Has a lease last as long again as it was begun for; whether there is such a one, and for how long.
+/// Renews a lease for its original TTL. Returns that TTL, or `None` if the lease does not exist.
 pub(crate) async fn renew(scope: &Arc<Scope>, id: LeaseId) -> Result<Option<Duration>> {
     let Some(entry) = crate::requests::Get::new(scope, id.key().into()).await? else { return Ok(None) };
     let (ttl, _) = read(&entry.value);
@@ -317,17 +318,17 @@ pub(crate) async fn renew(scope: &Arc<Scope>, id: LeaseId) -> Result<Option<Dura
     Ok(renewed.then_some(ttl))
 }
 
-/// Ends a lease; whether there was such a one.
+/// Revokes a lease, and returns whether it existed.
 pub(crate) async fn revoke(scope: &Arc<Scope>, id: LeaseId) -> Result<bool> {
     Ok(Delete::new(scope, id.key().into()).await?.existed)
 }
 
-/// As the value of a lease's key.
+/// Encodes the value of a lease's key.
 fn describe(ttl: Duration, owner: &str) -> String {
     format!("{} {owner}", ttl.as_millis())
 }
 
-/// The inverse; a second for what somebody else wrote.
+/// Decodes the value of a lease's key. A malformed TTL counts as one second.
 fn read(value: &[u8]) -> (Duration, String) {
     let text = String::from_utf8_lossy(value);
     let (ttl, owner) = text.split_once(' ').unwrap_or((&text, ""));

@@ -1,4 +1,4 @@
-//! The client of the key-value cluster.
+//! The Rust client of kv, a Raft-replicated, sharded key-value store.
 //!
 //! ```no_run
 //! use futures::TryStreamExt as _;
@@ -17,10 +17,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A request goes straight to the node that leads its shard, together with whatever else waits for that node. When the
-//! leader changes, a node dies or a shard moves, it is sent again within its timeout. A write carries a session, so it
-//! is applied once however often it is sent; when the time is up first, [`Error::outcome`] says whether it may have
-//! been applied.
+//! The client sends each request directly to its shard's leader, batched with other requests for that node. It retries
+//! within the timeout when the leader changes, a node fails or a shard moves. A session makes each write apply at most
+//! once across retries. After a timeout, [`Error::outcome`] says whether the write may have been applied.
 //!
 //! Invariants:
 //! - a request ends by its timeout;
@@ -28,15 +27,15 @@
 //! - tasks and connections end when the last clone of the client is dropped.
 //!
 //! Not here: the wire schema and limits (kv-proto), the server (kv-node).
-//!
-//! The modules in the order a request meets them:
 
 #[cfg(test)]
 mod vectors;
 
+pub mod latest;
+mod changefeed;
+mod bulk;
 mod client;
 mod redis;
-pub mod latest;
 pub mod admin;
 mod keyspace;
 mod cached;
@@ -48,9 +47,10 @@ mod execute;
 mod choice;
 mod scope;
 mod retry;
+mod local_retry;
 mod route_cache;
 mod membership;
-mod trouble;
+mod root_cause;
 mod core;
 mod budget;
 mod routes;

@@ -1,12 +1,12 @@
-//! Locks: held by one at a time, by many that share them, or by so many at once, in the order in which they came.
+//! Fair distributed locks with fencing tokens: exclusive locks, shared locks and semaphores.
 //!
-//! A lock is a queue of claims, which are leases of their own ([`claims`]). Its holder renews its claim while it lives; once it does not, the cluster
-//! deletes the claim, and the next one holds the lock. A holder that was only paused does not know that yet, so whatever the lock
-//! guards is written with [`Lock::guard`], which fails for it.
+//! A lock is a FIFO queue of claims, each a leased key ([`claims`]). If the holder stops renewing its claim, the
+//! cluster deletes the claim and the next client gets the lock. A holder that was only paused may not know this yet, so
+//! protected writes use [`Lock::guard`], which makes them fail.
 //!
-//! Invariants: what is guarded by a claim is never applied after the claim has ended.
+//! Invariants: a guarded write is never applied after its claim has ended.
 //!
-//! Not here: who holds a lock (claims).
+//! Not here: deciding which claims hold the lock (`claims`).
 
 mod claims;
 
@@ -25,17 +25,17 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::claims::read as read_claims;
 pub use self::claims::{LockClaim, LockMode};
 use crate::error::{Error, Result};
-use crate::lease::{Kept, Validity};
+use crate::lease::{KeepAlive, Validity};
 use crate::requests::{Batch, BatchResult, Commit, Delete, Event, Scan, Watch, leased};
 use crate::scope::Scope;
 
-/// A holder that has not renewed its claim for so long is gone, unless it says otherwise.
+/// The default TTL of a claim.
 const TTL: Duration = Duration::from_secs(10);
 
-/// Before another look, if one failed.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The pause before a waiter reads the queue again after a transient error.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Claims a lock: awaited it waits for its turn. Dropping the future withdraws the claim in the background.
+/// Acquires a lock when awaited. Dropping the future withdraws the claim in the background.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -50,7 +50,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct LockRequest {
     scope: Arc<Scope>,
     name: String,
-    /// That all claims write.
+    /// The lock's base key, which every claim also writes.
     common: String,
     mode: LockMode,
     owner: String,
@@ -65,46 +65,46 @@ impl LockRequest {
         Self::below(scope, name, common)
     }
 
-    /// One that is not found by its name: its claims lie below another key.
+    /// Returns a request for an internal lock, whose claims are stored under the base key `common`.
     pub(crate) fn below(scope: &Arc<Scope>, name: String, common: String) -> Self {
         let owner = format!("process {}", std::process::id());
         Self { scope: scope.clone(), name, common, mode: LockMode::Exclusive, owner, ttl: TTL }
     }
 
-    /// Holds it together with others that share it.
+    /// Acquires the lock in shared mode, together with other shared holders.
     pub fn shared(mut self) -> Self {
         self.mode = LockMode::Shared;
         self
     }
 
-    /// Holds it together with others, so many in all: a semaphore.
+    /// Acquires the lock as a semaphore with at most this many holders.
     pub fn among(mut self, most: u32) -> Self {
         self.mode = LockMode::Among(most.max(1));
         self
     }
 
-    /// Who claims it, for people who look; of an election its candidate.
+    /// Sets the holder's display name. In a leader election this is the candidate.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = owner.into();
         self
     }
 
-    /// For how long the lock stays with a holder of which nothing is heard; at least a second. Default 10 s.
+    /// Sets how long an unresponsive holder keeps the lock. Default 10 s, at least 1 s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl.max(Duration::from_secs(1));
         self
     }
 
-    /// Waits for so long at most; None if others held the lock until then. The claim and one look at the queue take their own time, so a
-    /// lock that is free is taken even without a wait.
+    /// Waits at most this long for the lock, and returns `None` if others still hold it. Claiming and the first read of
+    /// the queue always complete, so a zero duration is a try-lock.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If a request to the cluster fails.
     pub async fn within(self, most: Duration) -> Result<Option<Lock>> {
         self.unless(sleep(most)).await
     }
 
-    /// Waits until the claim is given up; None if others held the lock until then.
+    /// Waits for the lock until `given_up` completes, and returns `None` if others still hold it.
     pub(crate) async fn unless(self, given_up: impl Future<Output = ()>) -> Result<Option<Lock>> {
         let claim = Arc::new(self).claim().await?;
         if !claim.await_turn(given_up).await? {
@@ -114,10 +114,10 @@ impl LockRequest {
         Ok(Some(Lock { claim }))
     }
 
-    /// Who holds the lock and who waits for it, the first first.
+    /// Lists the lock's holders and waiters in queue order.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If the request to the cluster fails.
     pub async fn claims(&self) -> Result<Vec<LockClaim>> {
         Ok(read_claims(&self.scan().await?))
     }
@@ -128,7 +128,7 @@ impl LockRequest {
         Ok(Lock { claim })
     }
 
-    /// What the keys of claims begin with.
+    /// Returns the key prefix of the claims.
     pub(crate) fn prefix(&self) -> String {
         format!("{}:", self.common)
     }
@@ -137,14 +137,14 @@ impl LockRequest {
         Scan::new(&self.scope).prefix(self.prefix()).stream().try_collect().await
     }
 
-    /// Takes a place in the queue and keeps it.
+    /// Appends a claim to the queue and starts renewing it.
     async fn claim(self: Arc<Self>) -> Result<Claim> {
         if self.name.is_empty() {
             return Err(Error::foreseen(ServiceError::invalid("name", "is empty")));
         }
         let key = Bytes::from(format!("{}{:016x}", self.prefix(), rand::random::<u64>()));
         let begun = Instant::now();
-        // All write the first key, so that whoever comes later has a higher version, also where claims lie in several shards.
+        // Every claim writes the base key, so a later claim has a higher version even if the claims span shards.
         let batch = Batch::new(&self.scope).put_for(&self.common, "", self.ttl);
         let batch = batch.put_until(&key, self.mode.describe(&self.owner), leased(self.ttl));
         let pending = PendingClaim {
@@ -156,8 +156,8 @@ impl LockRequest {
             BatchResult::Applied { version, .. } => version,
             BatchResult::Refused { .. } => return Err(Error::usage("a batch without conditions was refused")),
         };
-        let kept = Kept::new(&self.scope, key.clone(), self.ttl, begun);
-        Ok(Claim { lock: self, key, token, kept, ended: false })
+        let keep_alive = KeepAlive::new(&self.scope, key.clone(), self.ttl, begun);
+        Ok(Claim { lock: self, key, token, keep_alive, ended: false })
     }
 }
 
@@ -208,18 +208,19 @@ fn withdraw(scope: &Arc<Scope>, key: &Bytes) -> impl Future<Output = ()> + use<>
     async move { drop(delete.await) }
 }
 
-/// A place in the queue of a lock.
+/// This client's entry in the queue of a lock.
 #[derive(Debug)]
 struct Claim {
     lock: Arc<LockRequest>,
     key: Bytes,
     token: Timestamp,
-    kept: Kept,
+    keep_alive: KeepAlive,
     ended: bool,
 }
 
 impl Claim {
-    /// Whether the lock is held before the wait is given up. One that is free needs no watch, and is had however short the wait.
+    /// Returns whether the lock was acquired before `given_up` completed. A free lock is always acquired, without a
+    /// watch.
     async fn await_turn(&self, given_up: impl Future<Output = ()>) -> Result<bool> {
         let first = self.holds().await;
         if first == Ok(true) {
@@ -228,31 +229,31 @@ impl Claim {
         tokio::select! {
             biased;
             turn = self.follow() => turn.map(|()| true),
-            // That others held it is said only if somebody was seen to.
+            // Report the lock as taken only after a successful read of the queue.
             () = given_up => if first.is_ok() { first } else { self.holds().await },
         }
     }
 
-    /// Waits until the lock is held. The claim keeps its place while the cluster cannot be asked.
+    /// Waits until the lock is held. The claim keeps its position during an outage.
     async fn follow(&self) -> Result<()> {
         loop {
             match self.turn().await {
-                Err(error) if error.passes() => sleep(PAUSE).await,
+                Err(error) if error.passes() => sleep(RETRY_BACKOFF).await,
                 ended => return ended,
             }
         }
     }
 
-    /// The same, until something fails.
+    /// Waits until the lock is held or a request fails.
     async fn turn(&self) -> Result<()> {
         loop {
-            // From before the look, so that nothing is missed in between.
+            // Watch before reading, so that no change is missed.
             let mut changes = Watch::new(&self.lock.scope).prefix(self.lock.prefix()).keys_only().await?;
             loop {
                 if self.holds().await? {
                     return Ok(());
                 }
-                // Nothing but the end of others' claims brings the turn.
+                // Only the deletion of another claim can pass the lock on.
                 let ends = |commit: &Commit| commit.events.iter().any(|event| matches!(event, Event::Deleted { .. }));
                 let next = loop {
                     match changes.try_next().await {
@@ -289,59 +290,60 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // Others need not wait until it expires; outside of a runtime nobody can be told.
+        // Withdraw early if there is a runtime to send the request. Otherwise the claim expires.
         if !self.ended && Handle::try_current().is_ok() {
             self.lock.scope.core.pool.spawn_release(withdraw(&self.lock.scope, &self.key));
         }
     }
 }
 
-/// A lock that is held, until it is released, dropped, or lost because the cluster did not hear of its holder in time.
+/// A held lock. It ends when it is released or dropped, or expires because renewals did not arrive in time.
 #[derive(Debug)]
 pub struct Lock {
     claim: Claim,
 }
 
 impl Lock {
-    /// Proves that the lock is held: later holders have higher ones. Systems outside of the cluster keep the highest that they have seen, and refuse
-    /// lower ones.
+    /// Returns the fencing token. Later holders have higher tokens, so an external system can reject a stale holder by
+    /// refusing tokens below the highest that it has seen.
     #[must_use]
     pub fn token(&self) -> Timestamp {
         self.claim.token
     }
 
-    /// Has a batch applied only while the lock is held: by the cluster's time, whatever this process thinks. Its keys may lie anywhere.
+    /// Adds the condition that this lock is still held to a batch, whose keys may be in any shards. The cluster checks
+    /// it at commit.
     pub fn guard(&self, batch: Batch) -> Batch {
         batch.require_version(&self.claim.key, self.claim.token)
     }
 
-    /// Whether it is held as far as this process knows: a moment later it may not be.
+    /// Returns whether the lock is certainly held now. It may expire right afterwards; see [`Lock::guard`].
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.claim.kept.lasts()
+        self.claim.keep_alive.lasts()
     }
 
-    /// Waits until the lock is lost, or nobody can tell any more that it is not.
+    /// Waits until the lock is lost or may have expired.
     pub async fn lost(&self) {
-        self.claim.kept.lost().await;
+        self.claim.keep_alive.lost().await;
     }
 
     /// Why the last renewal failed; None if the cluster answered it.
     #[must_use]
     pub fn renewal_error(&self) -> Option<Error> {
-        self.claim.kept.renewal_error()
+        self.claim.keep_alive.renewal_error()
     }
 
     /// Follows the time until which no other client can get the lock.
     #[must_use]
     pub fn validity(&self) -> Validity {
-        self.claim.kept.validity()
+        self.claim.keep_alive.validity()
     }
 
-    /// Gives the lock to the next.
+    /// Releases the lock to the next waiter.
     ///
     /// # Errors
-    /// If the cluster cannot be told: then it goes to the next once it has expired.
+    /// If the request fails. The lock then expires after its TTL.
     pub async fn release(self) -> Result<()> {
         self.claim.give_up().await
     }

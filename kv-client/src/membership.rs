@@ -1,11 +1,11 @@
-//! Whether whoever answers at an address belongs to this client's cluster.
+//! Verifies that the node at an address belongs to this client's cluster.
 //!
-//! An address says nothing of that: a node of another cluster may have taken the place of a dead one. Calls on a stream
-//! name the cluster themselves; here is what covers the others.
+//! A node of another cluster may have taken over a dead node's address. Pipelined calls carry the cluster id
+//! themselves; this module protects all other calls.
 //!
-//! Invariants: nothing is asked of a node before it said that it is of this cluster, if the cluster is known.
+//! Invariants: once the cluster id is known, a node gets no request before its cluster id has been checked.
 //!
-//! Not here: calls on a stream (connection, pipeline).
+//! Not here: pipelined calls (`connection::pipeline`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use tonic::{Code, Status};
 
 use crate::connection::{CallFailure, ConnectionError, NodeConnection, NodePool};
 use crate::core::Core;
-use crate::trouble::{Troubles, nobody};
+use crate::root_cause::{FailureHistory, all_unreachable};
 
-/// Once one endpoint has answered, the others get so long to say that they are of the same cluster.
+/// How long to wait for the other endpoints' cluster ids after the first response.
 const GRACE: Duration = Duration::from_millis(200);
 
 impl Core {
@@ -33,7 +33,7 @@ impl Core {
         let link = node.link(deadline).await?;
         if !link.is_confirmed() {
             let cluster = cluster_of(&self.pool, address, link.channel(), deadline).await?;
-            self.check_cluster(&cluster).map_err(|error| without_strangers(error.into(), &node))?;
+            self.check_cluster(&cluster).map_err(|error| reject_foreign_node(error.into(), &node))?;
             if !cluster.is_empty() {
                 link.confirm();
             }
@@ -47,8 +47,8 @@ impl Core {
         nodes().any(|node| node.mismatch().is_some()) && !nodes().any(|node| node.is_available())
     }
 
-    /// Learns the cluster from the endpoints, before anything else is asked of them. Those of two clusters are refused:
-    /// the first answer would decide where writes go.
+    /// Learns the cluster id from the endpoints before the first request. Refuses endpoints of different clusters,
+    /// because the fastest would otherwise decide where writes go.
     pub(crate) async fn meet(&self, deadline: Instant) -> Result<(), CallFailure> {
         if self.cluster().is_some() || self.endpoints().len() < 2 {
             return Ok(());
@@ -65,18 +65,18 @@ impl Core {
             }
         };
         let mut asked: FuturesUnordered<_> = self.endpoints().iter().map(ask).collect();
-        let (mut until, mut found, mut troubles) = (deadline, Vec::new(), Troubles::default());
+        let (mut until, mut found, mut history) = (deadline, Vec::new(), FailureHistory::default());
         while let Ok(Some((address, cluster))) = timeout_at(until, asked.next()).await {
             match cluster {
                 Ok(cluster) => {
                     until = until.min(Instant::now() + GRACE);
                     found.push((address, cluster));
                 }
-                Err(error) => troubles.note(&address, &error, self.pool.get(&address).trouble()),
+                Err(error) => history.note(&address, &error, self.pool.get(&address).last_error()),
             }
         }
         let Some((first, _)) = found.first() else {
-            return Err(troubles.tell(nobody(self)));
+            return Err(history.root_cause(all_unreachable(self)));
         };
         self.answered(first);
         found.retain(|(_, cluster)| !cluster.is_empty());
@@ -84,7 +84,8 @@ impl Core {
         let Some((one, ours)) = found.first() else { return Ok(()) };
         if let Some((other, theirs)) = found.iter().find(|(_, cluster)| cluster != ours) {
             let why = format!(
-                "{one} is of cluster {ours} and {other} of cluster {theirs}: leave one of them out, or say which cluster is meant"
+                "{one} belongs to cluster {ours} and {other} to cluster {theirs}: remove one of them, or set \
+                 the cluster id"
             );
             return Err(ServiceError::invalid("endpoints", why).into());
         }
@@ -92,10 +93,10 @@ impl Core {
     }
 }
 
-/// A node of another cluster at a known address is as good as none there.
-pub(crate) fn without_strangers(error: CallFailure, node: &NodeConnection) -> CallFailure {
+/// Converts a cluster mismatch into an unreachable node, and opens that node's circuit breaker.
+pub(crate) fn reject_foreign_node(error: CallFailure, node: &NodeConnection) -> CallFailure {
     let Some(mismatch @ ServiceError::ClusterMismatch { ours: other, .. }) = error.service() else { return error };
-    let why = format!("a node of another cluster, {other}, answers there");
+    let why = format!("the node there belongs to another cluster, {other}");
     node.reject(why.clone(), mismatch.clone());
     ConnectionError::Unreachable { address: node.address().clone(), why }.into()
 }
@@ -122,10 +123,10 @@ async fn cluster_of(
     match timeout_at(deadline, asked).await {
         Ok(Ok(response)) => Ok(response.into_inner().cluster_id),
         Ok(Err(status)) => {
-            let told = Explained::from_status(&status);
-            // A proxy before the node may let data through and nothing else.
-            let is_proxy = matches!(told.error, ServiceError::Foreign { code, .. } if code != Code::Unavailable);
-            if is_proxy { Ok(String::new()) } else { Err(told.into()) }
+            let received = Explained::from_status(&status);
+            // A proxy in front of the node may pass only data requests.
+            let is_proxy = matches!(received.error, ServiceError::Foreign { code, .. } if code != Code::Unavailable);
+            if is_proxy { Ok(String::new()) } else { Err(received.into()) }
         }
         Err(_) => Err(ConnectionError::TimedOut { address: address.clone(), sent: true }.into()),
     }

@@ -1,8 +1,8 @@
-//! The commands and types of Redis, over gRPC.
+//! Runs Redis commands over gRPC.
 //!
 //! Invariants: all attempts of a request carry the same sequence until a node has recorded it as not applied, so it is applied once.
 //!
-//! Not here: which node is asked and when again (admin, retry), what a command does (kv-values).
+//! Not here: node selection and retries (`admin`, `retry`), and the commands' implementation (kv-values).
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::data::Data;
 use crate::error::Error;
 use crate::service_error::ServiceError;
 
-/// One of the databases that clients of Redis see. Cheap to clone.
+/// A Redis database of the cluster. Cheap to clone.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::RedisError> {
@@ -37,7 +37,7 @@ use crate::service_error::ServiceError;
 /// # Ok(()) }
 /// ```
 ///
-/// Commands that would block return at once. Those about a connection, as `SELECT`, `MULTI` and `SUBSCRIBE`, are not served.
+/// Blocking commands return at once. Connection commands, such as `SELECT`, `MULTI` and `SUBSCRIBE`, are unsupported.
 #[derive(Clone)]
 pub struct Redis {
     core: Arc<Core>,
@@ -48,10 +48,10 @@ pub struct Redis {
 /// Why a command gave no result.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum RedisError {
-    /// It was answered with this error, which begins with its kind, as `ERR` or `WRONGTYPE`.
+    /// A Redis error reply, which starts with its code, such as `ERR` or `WRONGTYPE`.
     #[error("{0}")]
     Reply(String),
-    /// It was not answered; [`Error::outcome`] says whether it may have been applied.
+    /// The request failed; [`Error::outcome`] says whether it may have been applied.
     #[error(transparent)]
     Request(#[from] Error),
 }
@@ -61,16 +61,16 @@ impl Redis {
         Self { timeout: core.timeouts.request, core, database }
     }
 
-    /// Time each request gets, retries included, instead of the client's.
+    /// Overrides the client's timeout for each request, including retries.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Runs a command: its name, then its arguments. It is applied once, however often it is sent.
+    /// Runs a command, given as its name followed by its arguments. Retries never apply it twice.
     ///
     /// # Errors
-    /// The error that it was answered with, or why it was not answered.
+    /// If the command returns an error, or the request fails.
     pub fn execute<W: Into<Data>>(
         &self,
         words: impl IntoIterator<Item = W>,
@@ -82,11 +82,11 @@ impl Redis {
         })
     }
 
-    /// Runs commands at one moment, as `MULTI` and `EXEC` do, and gives a reply for each. One that fails has a [`Reply::Error`] in its
-    /// place, and the others apply.
+    /// Runs commands atomically, like `MULTI` and `EXEC`, and returns one reply each. A failed command yields a
+    /// [`Reply::Error`] and does not roll back the others.
     ///
     /// # Errors
-    /// The error that all of them were refused with, as when one is unknown; or why they were not answered.
+    /// If the whole transaction is refused, for example for an unknown command, or the request fails.
     pub fn transaction<C: IntoIterator<Item: Into<Data>>>(
         &self,
         commands: impl IntoIterator<Item = C>,
@@ -100,7 +100,7 @@ impl Redis {
         if asked == 0 {
             return Ok(Vec::new());
         }
-        let (core, write) = (self.core.clone(), Mutex::new(self.core.lane.begin()));
+        let (core, write) = (self.core.clone(), Mutex::new(self.core.sequencer.begin()));
         let admin = Admin::new(self.core).timeout(self.timeout);
         let (attempt, end) = (admin.attempt_timeout(), Instant::now() + self.timeout);
         let send = async move |channel, mut request: Request<ExecuteRequest>| {
@@ -110,12 +110,12 @@ impl Redis {
             let client = RedisServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             let response = client.max_encoding_message_size(MESSAGE_BYTES_MAX).execute(request).await;
             if response.as_ref().is_err_and(needs_new_sequence) {
-                *write.lock() = core.lane.begin();
+                *write.lock() = core.sequencer.begin();
             }
             response
         };
         let request = ExecuteRequest { header: None, database: self.database, commands };
-        let replies = admin.call_in_session(request, send).await.map_err(in_words_of_redis)?.replies;
+        let replies = admin.call_in_session(request, send).await.map_err(to_redis_error)?.replies;
         if replies.len() != asked {
             let message = format!("{} replies to {asked} commands", replies.len());
             let error = ServiceError::Foreign { code: tonic::Code::Internal, message };
@@ -132,8 +132,8 @@ fn needs_new_sequence(status: &Status) -> bool {
     matches!(WireError::from_status(status), WireError::NotReady { why, .. } if is_temporary(&why))
 }
 
-/// A node refuses a whole request for what Redis refuses a whole transaction for, as an unknown command, and quotes that error.
-fn in_words_of_redis(error: Error) -> RedisError {
+/// Extracts the Redis error that a node quotes when it refuses a whole transaction.
+fn to_redis_error(error: Error) -> RedisError {
     let quoted = if let Some(ServiceError::Invalid { violations }) = error.service() {
         violations.first().map(|violation| &violation.description)
     } else if let Some(ServiceError::Refused { why, .. }) = error.service() {

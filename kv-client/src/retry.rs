@@ -1,10 +1,11 @@
-//! What to do about a failed attempt: a pure function, so that scripts can test it.
+//! The client's retry policy: whether, where and when to repeat a failed attempt. A pure function, tested by golden
+//! scripts.
 //!
 //! Invariants:
-//! - what may have been applied is sent again only if the request is repeatable: a read, or a write under a session;
-//! - waits are random within their window (full jitter), so that clients that failed together do not return together.
+//! - a request with an unknown outcome is retried only if it is idempotent: a read, or a write with a session;
+//! - the exponential backoff uses full jitter, so that clients that failed together do not retry together.
 //!
-//! Not here: carrying the decision out (execute).
+//! Not here: carrying out the decision (`execute`).
 
 use std::time::Duration;
 
@@ -19,28 +20,28 @@ const WINDOW_MIN: Duration = Duration::from_millis(10);
 /// Widest window: a new leader is found this long after its election at worst.
 const WINDOW_MAX: Duration = Duration::from_millis(200);
 
-/// Window once the retry budget is spent: goes on, but slowly.
+/// The backoff window once the retry budget is spent.
 const WINDOW_SPENT: Duration = Duration::from_secs(1);
 
-/// A request may be sent from node to node this often without a wait; more is a circle.
+/// The number of redirects that are followed without a backoff. More suggest a redirect loop.
 const REDIRECTS_FREE: u32 = 2;
 
-/// A node's own failure is met with other attempts up to this one.
+/// The last attempt after which an internal error is retried.
 const INTERNAL_TRIES: u32 = 4;
 
-/// Every so many failures in a row, all routes are fetched anew instead of asking the next replica.
+/// After this many consecutive failures, the client refreshes its routes instead of trying the next replica.
 const REFRESH_EVERY: u32 = 4;
 
-/// What is known when an attempt has failed.
+/// The state of a request after a failed attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
     /// How often the request has been sent, this attempt included.
     pub(crate) number: u32,
-    /// Whether sending it again cannot apply it twice.
+    /// Whether the request is idempotent.
     pub(crate) repeatable: bool,
     /// Time left.
     pub(crate) remaining: Duration,
-    /// Whether the client's retry budget still holds something.
+    /// Whether the retry budget covers this retry.
     pub(crate) budget: bool,
 }
 
@@ -57,32 +58,32 @@ pub(crate) enum RetryStep {
     Refresh,
 }
 
-/// What to do.
+/// The decision about a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// Send it again after `least` and a random part of `window`.
     Retry {
-        /// Where.
+        /// Where the retry goes.
         step: RetryStep,
-        /// What the node asked for.
+        /// The minimum delay that the node requested.
         least: Duration,
         /// Jitter is drawn from this.
         window: Duration,
     },
-    /// Tell the caller.
+    /// Return the error to the caller.
     Fail,
-    /// Tell the caller at once what the time left is too short for.
+    /// Return the error now, because the requested delay exceeds the remaining time.
     TooLate,
 }
 
-/// Decides.
+/// Decides whether and how to retry a failed attempt.
 pub(crate) fn decide(error: &CallFailure, attempt: Attempt) -> Decision {
     if error.outcome() == Outcome::Unknown && !attempt.repeatable {
         return Decision::Fail;
     }
     let decision = match error {
         CallFailure::Connection(error) => on_silence(error, attempt),
-        CallFailure::Service(told) => on_answer(&told.error, attempt),
+        CallFailure::Service(received) => on_answer(&received.error, attempt),
     };
     match decision {
         Decision::Retry { least, .. } if least >= attempt.remaining => Decision::TooLate,
@@ -93,7 +94,7 @@ pub(crate) fn decide(error: &CallFailure, attempt: Attempt) -> Decision {
 fn on_silence(error: &ConnectionError, attempt: Attempt) -> Decision {
     match error {
         ConnectionError::Closed => Decision::Fail,
-        // The first time another replica may know more at once.
+        // After the first failure, another replica may already know the new leader.
         ConnectionError::CircuitOpen { .. } | ConnectionError::Unreachable { .. } | ConnectionError::Lost { .. }
             if attempt.number == 1 =>
         {
@@ -112,7 +113,7 @@ fn on_answer(error: &ServiceError, attempt: Attempt) -> Decision {
     let knows_leader = |hint: &RouteHint| hint.shard.as_ref().is_some_and(|shard| shard.leader_node_id != 0);
     let leads_on = matches!(error, ServiceError::NotLeader { hint } if knows_leader(hint))
         || matches!(error, ServiceError::StaleRoute { hint } if !hint.current.is_empty());
-    // A node whose disk fails says so and ends: another takes over. What goes on failing is a fault of the product.
+    // A node with a failed disk returns an internal error and exits, so a retry helps. A persistent one is a bug.
     let is_broken = matches!(error, ServiceError::Internal { .. }) && attempt.number > INTERNAL_TRIES;
     match error.retry() {
         _ if leads_on => follow(attempt),

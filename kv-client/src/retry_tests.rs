@@ -9,6 +9,7 @@ use kv_proto::pb::v1::ShardRoute;
 use tonic::Code;
 
 use super::*;
+use crate::local_retry::{LocalRetry, RetryPolicy};
 
 /// Runs `fail WHAT [key=value ..]`: one failed attempt and what is decided about it.
 struct Runner;
@@ -32,6 +33,47 @@ impl goldenscript::Runner for Runner {
         args.reject_next()?;
         Ok(describe(decide(&error(what, after, leader, sent)?, attempt)))
     }
+}
+
+/// Runs `read`, `write` and `fail WHAT [key=value ..]` against the retry state of a request to the local node.
+struct LocalRunner(Option<LocalRetry>);
+
+impl goldenscript::Runner for LocalRunner {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
+        if command.name != "fail" {
+            let policy = RetryPolicy {
+                backoff: Duration::from_millis(10),
+                attempt_time_min: Duration::from_millis(50),
+                fails_fast: |error, outcome| {
+                    matches!(error, ServiceError::ReadOnly { .. }) && outcome == Outcome::NotApplied
+                },
+            };
+            self.0 = Some(LocalRetry::new(policy, command.name == "write"));
+            return Ok(String::new());
+        }
+        let retry = self.0.as_mut().ok_or("no request was started")?;
+        let mut args = command.consume_args();
+        let after = Duration::from_millis(args.take_key("after").unwrap_or("0").parse()?);
+        let remaining = Duration::from_millis(args.take_key("remaining").unwrap_or("5000").parse()?);
+        let is_renewable = args.take_key("renewable") != Some("false");
+        let failure = error(args.next_pos().ok_or("what failed?")?, after, 0, false)?;
+        args.reject_next()?;
+        let mut renewed = false;
+        let pause = retry.after_failure(failure.service().ok_or("not a service error")?, remaining, || {
+            renewed = is_renewable;
+            renewed
+        });
+        let decision = pause.map_or("fail".to_owned(), |pause| format!("retry after {pause:?}"));
+        Ok(format!("{decision}, {:?}, began={} renewed={renewed}", retry.outcome(), retry.began()))
+    }
+}
+
+#[test]
+fn a_local_write_keeps_its_sequence_and_an_unknown_outcome_until_it_is_aborted() {
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts/retry/local");
+    goldenscript::run(&mut LocalRunner(None), path).unwrap();
 }
 
 fn describe(decision: Decision) -> String {
@@ -72,6 +114,7 @@ fn error(what: &str, retry_after: Duration, leader: u64, sent: bool) -> Result<C
         "unavailable" => ServiceError::Foreign { code: Code::Unavailable, message: why },
         "invalid" => ServiceError::invalid("key", "empty"),
         "keyspace_not_found" => ServiceError::KeyspaceNotFound { name },
+        "yielded" => ServiceError::Yielded { began: 9 },
         "session_stale" => ServiceError::SessionStale { sequence: 3 },
         "internal" => ServiceError::Internal { why, outcome },
         "cluster_mismatch" => ServiceError::ClusterMismatch { ours: name, theirs: why },

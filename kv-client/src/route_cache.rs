@@ -1,8 +1,8 @@
-//! The routes of one keyspace, fetched when needed and corrected by hints.
+//! Caches the shard routes of one keyspace. Routes are fetched on demand and corrected by hints in redirects.
 //!
-//! Invariants: at most one fetch per keyspace at a time; everyone who needs routes meanwhile waits for that one.
+//! Invariants: at most one fetch per keyspace runs at a time, and concurrent callers share it.
 //!
-//! Not here: what routes are (routes), when they are fetched anew (retry, execute).
+//! Not here: the routing table (`routes`), and when to refresh it (`retry`, `execute`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,14 @@ use tonic::Status;
 
 use crate::connection::{CallFailure, ConnectionError};
 use crate::core::{Core, header};
-use crate::membership::without_strangers;
+use crate::membership::reject_foreign_node;
+use crate::root_cause::{FailureHistory, all_unreachable};
 use crate::routes::{Merged, Routes};
-use crate::trouble::{Troubles, nobody};
 
-/// Most time one node gets to list routes before the next is asked.
+/// The timeout for one node to list routes, before the next node is tried.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Most time for one fetch over all nodes; callers with a later deadline begin another.
+/// The timeout of one fetch over all nodes. A caller with a later deadline starts another.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Fetch = Shared<BoxFuture<'static, Result<Arc<Routes>, CallFailure>>>;
@@ -45,17 +45,17 @@ impl RouteCache {
         Self { core, name, routes: Arc::default(), fetch: Mutex::default() }
     }
 
-    /// What is known now.
+    /// Returns the cached routes.
     pub(crate) fn known(&self) -> Option<Arc<Routes>> {
         self.routes.load_full()
     }
 
-    /// Whom to ask for what any node knows.
+    /// Returns the addresses for a request that any node can serve.
     pub(crate) fn addresses(&self) -> Vec<Arc<str>> {
         addresses(&self.core, self.known())
     }
 
-    /// What is known, or else fetched.
+    /// Returns the cached routes, or fetches them.
     pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<Routes>, CallFailure> {
         match self.known() {
             Some(routes) => Ok(routes),
@@ -63,14 +63,14 @@ impl RouteCache {
         }
     }
 
-    /// Fetches anew, or joins a fetch under way.
+    /// Fetches the routes, or joins a fetch in progress.
     pub(crate) async fn refresh(&self, deadline: Instant) -> Result<Arc<Routes>, CallFailure> {
         self.core.pool.load_first_token(deadline).await?;
         let fetch = self.join();
-        // Boxed: every request would carry the space of this rare way.
+        // Boxed, so that this rare path does not enlarge the future of every request.
         match Box::pin(timeout_at(deadline, fetch)).await {
             Ok(result) => result,
-            Err(_) => Err(nobody(&self.core)),
+            Err(_) => Err(all_unreachable(&self.core)),
         }
     }
 
@@ -86,7 +86,7 @@ impl RouteCache {
         }
     }
 
-    /// Takes over what a node said.
+    /// Applies a node's route hint.
     pub(crate) fn merge(&self, hint: &pb::RouteHint) {
         // Two hints at once: the swap is tried again on the newer routes, and epochs decide.
         self.routes.rcu(|routes| match routes.as_ref().map(|routes| routes.merge(hint)) {
@@ -96,7 +96,7 @@ impl RouteCache {
     }
 }
 
-/// A keyspace that was never read goes by the nodes of another.
+/// Returns the nodes to query. A keyspace without routes borrows the nodes of another keyspace.
 fn addresses(core: &Core, known: Option<Arc<Routes>>) -> Vec<Arc<str>> {
     core.addresses(known.or_else(|| core.last_routes.load_full()).as_deref())
 }
@@ -110,7 +110,7 @@ async fn fetch(
     core.meet(deadline).await?;
     let known = routes.load_full();
     let addresses = addresses(&core, known.clone());
-    let (mut troubles, mut strangers) = (Troubles::default(), Vec::new());
+    let (mut history, mut mismatches) = (FailureHistory::default(), Vec::new());
     for address in &addresses {
         if Instant::now() >= deadline {
             break;
@@ -127,17 +127,17 @@ async fn fetch(
             }
             Err(error) => {
                 let node = core.pool.get(address);
-                strangers.extend(
+                mismatches.extend(
                     matches!(error.service(), Some(ServiceError::ClusterMismatch { .. })).then(|| error.clone()),
                 );
-                troubles.note(address, &without_strangers(error, &node), node.trouble());
+                history.note(address, &reject_foreign_node(error, &node), node.last_error());
             }
         }
     }
-    match strangers.pop() {
-        // This client was told the wrong cluster.
-        Some(error) if strangers.len() + 1 == addresses.len() => Err(error),
-        Some(_) | None => Err(troubles.tell(nobody(&core))),
+    match mismatches.pop() {
+        // Every node belongs to another cluster, so the client's cluster id is wrong.
+        Some(error) if mismatches.len() + 1 == addresses.len() => Err(error),
+        Some(_) | None => Err(history.root_cause(all_unreachable(&core))),
     }
 }
 

@@ -1,8 +1,8 @@
-//! What a client knows of a keyspace's shards: ranges, epochs, leaders, addresses.
+//! The client's routing table for a keyspace: each shard's key range, epoch (descriptor version), leader and replicas.
 //!
 //! Invariants: routes are in range order and do not overlap; a shard's route is never replaced by one of a lower epoch.
 //!
-//! Not here: how routes are fetched (route_cache), which node of a route is asked (execute).
+//! Not here: how routes are fetched (route_cache), which replica gets a request (choice).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,9 +13,9 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::v1 as pb;
 
-use crate::session::Lane;
+use crate::session::WriteSequencer;
 
-/// A replica that may be asked.
+/// The location of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaRoute {
     /// The node it is on.
@@ -34,7 +34,7 @@ pub struct ShardRoute {
     range: KeyRange,
     leader: AtomicU64,
     replicas: Vec<ReplicaRoute>,
-    lane: Arc<Lane>,
+    sequencer: Arc<WriteSequencer>,
 }
 
 impl ShardRoute {
@@ -71,15 +71,15 @@ impl ShardRoute {
         &self.replicas
     }
 
-    pub(crate) fn lane(&self) -> &Arc<Lane> {
-        &self.lane
+    pub(crate) fn sequencer(&self) -> &Arc<WriteSequencer> {
+        &self.sequencer
     }
 
     fn set_leader(&self, node: u64) {
         self.leader.store(node, Ordering::Relaxed);
     }
 
-    /// It served what only the leader serves.
+    /// Records the leader, after that node served a request that only the leader can serve.
     pub(crate) fn learn_leader(&self, node: NodeId) {
         if node != NodeId(0) {
             self.set_leader(node.0);
@@ -88,11 +88,11 @@ impl ShardRoute {
 
     /// Forgets the leader if it is still this one.
     pub(crate) fn forget_leader(&self, node: NodeId) {
-        // Someone else may have learned of another one meanwhile, which is better.
+        // Another task may already have recorded a newer leader.
         let _ = self.leader.compare_exchange(node.0, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    fn from_pb(route: &pb::ShardRoute, lane: impl FnOnce() -> Arc<Lane>) -> Option<Self> {
+    fn from_pb(route: &pb::ShardRoute, sequencer: impl FnOnce() -> Arc<WriteSequencer>) -> Option<Self> {
         let replica = |replica: &pb::RouteReplica| ReplicaRoute {
             node: NodeId(replica.node_id),
             address: Arc::from(replica.address.as_str()),
@@ -104,12 +104,12 @@ impl ShardRoute {
             range: KeyRange::new(route.start.clone(), route.end.clone())?,
             leader: AtomicU64::new(route.leader_node_id),
             replicas: route.replicas.iter().map(replica).collect(),
-            lane: lane(),
+            sequencer: sequencer(),
         })
     }
 }
 
-/// The routes of one keyspace at one moment.
+/// The routing table of one keyspace.
 #[derive(Clone, Debug)]
 pub struct Routes {
     cluster_id: Arc<str>,
@@ -120,7 +120,7 @@ pub struct Routes {
     is_whole: bool,
 }
 
-/// What a hint did to the routes.
+/// The effect of a hint on the routes.
 #[derive(Debug)]
 pub(crate) enum Merged {
     /// Nothing new, or only a leader, which is noted in place.
@@ -135,7 +135,7 @@ impl Routes {
         Self { cluster_id, keyspace, layout, shards, is_whole }
     }
 
-    /// The cluster they are of.
+    /// Returns the cluster's id.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
@@ -174,15 +174,18 @@ impl Routes {
         self.shards.get(after.checked_sub(1)?).filter(|route| route.range.contains(encoded))
     }
 
-    /// From an answer; lanes of shards that `previous` knows go on, and so do its routes where the answering node's catalog
-    /// is the older one.
+    /// Builds routes from a response. Keeps the write sequencers of `previous`, and those of its routes that are newer
+    /// than the responding node's catalog.
     pub(crate) fn from_pb(answer: &pb::ListRoutesResponse, previous: Option<&Self>) -> Result<Self, ServiceError> {
         let damaged = |why: &str| ServiceError::Foreign {
             code: tonic::Code::DataLoss,
             message: format!("the routes of keyspace {:?} are damaged: {why}", answer.keyspace),
         };
-        let lane = |shard: u64| move || previous.and_then(|known| known.lane_of(shard)).unwrap_or_else(Lane::new);
-        let routes = answer.shards.iter().map(|route| ShardRoute::from_pb(route, lane(route.shard_id)).map(Arc::new));
+        let sequencer = |shard: u64| {
+            move || previous.and_then(|known| known.sequencer_of(shard)).unwrap_or_else(WriteSequencer::new)
+        };
+        let routes =
+            answer.shards.iter().map(|route| ShardRoute::from_pb(route, sequencer(route.shard_id)).map(Arc::new));
         let mut shards = routes.collect::<Option<Vec<_>>>().ok_or_else(|| damaged("an empty range"))?;
         sort(&mut shards);
         if shards.windows(2).any(|pair| matches!(pair, [left, right] if overlap(left, right))) {
@@ -196,16 +199,17 @@ impl Routes {
         Ok(Self::new(cluster_id, KeyspaceId(answer.keyspace_id), layout, shards))
     }
 
-    /// The routes told, but for those of which this knows a newer epoch, and whatever overlaps those. Where that leaves
-    /// holes, what was known there stays.
-    fn newer_than(&self, told: Vec<Arc<ShardRoute>>) -> Vec<Arc<ShardRoute>> {
-        let is_newer =
-            |known: &ShardRoute| told.iter().any(|told| told.shard == known.shard && told.epoch < known.epoch);
+    /// Combines received routes with the cached ones. Cached routes with a newer epoch displace all that they overlap,
+    /// and other cached routes fill the resulting gaps.
+    fn newer_than(&self, received: Vec<Arc<ShardRoute>>) -> Vec<Arc<ShardRoute>> {
+        let is_newer = |known: &ShardRoute| {
+            received.iter().any(|received| received.shard == known.shard && received.epoch < known.epoch)
+        };
         let mut shards: Vec<_> = self.shards.iter().filter(|known| is_newer(known)).cloned().collect();
         if shards.is_empty() {
-            return told;
+            return received;
         }
-        for route in told.iter().chain(&self.shards) {
+        for route in received.iter().chain(&self.shards) {
             if !shards.iter().any(|kept| kept.shard == route.shard || overlap(kept, route)) {
                 shards.push(route.clone());
             }
@@ -214,46 +218,46 @@ impl Routes {
         shards
     }
 
-    fn lane_of(&self, shard: u64) -> Option<Arc<Lane>> {
-        self.shards.iter().find(|route| route.shard.0 == shard).map(|route| route.lane.clone())
+    fn sequencer_of(&self, shard: u64) -> Option<Arc<WriteSequencer>> {
+        self.shards.iter().find(|route| route.shard.0 == shard).map(|route| route.sequencer.clone())
     }
 
-    /// Takes over what a node said. Routes that overlap a newer one go; a hole left behind makes the next lookup there
-    /// fetch all routes.
+    /// Applies a node's hint. Removes routes that overlap a newer one; the next lookup in a resulting gap refreshes all
+    /// routes.
     pub(crate) fn merge(&self, hint: &pb::RouteHint) -> Merged {
         let mut changed: Option<Self> = None;
-        for told in hint.shard.iter().chain(&hint.current) {
+        for received in hint.shard.iter().chain(&hint.current) {
             let base = changed.as_ref().unwrap_or(self);
-            if let Some(next) = base.merge_one(told) {
+            if let Some(next) = base.merge_one(received) {
                 changed = Some(next);
             }
         }
         changed.map_or(Merged::InPlace, Merged::Changed)
     }
 
-    fn merge_one(&self, told: &pb::ShardRoute) -> Option<Self> {
-        if told.keyspace_id != self.keyspace.0 {
+    fn merge_one(&self, received: &pb::ShardRoute) -> Option<Self> {
+        if received.keyspace_id != self.keyspace.0 {
             return None;
         }
-        let known = self.shards.iter().find(|route| route.shard.0 == told.shard_id);
+        let known = self.shards.iter().find(|route| route.shard.0 == received.shard_id);
         if let Some(known) = known
-            && known.epoch.0 >= told.epoch
+            && known.epoch.0 >= received.epoch
         {
-            if known.epoch.0 == told.epoch {
-                known.set_leader(told.leader_node_id);
+            if known.epoch.0 == received.epoch {
+                known.set_leader(received.leader_node_id);
             }
             return None;
         }
-        let lane = || known.map_or_else(Lane::new, |route| route.lane.clone());
-        let told = Arc::new(ShardRoute::from_pb(told, lane)?);
-        let keep = |route: &&Arc<ShardRoute>| route.shard != told.shard && !overlap(route, &told);
+        let sequencer = || known.map_or_else(WriteSequencer::new, |route| route.sequencer.clone());
+        let received = Arc::new(ShardRoute::from_pb(received, sequencer)?);
+        let keep = |route: &&Arc<ShardRoute>| route.shard != received.shard && !overlap(route, &received);
         let mut shards: Vec<_> = self.shards.iter().filter(keep).cloned().collect();
-        let position = shards.partition_point(|route| route.range.start() < told.range.start());
-        shards.insert(position, told);
+        let position = shards.partition_point(|route| route.range.start() < received.range.start());
+        shards.insert(position, received);
         Some(Self::new(self.cluster_id.clone(), self.keyspace, self.layout, shards))
     }
 
-    /// Every address in them.
+    /// Returns the addresses of all replicas.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &Arc<str>> {
         self.shards.iter().flat_map(|route| route.replicas.iter().map(|replica| &replica.address))
     }
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
-    fn told(shard: u64, epoch: u64, start: &str, end: &str, leader: u64) -> pb::ShardRoute {
+    fn received(shard: u64, epoch: u64, start: &str, end: &str, leader: u64) -> pb::ShardRoute {
         let replica = |node_id| pb::RouteReplica { node_id, address: format!("n{node_id}:1"), voter: true };
         pb::ShardRoute {
             shard_id: shard,
@@ -296,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_key_is_found_in_the_shard_that_holds_it_and_not_in_a_hole() {
-        let routes = routes(vec![told(2, 1, "m", "t", 0), told(1, 1, "a", "m", 0)]);
+        let routes = routes(vec![received(2, 1, "m", "t", 0), received(1, 1, "a", "m", 0)]);
         let at = |key: &str| routes.at(key.as_bytes()).map(|route| route.shard.0);
         assert_eq!([at("a"), at("lz"), at("m"), at("t"), at("A")], [Some(1), Some(1), Some(2), None, None]);
     }
@@ -304,65 +308,66 @@ mod tests {
     #[test]
     fn a_lone_shard_holds_the_keys_of_its_range_and_no_others() {
         let of = |routes: &Routes, key: &str| routes.shard_of(key.as_bytes()).map(|route| route.shard.0);
-        let all = routes(vec![told(1, 1, "\0\0\0\x09", "\0\0\0\x0a", 0)]);
+        let all = routes(vec![received(1, 1, "\0\0\0\x09", "\0\0\0\x0a", 0)]);
         assert_eq!(["", "a", "z"].map(|key| of(&all, key)), [Some(1); 3]);
-        let half = pb::RouteHint { shard: None, current: vec![told(1, 2, "\0\0\0\x09", "\0\0\0\x09m", 0)] };
+        let half = pb::RouteHint { shard: None, current: vec![received(1, 2, "\0\0\0\x09", "\0\0\0\x09m", 0)] };
         let Merged::Changed(half) = all.merge(&half) else { panic!("the range changed") };
         assert_eq!(["", "a", "z"].map(|key| of(&half, key)), [Some(1), Some(1), None]);
-        let other = pb::RouteHint { shard: None, current: vec![told(7, 2, "\0\0\0\x09m", "\0\0\0\x0a", 0)] };
+        let other = pb::RouteHint { shard: None, current: vec![received(7, 2, "\0\0\0\x09m", "\0\0\0\x0a", 0)] };
         let Merged::Changed(both) = half.merge(&other) else { panic!("a shard came") };
         assert_eq!(["", "a", "z"].map(|key| of(&both, key)), [Some(1), Some(1), Some(7)]);
     }
 
     #[test]
     fn a_hint_of_the_same_epoch_only_changes_the_leader() {
-        let routes = routes(vec![told(1, 3, "a", "m", 1)]);
-        let hint = pb::RouteHint { shard: Some(told(1, 3, "a", "m", 2)), current: vec![] };
+        let routes = routes(vec![received(1, 3, "a", "m", 1)]);
+        let hint = pb::RouteHint { shard: Some(received(1, 3, "a", "m", 2)), current: vec![] };
         assert!(matches!(routes.merge(&hint), Merged::InPlace));
         assert_eq!(routes.shards[0].leader(), Some(NodeId(2)));
     }
 
     #[test]
     fn a_hint_of_an_older_epoch_changes_nothing() {
-        let routes = routes(vec![told(1, 3, "a", "m", 1)]);
-        let hint = pb::RouteHint { shard: Some(told(1, 2, "a", "z", 2)), current: vec![] };
+        let routes = routes(vec![received(1, 3, "a", "m", 1)]);
+        let hint = pb::RouteHint { shard: Some(received(1, 2, "a", "z", 2)), current: vec![] };
         assert!(matches!(routes.merge(&hint), Merged::InPlace));
         assert_eq!(routes.shards[0].leader(), Some(NodeId(1)));
     }
 
     #[test]
     fn a_split_takes_the_place_of_its_parent_and_the_parent_keeps_its_lane() {
-        let before = routes(vec![told(1, 3, "a", "m", 1), told(2, 1, "m", "", 1)]);
-        let hint = pb::RouteHint { shard: None, current: vec![told(1, 4, "a", "g", 1), told(7, 4, "g", "m", 2)] };
+        let before = routes(vec![received(1, 3, "a", "m", 1), received(2, 1, "m", "", 1)]);
+        let hint =
+            pb::RouteHint { shard: None, current: vec![received(1, 4, "a", "g", 1), received(7, 4, "g", "m", 2)] };
         let Merged::Changed(after) = before.merge(&hint) else { panic!("ranges changed") };
         let expected = [(1, 4, "[a, g)"), (7, 4, "[g, m)"), (2, 1, "[m, ∞)")];
         assert_eq!(shape(&after), expected.map(|(shard, epoch, range)| (shard, epoch, range.to_owned())));
-        assert!(Arc::ptr_eq(before.shards[0].lane(), after.shards[0].lane()));
+        assert!(Arc::ptr_eq(before.shards[0].sequencer(), after.shards[0].sequencer()));
     }
 
     #[test]
     fn a_hint_of_another_keyspace_changes_nothing() {
-        let routes = routes(vec![told(1, 3, "a", "m", 1)]);
-        let foreign = pb::ShardRoute { keyspace_id: 8, ..told(1, 9, "a", "z", 2) };
+        let routes = routes(vec![received(1, 3, "a", "m", 1)]);
+        let foreign = pb::ShardRoute { keyspace_id: 8, ..received(1, 9, "a", "z", 2) };
         assert!(matches!(routes.merge(&pb::RouteHint { shard: Some(foreign), current: vec![] }), Merged::InPlace));
     }
 
     #[test]
     fn the_answer_of_a_node_that_lags_behind_takes_nothing_back() {
-        let known = routes(vec![told(1, 4, "a", "g", 1), told(7, 4, "g", "m", 2), told(2, 1, "m", "", 1)]);
-        let lags = vec![told(1, 3, "a", "m", 1), told(2, 2, "m", "", 2)];
+        let known = routes(vec![received(1, 4, "a", "g", 1), received(7, 4, "g", "m", 2), received(2, 1, "m", "", 1)]);
+        let lags = vec![received(1, 3, "a", "m", 1), received(2, 2, "m", "", 2)];
         let answer = pb::ListRoutesResponse { keyspace_id: 9, shards: lags, ..pb::ListRoutesResponse::default() };
         let merged = Routes::from_pb(&answer, Some(&known)).unwrap();
         let expected = [(1, 4, "[a, g)"), (7, 4, "[g, m)"), (2, 2, "[m, ∞)")];
         assert_eq!(shape(&merged), expected.map(|(shard, epoch, range)| (shard, epoch, range.to_owned())));
-        let recreated = vec![told(11, 1, "a", "", 0)];
+        let recreated = vec![received(11, 1, "a", "", 0)];
         let answer = pb::ListRoutesResponse { keyspace_id: 9, shards: recreated, ..pb::ListRoutesResponse::default() };
         assert_eq!(shape(&Routes::from_pb(&answer, Some(&known)).unwrap()).len(), 1, "a newer answer replaces all");
     }
 
     #[test]
     fn overlapping_routes_are_refused() {
-        let shards = vec![told(1, 1, "a", "n", 0), told(2, 1, "m", "t", 0)];
+        let shards = vec![received(1, 1, "a", "n", 0), received(2, 1, "m", "t", 0)];
         let answer = pb::ListRoutesResponse { keyspace_id: 9, shards, ..pb::ListRoutesResponse::default() };
         assert!(Routes::from_pb(&answer, None).is_err());
     }

@@ -1,6 +1,6 @@
-//! What all requests on one keyspace share: the client's core, the keyspace's name and its routes.
+//! State that all requests on one keyspace share: the client's connections, the keyspace's name and its route cache.
 //!
-//! Not here: the handle that requests begin at (keyspace), how they are carried out (execute).
+//! Not here: the public handle (`keyspace`) and the request loop (`execute`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(crate) struct Scope {
     pub(crate) core: Arc<Core>,
     pub(crate) name: Arc<str>,
     pub(crate) routes: RouteCache,
-    /// With writes that bring another cluster's changes: the number of the link; 0 for all others.
+    /// The id of the cross-cluster replication link that writes belong to, or 0 for ordinary writes.
     pub(crate) link: u64,
 }
 
@@ -26,7 +26,7 @@ impl Scope {
         Arc::new(Self { core, name, routes, link })
     }
 
-    /// As requests name it: a shard's own keyspace needs no name, which keeps the common requests short.
+    /// Returns the name for a request header: empty for the default keyspace, which keeps common requests short.
     pub(crate) fn wire_name(&self) -> String {
         if *self.name == *DEFAULT { String::new() } else { self.name.to_string() }
     }

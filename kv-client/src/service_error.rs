@@ -1,13 +1,13 @@
-//! What the cluster answers instead of a response, as programs match it.
+//! The frozen public enum of errors that the cluster returns, and its conversion from and to the wire errors.
 //!
-//! Programs match [`ServiceError`] without an arm for others and build it from literals, so it stays as it was released.
-//! What nodes say grows, in kv-proto's types. Where that says more than a variant here has room for, the variant carries it.
+//! Programs match [`ServiceError`] exhaustively and build it from literals, so it stays as first released. A newer wire
+//! error is carried inside the closest existing variant.
 //!
 //! Invariants:
-//! - no variant and no field is ever added to [`ServiceError`];
-//! - [`ServiceError::latest`] is what the node said.
+//! - no variant or field is ever added to [`ServiceError`];
+//! - [`ServiceError::latest`] recovers the node's error.
 //!
-//! Not here: the contract between client and node (kv-proto, errors); why a request failed for good (error).
+//! Not here: the error contract (`kv_proto::errors`), and a request's final error (`error`).
 
 use std::fmt;
 use std::time::Duration;
@@ -18,67 +18,67 @@ use kv_proto::ids::ShardId;
 use kv_proto::pb::v1 as pb;
 use tonic::{Code, Status};
 
-/// Between who is meant and what, in the text of a right that is missing.
+/// Separates the user from the action in a permission error. Released clients parse it, so it must not change.
 const MAY_NOT: &str = " may not ";
 
-/// Everything a node answers instead of a response.
+/// An error that a node returns.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ServiceError {
-    /// Fields of the request are at fault.
+    /// Fields of the request are invalid.
     Invalid {
-        /// At least one.
+        /// The invalid fields; at least one.
         violations: Vec<wire::Violation>,
     },
     /// Neither `header.timeout_ms` nor `grpc-timeout` is there.
     DeadlineMissing,
     /// The deadline passed.
     DeadlineExceeded {
-        /// Where it was: "queue", "propose", "read", "forward", "transport".
+        /// The stage that timed out: "queue", "propose", "read", "forward" or "transport".
         stage: String,
         /// Whether it may have been applied.
         outcome: Outcome,
     },
     /// There is no such keyspace.
     KeyspaceNotFound {
-        /// As asked.
+        /// The requested keyspace.
         name: String,
     },
     /// There is no such shard.
     ShardNotFound {
-        /// As asked.
+        /// The requested shard.
         shard: ShardId,
     },
     /// There is no such node, action or other named thing.
     NotFound {
-        /// "node", "action", ...
+        /// The kind of object, such as "node" or "action".
         what: String,
-        /// As asked.
+        /// The requested name.
         name: String,
     },
     /// The name is taken.
     AlreadyExists {
-        /// "keyspace", ...
+        /// The kind of object, such as "keyspace".
         what: String,
-        /// As asked.
+        /// The requested name.
         name: String,
     },
-    /// The caller speaks of another cluster.
+    /// The request is for another cluster.
     ClusterMismatch {
         /// The id of this node's cluster.
         ours: String,
         /// The id in the request.
         theirs: String,
     },
-    /// The cursor is damaged or of another scan.
+    /// The cursor is malformed or belongs to another scan.
     CursorMismatch,
     /// A batch names keys of several shards.
     CrossShard {
         /// The shard of the first key.
         first: ShardId,
-        /// The first other one.
+        /// The first shard that differs.
         second: ShardId,
     },
-    /// Another replica leads the shard, or the shard is not on this node; or nobody serves it, and the text says why.
+    /// This node does not lead the shard. Also carries the cause, in its message, when no node can serve the shard.
     NotLeader {
         /// Where to go; its leader is 0 if not known.
         hint: Box<RouteHint>,
@@ -90,80 +90,80 @@ pub enum ServiceError {
     },
     /// The shard has no leader that can reach a quorum now.
     NoLeader {
-        /// Which.
+        /// The shard.
         shard: ShardId,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
-    /// The entry was proposed and then lost sight of.
+    /// The write was proposed, and the leader changed before its result was known.
     OutcomeUnknown {
-        /// Which.
+        /// The shard.
         shard: ShardId,
-        /// Least time until sending again, under the same session, may help.
+        /// The minimum delay before a retry with the same session.
         retry_after: Duration,
     },
-    /// The write's sequence lies below what its client declared finished, which may have been applied; or it was refused
-    /// before, which was not. Either way it is not applied any more.
+    /// The write's sequence number is stale: the client had declared it finished (it may have been applied), or it was
+    /// refused earlier (it was not). It will not be applied now.
     SessionStale {
-        /// As sent.
+        /// The request's sequence number.
         sequence: u64,
     },
-    /// A queue or budget is full.
+    /// A queue, budget or rate limit is exhausted.
     Overloaded {
-        /// Which one.
+        /// The exhausted resource.
         queue: String,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
-    /// The node takes no writes.
+    /// The node is read-only.
     ReadOnly {
-        /// What is wrong with its disk.
+        /// The problem with the node's disk.
         why: String,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
-    /// The timestamp of a snapshot read is outside of what is kept.
+    /// The timestamp of a snapshot read is not readable.
     SnapshotUnavailable {
-        /// As asked.
+        /// The requested timestamp.
         asked: u64,
-        /// Collected already, in the future, or a keyspace without retention.
+        /// The cause: compacted, in the future, or a keyspace without retention.
         why: String,
     },
-    /// Something changed since the caller looked.
+    /// The object has changed since the caller read it.
     Conflict {
-        /// "shard 7", ...
+        /// The object, such as "shard 7".
         what: String,
-        /// As sent.
+        /// The version in the request.
         planned: u64,
-        /// As it is.
+        /// The current version.
         found: u64,
     },
-    /// It would lose quorum or data.
+    /// The operation was refused, for example because it would lose quorum or data.
     Refused {
-        /// What would be lost.
+        /// The reason.
         why: String,
-        /// The name that forces it; empty if nothing does.
+        /// The value that forces the operation; empty if it cannot be forced.
         force: String,
     },
-    /// The node starts, stops, or is not a member yet.
+    /// The node is starting, is stopping, or has not yet joined.
     NotReady {
-        /// Which of these.
+        /// The reason.
         why: String,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
-    /// A bug, or damage; the node's log says more.
+    /// A bug or data corruption. The node's log has details.
     Internal {
-        /// In one line.
+        /// A one-line explanation.
         why: String,
         /// Whether the write may have been applied.
         outcome: Outcome,
     },
-    /// Not from this contract: the transport, a proxy, or a reason that came after this client.
+    /// An error outside this enum: from the transport, from a proxy, or with a newer reason.
     Foreign {
-        /// As received.
+        /// The gRPC status code.
         code: Code,
-        /// As received.
+        /// The gRPC status message.
         message: String,
     },
 }
@@ -175,23 +175,23 @@ pub struct RouteHint {
     pub shard: Option<pb::ShardRoute>,
     /// The shards that now hold the range the request named, if it was routed by an old epoch.
     pub current: Vec<pb::ShardRoute>,
-    /// What the node said instead of this.
-    told: Option<Box<Explained>>,
+    /// The node's original error, if this hint only carries it.
+    received: Option<Box<Explained>>,
 }
 
 impl ServiceError {
-    /// One field at fault.
+    /// Returns the error for one invalid field.
     pub fn invalid(field: impl Into<String>, description: impl Into<String>) -> Self {
         wire::ServiceError::invalid(field, description).into()
     }
 
-    /// All that the node said, in types that grow: end a match on them with an arm for others.
+    /// Returns the node's full error. Its type may gain variants, so match it with a wildcard arm.
     #[must_use]
     pub fn latest(&self) -> Explained {
         self.clone().into()
     }
 
-    /// Its reason, which programs of every language see; empty for [`ServiceError::Foreign`].
+    /// Returns the reason code, which is the same in all clients; empty for an unknown error.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         self.latest().error.reason()
@@ -203,14 +203,14 @@ impl ServiceError {
         self.latest().error.code()
     }
 
-    /// Whether a write that failed so may have been applied. A status from outside of the contract tells nothing,
-    /// except that an unreachable server or a refused stream never saw the request: the caller knows that better.
+    /// Returns whether the failed write may have been applied. A foreign status carries no outcome; only the caller can
+    /// know that such a request was never sent.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         self.latest().error.outcome()
     }
 
-    /// Least time until sending again may help; None if it does not help.
+    /// Returns the minimum delay before a retry, or `None` if retrying does not help.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.latest().error.retry_after()
@@ -222,7 +222,7 @@ impl ServiceError {
         if let Self::NotLeader { hint } | Self::StaleRoute { hint } = self { Some(hint) } else { None }
     }
 
-    /// As a reply inside a stream.
+    /// Encodes the error as a reply inside a stream.
     #[must_use]
     pub fn to_failure(&self) -> pb::Failure {
         self.latest().to_failure()
@@ -255,32 +255,35 @@ impl From<ServiceError> for Status {
     }
 }
 
-/// Only where nobody serves a shard does the cause say more than the error.
+/// Keeps the cause only where it adds information: for an unavailable shard or a compacted position.
 impl From<Explained> for ServiceError {
-    fn from(told: Explained) -> Self {
-        use wire::ServiceError as Told;
-        if matches!(told.error, Told::PositionCollected { .. }) {
-            return Self::Foreign { code: told.error.code(), message: told.to_string() };
+    fn from(received: Explained) -> Self {
+        use wire::ServiceError as WireError;
+        if matches!(received.error, WireError::PositionCollected { .. }) {
+            return Self::Foreign { code: received.error.code(), message: received.to_string() };
         }
-        // Its outcome is that of what was told, whichever variant carries it.
-        let (Told::NoLeader { .. } | Told::NotLeader { .. } | Told::OutcomeUnknown { .. }) = &told.error else {
-            return told.error.into();
+        // The outcome stays that of the original error, whichever variant carries it.
+        let (WireError::NoLeader { .. } | WireError::NotLeader { .. } | WireError::OutcomeUnknown { .. }) =
+            &received.error
+        else {
+            return received.error.into();
         };
-        if told.cause.is_empty() {
-            return told.error.into();
+        if received.cause.is_empty() {
+            return received.error.into();
         }
-        let shard = if let Told::NoLeader { shard, .. } | Told::OutcomeUnknown { shard, .. } = &told.error {
+        let shard = if let WireError::NoLeader { shard, .. } | WireError::OutcomeUnknown { shard, .. } = &received.error
+        {
             Some(pb::ShardRoute { shard_id: shard.0, ..pb::ShardRoute::default() })
         } else {
-            told.error.route_hint().and_then(|hint| hint.shard.clone())
+            received.error.route_hint().and_then(|hint| hint.shard.clone())
         };
-        Self::NotLeader { hint: Box::new(RouteHint { shard, current: vec![], told: Some(Box::new(told)) }) }
+        Self::NotLeader { hint: Box::new(RouteHint { shard, current: vec![], received: Some(Box::new(received)) }) }
     }
 }
 
 impl From<pb::RouteHint> for RouteHint {
     fn from(pb::RouteHint { shard, current }: pb::RouteHint) -> Self {
-        Self { shard, current, told: None }
+        Self { shard, current, received: None }
     }
 }
 
@@ -290,88 +293,88 @@ impl From<RouteHint> for pb::RouteHint {
     }
 }
 
-/// A variant that came later becomes the one here that asks a program to do the same, with the new error's text.
+/// Maps each newer variant to the frozen variant that calls for the same handling, and keeps its message.
 impl From<wire::ServiceError> for ServiceError {
     fn from(error: wire::ServiceError) -> Self {
-        use wire::ServiceError as Told;
+        use wire::ServiceError as WireError;
         match error {
-            Told::Invalid { violations } => Self::Invalid { violations },
-            Told::DeadlineMissing => Self::DeadlineMissing,
-            Told::DeadlineExceeded { stage, outcome } => Self::DeadlineExceeded { stage, outcome },
-            Told::KeyspaceNotFound { name } => Self::KeyspaceNotFound { name },
-            Told::ShardNotFound { shard } => Self::ShardNotFound { shard },
-            Told::NotFound { what, name } => Self::NotFound { what, name },
-            Told::AlreadyExists { what, name } => Self::AlreadyExists { what, name },
-            Told::ClusterMismatch { ours, theirs } => Self::ClusterMismatch { ours, theirs },
-            Told::CursorMismatch => Self::CursorMismatch,
-            Told::CrossShard { first, second } => Self::CrossShard { first, second },
-            Told::NotLeader { hint } => Self::NotLeader { hint: Box::new((*hint).into()) },
-            Told::StaleRoute { hint } => Self::StaleRoute { hint: Box::new((*hint).into()) },
-            Told::NoLeader { shard, retry_after } => Self::NoLeader { shard, retry_after },
-            Told::OutcomeUnknown { shard, retry_after } => Self::OutcomeUnknown { shard, retry_after },
-            Told::SessionStale { sequence } => Self::SessionStale { sequence },
-            Told::Locked { retry_after, .. } | Told::ClockAhead { retry_after, .. } => {
+            WireError::Invalid { violations } => Self::Invalid { violations },
+            WireError::DeadlineMissing => Self::DeadlineMissing,
+            WireError::DeadlineExceeded { stage, outcome } => Self::DeadlineExceeded { stage, outcome },
+            WireError::KeyspaceNotFound { name } => Self::KeyspaceNotFound { name },
+            WireError::ShardNotFound { shard } => Self::ShardNotFound { shard },
+            WireError::NotFound { what, name } => Self::NotFound { what, name },
+            WireError::AlreadyExists { what, name } => Self::AlreadyExists { what, name },
+            WireError::ClusterMismatch { ours, theirs } => Self::ClusterMismatch { ours, theirs },
+            WireError::CursorMismatch => Self::CursorMismatch,
+            WireError::CrossShard { first, second } => Self::CrossShard { first, second },
+            WireError::NotLeader { hint } => Self::NotLeader { hint: Box::new((*hint).into()) },
+            WireError::StaleRoute { hint } => Self::StaleRoute { hint: Box::new((*hint).into()) },
+            WireError::NoLeader { shard, retry_after } => Self::NoLeader { shard, retry_after },
+            WireError::OutcomeUnknown { shard, retry_after } => Self::OutcomeUnknown { shard, retry_after },
+            WireError::SessionStale { sequence } => Self::SessionStale { sequence },
+            WireError::Locked { retry_after, .. } | WireError::ClockAhead { retry_after, .. } => {
                 Self::NotReady { why: error.to_string(), retry_after }
             }
-            Told::Yielded { .. } => Self::NotReady { why: error.to_string(), retry_after: Duration::ZERO },
-            Told::Overloaded { queue, retry_after } => Self::Overloaded { queue, retry_after },
-            Told::ReadOnly { why, retry_after } => Self::ReadOnly { why, retry_after },
-            Told::SnapshotUnavailable { asked, why } => Self::SnapshotUnavailable { asked, why },
-            Told::Conflict { what, planned, found } => Self::Conflict { what, planned, found },
-            Told::Refused { why, force } => Self::Refused { why, force },
-            Told::KeyspaceClosed { .. } => Self::Refused { why: error.to_string(), force: String::new() },
-            Told::NotReady { why, retry_after } => Self::NotReady { why, retry_after },
-            Told::Unauthenticated { .. } | Told::PermissionDenied { .. } | Told::PositionCollected { .. } => {
-                Self::Foreign { code: error.code(), message: error.to_string() }
-            }
-            Told::Internal { why, outcome } => Self::Internal { why, outcome },
-            Told::Foreign { code, message } => Self::Foreign { code, message },
+            WireError::Yielded { .. } => Self::NotReady { why: error.to_string(), retry_after: Duration::ZERO },
+            WireError::Overloaded { queue, retry_after } => Self::Overloaded { queue, retry_after },
+            WireError::ReadOnly { why, retry_after } => Self::ReadOnly { why, retry_after },
+            WireError::SnapshotUnavailable { asked, why } => Self::SnapshotUnavailable { asked, why },
+            WireError::Conflict { what, planned, found } => Self::Conflict { what, planned, found },
+            WireError::Refused { why, force } => Self::Refused { why, force },
+            WireError::KeyspaceClosed { .. } => Self::Refused { why: error.to_string(), force: String::new() },
+            WireError::NotReady { why, retry_after } => Self::NotReady { why, retry_after },
+            WireError::Unauthenticated { .. }
+            | WireError::PermissionDenied { .. }
+            | WireError::PositionCollected { .. } => Self::Foreign { code: error.code(), message: error.to_string() },
+            WireError::Internal { why, outcome } => Self::Internal { why, outcome },
+            WireError::Foreign { code, message } => Self::Foreign { code, message },
         }
     }
 }
 
 impl From<ServiceError> for Explained {
     fn from(error: ServiceError) -> Self {
-        use wire::ServiceError as Told;
-        let told = match error {
-            ServiceError::NotLeader { hint } => match hint.told {
-                Some(told) => return *told,
-                None => Told::NotLeader { hint: Box::new((*hint).into()) },
+        use wire::ServiceError as WireError;
+        let received = match error {
+            ServiceError::NotLeader { hint } => match hint.received {
+                Some(received) => return *received,
+                None => WireError::NotLeader { hint: Box::new((*hint).into()) },
             },
-            ServiceError::StaleRoute { hint } => Told::StaleRoute { hint: Box::new((*hint).into()) },
-            ServiceError::Invalid { violations } => Told::Invalid { violations },
-            ServiceError::DeadlineMissing => Told::DeadlineMissing,
-            ServiceError::DeadlineExceeded { stage, outcome } => Told::DeadlineExceeded { stage, outcome },
-            ServiceError::KeyspaceNotFound { name } => Told::KeyspaceNotFound { name },
-            ServiceError::ShardNotFound { shard } => Told::ShardNotFound { shard },
-            ServiceError::NotFound { what, name } => Told::NotFound { what, name },
-            ServiceError::AlreadyExists { what, name } => Told::AlreadyExists { what, name },
-            ServiceError::ClusterMismatch { ours, theirs } => Told::ClusterMismatch { ours, theirs },
-            ServiceError::CursorMismatch => Told::CursorMismatch,
-            ServiceError::CrossShard { first, second } => Told::CrossShard { first, second },
-            ServiceError::NoLeader { shard, retry_after } => Told::NoLeader { shard, retry_after },
-            ServiceError::OutcomeUnknown { shard, retry_after } => Told::OutcomeUnknown { shard, retry_after },
-            ServiceError::SessionStale { sequence } => Told::SessionStale { sequence },
-            ServiceError::Overloaded { queue, retry_after } => Told::Overloaded { queue, retry_after },
-            ServiceError::ReadOnly { why, retry_after } => Told::ReadOnly { why, retry_after },
-            ServiceError::SnapshotUnavailable { asked, why } => Told::SnapshotUnavailable { asked, why },
-            ServiceError::Conflict { what, planned, found } => Told::Conflict { what, planned, found },
-            ServiceError::Refused { why, force } => Told::Refused { why, force },
-            ServiceError::NotReady { why, retry_after } => Told::NotReady { why, retry_after },
-            ServiceError::Internal { why, outcome } => Told::Internal { why, outcome },
-            ServiceError::Foreign { code: Code::Unauthenticated, message: why } => Told::Unauthenticated { why },
+            ServiceError::StaleRoute { hint } => WireError::StaleRoute { hint: Box::new((*hint).into()) },
+            ServiceError::Invalid { violations } => WireError::Invalid { violations },
+            ServiceError::DeadlineMissing => WireError::DeadlineMissing,
+            ServiceError::DeadlineExceeded { stage, outcome } => WireError::DeadlineExceeded { stage, outcome },
+            ServiceError::KeyspaceNotFound { name } => WireError::KeyspaceNotFound { name },
+            ServiceError::ShardNotFound { shard } => WireError::ShardNotFound { shard },
+            ServiceError::NotFound { what, name } => WireError::NotFound { what, name },
+            ServiceError::AlreadyExists { what, name } => WireError::AlreadyExists { what, name },
+            ServiceError::ClusterMismatch { ours, theirs } => WireError::ClusterMismatch { ours, theirs },
+            ServiceError::CursorMismatch => WireError::CursorMismatch,
+            ServiceError::CrossShard { first, second } => WireError::CrossShard { first, second },
+            ServiceError::NoLeader { shard, retry_after } => WireError::NoLeader { shard, retry_after },
+            ServiceError::OutcomeUnknown { shard, retry_after } => WireError::OutcomeUnknown { shard, retry_after },
+            ServiceError::SessionStale { sequence } => WireError::SessionStale { sequence },
+            ServiceError::Overloaded { queue, retry_after } => WireError::Overloaded { queue, retry_after },
+            ServiceError::ReadOnly { why, retry_after } => WireError::ReadOnly { why, retry_after },
+            ServiceError::SnapshotUnavailable { asked, why } => WireError::SnapshotUnavailable { asked, why },
+            ServiceError::Conflict { what, planned, found } => WireError::Conflict { what, planned, found },
+            ServiceError::Refused { why, force } => WireError::Refused { why, force },
+            ServiceError::NotReady { why, retry_after } => WireError::NotReady { why, retry_after },
+            ServiceError::Internal { why, outcome } => WireError::Internal { why, outcome },
+            ServiceError::Foreign { code: Code::Unauthenticated, message: why } => WireError::Unauthenticated { why },
             ServiceError::Foreign { code: Code::PermissionDenied, message } => match message.split_once(MAY_NOT) {
-                Some((who, what)) => Told::PermissionDenied { who: who.to_owned(), what: what.to_owned() },
-                None => Told::Foreign { code: Code::PermissionDenied, message },
+                Some((who, what)) => WireError::PermissionDenied { who: who.to_owned(), what: what.to_owned() },
+                None => WireError::Foreign { code: Code::PermissionDenied, message },
             },
-            // Since when changes are known is lost on the way.
+            // The frozen enum does not carry the compaction timestamp.
             ServiceError::Foreign { code: Code::OutOfRange, message } => {
-                let error = Told::PositionCollected { since: 0 };
+                let error = WireError::PositionCollected { since: 0 };
                 let cause = message.strip_prefix(&format!("{error}; ")).unwrap_or_default();
                 return error.because(cause);
             }
-            ServiceError::Foreign { code, message } => Told::Foreign { code, message },
+            ServiceError::Foreign { code, message } => WireError::Foreign { code, message },
         };
-        told.into()
+        received.into()
     }
 }

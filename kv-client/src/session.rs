@@ -1,17 +1,16 @@
-//! Numbers for writes, so that one sent again is applied once.
+//! Client sessions: sequence numbers with which shards deduplicate retried writes (exactly-once semantics).
 //!
-//! A [`Lane`] is a client id with its sequence. Each route has a lane of its own: a write that waits long for one shard
-//! then does not make the other shards remember replies for it. A write keeps the lane it began in, also when its key
-//! has moved to another shard meanwhile, because the session moves with the key.
+//! A [`WriteSequencer`] numbers writes under one client id. Each route has its own sequencer, so that a write stalled at one
+//! shard does not make other shards keep replies. A write keeps its number when its key moves to another shard, because
+//! sessions move with the keys.
 //!
-//! A shard remembers a bounded number of replies for one client id. While one write waits for long, those begun after it
-//! finish and must be remembered all the same; before they would push the waiting one out, the lane goes on under a new
-//! client id.
+//! A shard keeps a bounded window of replies per client id. Before newer writes would push a stalled write out of that
+//! window, the sequencer switches to a new client id.
 //!
-//! Invariants: a sequence is given once; the lowest unfinished sequence never passes a write that is still awaited; a
-//! window is never longer than [`SESSION_WINDOW_MAX`].
+//! Invariants: a sequence number is used once; the lowest unfinished number never passes a pending write; a window
+//! never exceeds [`SESSION_WINDOW_MAX`].
 //!
-//! Not here: when a write is sent again (retry).
+//! Not here: when a write is retried (`retry`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,15 +21,15 @@ use kv_proto::limits::SESSION_WINDOW_MAX;
 use kv_proto::pb::v1::Session;
 use parking_lot::Mutex;
 
-/// Numbers for the writes of one route.
+/// Assigns a client id and a sequence number to each write.
 #[derive(Debug)]
-pub struct Lane {
-    current: Mutex<Arc<Numbers>>,
+pub struct WriteSequencer {
+    current: Mutex<Arc<SessionState>>,
 }
 
 /// A client id and its sequence.
 #[derive(Debug)]
-struct Numbers {
+struct SessionState {
     client: ClientId,
     window: Mutex<Window>,
 }
@@ -42,26 +41,26 @@ struct Window {
     finished: VecDeque<bool>,
 }
 
-impl Lane {
-    /// With numbers that nobody has used.
+impl WriteSequencer {
+    /// Returns a sequencer with a new random client id.
     #[must_use]
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { current: Mutex::new(Numbers::new()) })
+        Arc::new(Self { current: Mutex::new(SessionState::new()) })
     }
 
-    /// The next write.
+    /// Numbers the next write.
     #[must_use]
     pub fn begin(&self) -> Write {
         let mut current = self.current.lock();
         let next = current.next().unwrap_or_else(|| {
-            *current = Numbers::new();
+            *current = SessionState::new();
             current.next().expect("new numbers have none in their window")
         });
         Write { numbers: current.clone(), sequence: next }
     }
 }
 
-impl Numbers {
+impl SessionState {
     fn new() -> Arc<Self> {
         let window = Mutex::new(Window { lowest: 1, finished: VecDeque::new() });
         Arc::new(Self { client: ClientId(rand::random()), window })
@@ -89,15 +88,15 @@ impl Numbers {
     }
 }
 
-/// A write that is awaited. It is finished when this is dropped.
+/// The sequence number of a pending write. Dropping it marks the write as finished.
 #[derive(Debug)]
 pub struct Write {
-    numbers: Arc<Numbers>,
+    numbers: Arc<SessionState>,
     sequence: Sequence,
 }
 
 impl Write {
-    /// For one attempt.
+    /// Returns the session for the header of one attempt.
     #[must_use]
     pub fn session(&self) -> Session {
         Session {
@@ -120,26 +119,26 @@ mod tests {
 
     #[test]
     fn the_lowest_unfinished_sequence_waits_for_the_slowest_write() {
-        let lane = Lane::new();
-        let (first, second, third) = (lane.begin(), lane.begin(), lane.begin());
+        let sequencer = WriteSequencer::new();
+        let (first, second, third) = (sequencer.begin(), sequencer.begin(), sequencer.begin());
         assert_eq!([&first, &second, &third].map(|write| write.session().sequence), [1, 2, 3]);
         drop(second);
         assert_eq!(third.session().lowest_unfinished, 1);
         drop(first);
         assert_eq!(third.session().lowest_unfinished, 3);
         drop(third);
-        let fourth = lane.begin().session();
+        let fourth = sequencer.begin().session();
         assert_eq!((fourth.sequence, fourth.lowest_unfinished), (4, 4));
     }
 
     #[test]
     fn a_write_that_waits_for_long_is_not_pushed_out_by_those_after_it() {
-        let lane = Lane::new();
-        let waiting = lane.begin();
+        let sequencer = WriteSequencer::new();
+        let waiting = sequencer.begin();
         for _ in 1..SESSION_WINDOW_MAX {
-            drop(lane.begin());
+            drop(sequencer.begin());
         }
-        let (before, after) = (waiting.session(), lane.begin().session());
+        let (before, after) = (waiting.session(), sequencer.begin().session());
         assert_eq!((before.sequence, before.lowest_unfinished), (1, 1));
         assert_eq!((after.sequence, after.lowest_unfinished), (1, 1));
         assert_ne!(before.client_id, after.client_id);

@@ -1,4 +1,4 @@
-//! Names requests, so that `kvctl explain` finds them and the spans of nodes join those of the caller.
+//! Attaches a trace id to requests, for `kvctl explain` and for OpenTelemetry spans that join the caller's trace.
 
 use kv_proto::pb::v1::TraceContext;
 
@@ -6,7 +6,7 @@ tokio::task_local! {
     static CURRENT: TraceContext;
 }
 
-/// A name for the requests of a piece of work, the same in all their attempts.
+/// A trace context that identifies a group of requests and all their attempts.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -19,31 +19,31 @@ tokio::task_local! {
 pub struct Trace(TraceContext);
 
 impl Trace {
-    /// A new one, of which nodes send no spans.
+    /// Starts an unsampled trace, for which nodes export no spans.
     #[must_use]
     pub fn new() -> Self {
         Self(TraceContext::new(rand::random(), false))
     }
 
-    /// Below a span of the caller, as any OpenTelemetry library writes it for the W3C header; None if the text is no such header.
+    /// Continues the caller's trace from a W3C `traceparent` header. Returns `None` if the header is invalid.
     #[must_use]
     pub fn from_traceparent(header: &str) -> Option<Self> {
         TraceContext::from_traceparent(header).map(Self)
     }
 
-    /// Has nodes send spans to their collector, if they have one.
+    /// Marks the trace as sampled, so that nodes with a collector export its spans.
     #[must_use]
     pub fn sampled(self) -> Self {
         Self(TraceContext { sampled: true, ..self.0 })
     }
 
-    /// For `kvctl explain`.
+    /// Returns the id to pass to `kvctl explain`.
     #[must_use]
     pub fn id(&self) -> String {
         self.0.request_id()
     }
 
-    /// Does the work with all its reads and writes under this name, but for those of tasks that it spawns.
+    /// Runs `work` with this trace on all its requests, except those of tasks that it spawns.
     pub async fn scope<W: IntoFuture>(self, work: W) -> W::Output {
         CURRENT.scope(self.0, work.into_future()).await
     }
@@ -61,7 +61,7 @@ impl From<Trace> for TraceContext {
     }
 }
 
-/// For the header of a request.
+/// Returns the current task's trace context for a request header.
 pub(crate) fn current() -> Option<Box<TraceContext>> {
     CURRENT.try_with(|context| Box::new(*context)).ok()
 }

@@ -1,6 +1,6 @@
-//! Writes what the pure parts of this client decide to `spec/vectors`, where the clients in other languages read it.
+//! Generates the test vectors in `spec/vectors` from this client's pure functions. The other clients must match them.
 //!
-//! Not here: the form of the files (spec/README.md).
+//! Not here: the file formats (spec/README.md).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +28,7 @@ use crate::connection::{CallFailure, ConnectionError};
 use crate::data::Entry;
 use crate::lock::read_claims;
 use crate::retry::{Attempt, Decision, decide};
-use crate::session::Lane;
+use crate::session::WriteSequencer;
 
 /// One case on a line, so that a change shows as what it is.
 fn keep(name: &str, cases: impl IntoIterator<Item = Value>) {
@@ -150,9 +150,11 @@ fn retry() {
         ("closed", ConnectionError::Closed),
     ];
     let silences = silences.map(|(name, error)| (("silence", name.to_owned()), CallFailure::from(error)));
-    let told = |told: pb::Failure| (("failure", hex(&told.encode_to_vec())), ServiceError::from_failure(told).into());
+    let received = |received: pb::Failure| {
+        (("failure", hex(&received.encode_to_vec())), ServiceError::from_failure(received).into())
+    };
     let mut cases = Vec::new();
-    for ((field, what), error) in silences.into_iter().chain(failures().into_iter().map(told)) {
+    for ((field, what), error) in silences.into_iter().chain(failures().into_iter().map(received)) {
         let usual = [1, 2, 3, 4, 5, 100].map(|number| (number, 5000, true));
         for (number, remaining, budget) in usual.into_iter().chain([(3, 5000, false), (1, 50, true), (1, 51, true)]) {
             let attempt = Attempt { number, repeatable: true, remaining: Duration::from_millis(remaining), budget };
@@ -198,15 +200,15 @@ fn sessions() {
         &format!("{full}, begin c, look c, look b, finish a, look b, finish b, finish c, begin d, look d"),
     ];
     let case = |script: &str| {
-        let (lane, mut writes, mut clients) = (Lane::new(), BTreeMap::new(), Vec::new());
+        let (sequencer, mut writes, mut clients) = (WriteSequencer::new(), BTreeMap::new(), Vec::new());
         let step = |step| {
             let (verb, name) = str::split_once(step, ' ').unwrap();
             match verb {
-                "begin" => drop(writes.insert(name, lane.begin())),
+                "begin" => drop(writes.insert(name, sequencer.begin())),
                 "finish" => drop(writes.remove(name)),
                 "pass" => {
                     let count: usize = name.parse().unwrap();
-                    (0..count).for_each(|_| drop(lane.begin()));
+                    (0..count).for_each(|_| drop(sequencer.begin()));
                     return json!({verb: count});
                 }
                 _ => {

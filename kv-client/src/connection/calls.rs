@@ -1,13 +1,13 @@
-//! Calls and replies of a stream, as programs name them.
+//! The frozen public enums of requests and responses on a pipelined gRPC stream, and their conversion to wire types.
 //!
-//! Invariants: no variant is added, since programs match them without an arm for others. What streams carry beyond them
-//! is in [`crate::latest`].
+//! Invariants: no variant is added, because programs match these enums exhaustively. Newer variants are in
+//! [`crate::latest`].
 //!
-//! Not here: how they travel (pipeline).
+//! Not here: the stream itself (`pipeline`).
 
 use kv_proto::pb::v1 as wire;
 
-/// What a node can be asked.
+/// Requests on a pipelined stream.
 pub mod pipeline_call {
     use kv_proto::pb::v1 as pb;
 
@@ -38,35 +38,35 @@ pub mod pipeline_call {
     }
 }
 
-/// What a node replies.
+/// Responses on a pipelined stream.
 pub mod pipeline_reply {
     use kv_proto::pb::v1 as pb;
 
     /// The response to the request of the same name, or a failure.
     #[derive(Clone, PartialEq, prost::Oneof)]
     pub enum Response {
-        /// To a get.
+        /// The response to a get.
         #[prost(message, tag = "2")]
         Get(pb::GetResponse),
-        /// To a put.
+        /// The response to a put.
         #[prost(message, tag = "3")]
         Put(pb::PutResponse),
-        /// To a delete.
+        /// The response to a delete.
         #[prost(message, tag = "4")]
         Delete(pb::DeleteResponse),
-        /// To a compare-and-set.
+        /// The response to a compare-and-set.
         #[prost(message, tag = "5")]
         CompareAndSet(pb::CompareAndSetResponse),
-        /// To a read of several keys.
+        /// The response to a read of several keys.
         #[prost(message, tag = "6")]
         BatchGet(pb::BatchGetResponse),
-        /// To a batch.
+        /// The response to a batch.
         #[prost(message, tag = "7")]
         BatchWrite(pb::BatchWriteResponse),
-        /// To a scan.
+        /// The response to a scan.
         #[prost(message, tag = "8")]
         Scan(pb::ScanResponse),
-        /// Instead of a response. A call returns it as an error.
+        /// A failure, which a call returns as an error.
         #[prost(message, tag = "9")]
         Failure(pb::Failure),
     }
@@ -87,7 +87,7 @@ impl From<pipeline_call::Request> for wire::pipeline_call::Request {
 }
 
 impl From<wire::pipeline_reply::Response> for pipeline_reply::Response {
-    /// A response that came later answers no request of this module: it becomes a failure.
+    /// Converts a response. A variant newer than this enum matches none of its requests, and becomes a failure.
     fn from(response: wire::pipeline_reply::Response) -> Self {
         match response {
             wire::pipeline_reply::Response::Get(response) => Self::Get(response),
@@ -102,7 +102,11 @@ impl From<wire::pipeline_reply::Response> for pipeline_reply::Response {
             | wire::pipeline_reply::Response::TakeTurn(_)
             | wire::pipeline_reply::Response::Transact(_) => {
                 let code = tonic::Code::Internal as i32;
-                Self::Failure(wire::Failure { code, message: "a reply to another request".to_owned(), details: vec![] })
+                Self::Failure(wire::Failure {
+                    code,
+                    message: "the response does not match the request".to_owned(),
+                    details: vec![],
+                })
             }
             wire::pipeline_reply::Response::Failure(failure) => Self::Failure(failure),
         }

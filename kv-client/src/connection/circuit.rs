@@ -1,23 +1,23 @@
-//! Whether a node may be asked now.
+//! A circuit breaker for the connection to one node.
 //!
-//! Closed: yes. After a failure it is open: nobody waits for the node. Once the wait is over one probe goes out
-//! (half-open) while everyone else is still refused; its success closes the circuit, its failure doubles the wait.
+//! A failure opens the circuit, so that calls fail at once. After a backoff, one probe connects (half-open) while calls
+//! are still refused. A successful probe closes the circuit, and a failed one doubles the backoff.
 //!
-//! Invariants: at most one probe at a time; the wait stays between [`WAIT_MIN`] and [`WAIT_MAX`].
+//! Invariants: at most one probe runs at a time; the backoff stays between [`WAIT_MIN`] and [`WAIT_MAX`].
 //!
-//! Not here: what counts as a failure (pool).
+//! Not here: which events count as failures (`pool`).
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A node that restarts listens again within tens of milliseconds.
+/// The shortest backoff. A restarting node listens again within tens of milliseconds.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(20);
 
-/// A node that came back is noticed within a second.
+/// The longest backoff, which bounds the time to notice that a node has recovered.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// What the circuit says to a caller.
+/// The circuit breaker's decision about a connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// Connect and wait for it.
@@ -26,7 +26,7 @@ pub(crate) enum Admission {
     Probe,
     /// Do not connect.
     Refused {
-        /// Least time until asking again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
 }
@@ -47,7 +47,7 @@ impl Circuit {
         Self(State::Closed)
     }
 
-    /// Asked before connecting. [`Admission::Probe`] obliges the caller to report how it went.
+    /// Decides whether to connect. After [`Admission::Probe`] the caller must report the result.
     pub(crate) fn admit(&mut self, now: Instant) -> Admission {
         match self.0 {
             State::Closed => Admission::Go,

@@ -1,8 +1,8 @@
-//! How a client authenticates: with a fixed key or token, a token that rotates, or a password for which it gets tokens.
+//! Client credentials: a fixed API key or token, a rotating token, or a password that is exchanged for tokens.
 //!
-//! Invariants: no message and no log shows a token or a password.
+//! Invariants: no message or log line shows a token or a password.
 //!
-//! Not here: TLS, which keeps others from reading them (kv-net, tls); caching a rotating token (token_source).
+//! Not here: TLS (kv-net); caching a rotating token (`token_source`).
 
 use std::convert::Infallible;
 use std::fmt;
@@ -25,21 +25,21 @@ use super::token_source::TokenSource;
 /// A call is repeated with a new token at most this often: a provider may return a different invalid token each time.
 pub(crate) const REAUTHENTICATIONS_MAX: u32 = 3;
 
-/// What is left of a token when the next one is asked for.
-const LEFT: Duration = Duration::from_secs(300);
+/// The client logs in again this long before its token expires.
+const TOKEN_RENEWAL_MARGIN: Duration = Duration::from_secs(300);
 
 /// Another login does not help if a node refuses a token that is younger than this.
-const FRESH: Duration = Duration::from_secs(1);
+const RELOGIN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// A password takes a node tens of milliseconds, and others may wait there.
-const LOGIN: Duration = Duration::from_secs(5);
+/// The timeout of a login. Hashing a password takes tens of milliseconds, and logins may queue at the node.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who a client is; clones share the token they were given.
+/// The credentials with which a client authenticates. Clones share their token.
 #[derive(Clone, Default)]
-pub struct Credentials(Option<Arc<Proof>>);
+pub struct Credentials(Option<Arc<CredentialSource>>);
 
-enum Proof {
-    /// A key or a token.
+enum CredentialSource {
+    /// An API key or a token.
     Text(String),
     Rotating(TokenSource),
     Password {
@@ -56,30 +56,32 @@ struct Login {
 }
 
 impl Login {
-    /// This machine's clock may be wrong: a new token is taken as it is, and one that has expired is refused.
+    /// Returns whether the token can be reused. A recent token is used whatever the local clock says, which may be
+    /// wrong.
     fn is_usable(&self) -> bool {
-        let lasts = self.token.obtained.elapsed() < LEFT || SystemTime::now() + LEFT < self.expires;
+        let lasts = self.token.obtained.elapsed() < TOKEN_RENEWAL_MARGIN
+            || SystemTime::now() + TOKEN_RENEWAL_MARGIN < self.expires;
         lasts && !self.token.is_superseded()
     }
 }
 
 impl Credentials {
-    /// By a key that `kvctl key create` made, or a token that a login gave.
+    /// Authenticates with an API key from `kvctl api-key create`, or with a token.
     pub fn bearer(text: impl Into<String>) -> Self {
-        Self(Some(Arc::new(Proof::Text(text.into().trim().to_owned()))))
+        Self(Some(Arc::new(CredentialSource::Text(text.into().trim().to_owned()))))
     }
 
-    /// By the key or token in a UTF-8 file that another program renews, such as a Kubernetes projected token.
+    /// Uses the API key or token in a UTF-8 file that another program renews, such as a Kubernetes projected token.
     ///
     /// The client reads the file again every 10 s, and at once when a node refuses the token. If a later read fails, the previous
     /// token stays in use.
     pub fn token_file(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         let path = std::path::absolute(&path).unwrap_or(path);
-        Self(Some(Arc::new(Proof::Rotating(TokenSource::file(path)))))
+        Self(Some(Arc::new(CredentialSource::Rotating(TokenSource::file(path)))))
     }
 
-    /// By the token that `provider` returns. The client calls it whenever it would read a [token file](Self::token_file), so a provider
+    /// Uses the token that `provider` returns. The client calls it whenever it would read a [token file](Self::token_file), so a provider
     /// that asks an issuer should cache the answer. A call that takes more than 10 s is cancelled, and it must not block the thread.
     /// The client's errors quote the provider's.
     ///
@@ -94,25 +96,26 @@ impl Credentials {
         E: fmt::Display + 'static,
     {
         let source = TokenSource::provider(Box::new(move || provider().map_err(|error| error.to_string()).boxed()));
-        Self(Some(Arc::new(Proof::Rotating(source))))
+        Self(Some(Arc::new(CredentialSource::Rotating(source))))
     }
 
-    /// By a password. The client logs in when it first connects, and again before its token expires.
+    /// Authenticates with a password. The client logs in when it first connects, and again before its token expires.
     pub fn password(user: impl Into<String>, password: impl Into<String>) -> Self {
-        let proof = Proof::Password { user: user.into(), password: password.into(), login: Mutex::default() };
+        let proof =
+            CredentialSource::Password { user: user.into(), password: password.into(), login: Mutex::default() };
         Self(Some(Arc::new(proof)))
     }
 
-    /// Whether anything is said.
+    /// Returns whether any credentials are configured.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Says it with a request over this channel.
+    /// Adds the credentials to a request, after logging in over `channel` if necessary.
     ///
     /// # Errors
-    /// What the node answered to a login, or why no token can be loaded.
+    /// If the login fails, or no token can be loaded.
     pub async fn authorize<T>(&self, channel: &Channel, request: &mut Request<T>) -> Result<(), Status> {
         let token = match self.source() {
             // The caller may have no pool that keeps the token fresh.
@@ -129,9 +132,9 @@ impl Credentials {
     pub(super) async fn token(&self, channel: &Channel) -> Result<Option<Arc<Token>>, Status> {
         let Some(proof) = &self.0 else { return Ok(None) };
         Ok(Some(match &**proof {
-            Proof::Text(text) => Token::new(text).map_err(Status::unauthenticated)?,
-            Proof::Rotating(source) => source.token().await.map_err(unauthenticated)?,
-            Proof::Password { user, password, login } => {
+            CredentialSource::Text(text) => Token::new(text).map_err(Status::unauthenticated)?,
+            CredentialSource::Rotating(source) => source.token().await.map_err(unauthenticated)?,
+            CredentialSource::Password { user, password, login } => {
                 let known = login.lock().as_ref().filter(|login| login.is_usable()).map(|login| login.token.clone());
                 match known {
                     Some(token) => token,
@@ -170,18 +173,18 @@ impl Credentials {
         deadline: Instant,
     ) -> Result<(), Explained> {
         match self.0.as_deref() {
-            Some(Proof::Rotating(source)) => match timeout_at(deadline, source.replace(refused)).await {
+            Some(CredentialSource::Rotating(source)) => match timeout_at(deadline, source.replace(refused)).await {
                 Ok(Ok(true)) => Ok(()),
                 Ok(Ok(false)) => Err(refusal.clone()),
                 Ok(Err(cause)) => Err(unauthenticated(format!("{refusal}; {cause}")).into()),
                 Err(_) => Err(still_loading(source).into()),
             },
             // A login's token also ends when the cluster's secret is replaced.
-            Some(Proof::Password { .. }) if refused.obtained.elapsed() >= FRESH => {
+            Some(CredentialSource::Password { .. }) if refused.obtained.elapsed() >= RELOGIN_INTERVAL_MIN => {
                 refused.supersede();
                 Ok(())
             }
-            Some(Proof::Password { .. } | Proof::Text(_)) | None => Err(refusal.clone()),
+            Some(CredentialSource::Password { .. } | CredentialSource::Text(_)) | None => Err(refusal.clone()),
         }
     }
 
@@ -191,7 +194,7 @@ impl Credentials {
     }
 
     fn source(&self) -> Option<&TokenSource> {
-        if let Some(Proof::Rotating(source)) = self.0.as_deref() { Some(source) } else { None }
+        if let Some(CredentialSource::Rotating(source)) = self.0.as_deref() { Some(source) } else { None }
     }
 }
 
@@ -206,7 +209,7 @@ fn still_loading(source: &TokenSource) -> ServiceError {
 
 async fn log_in(channel: &Channel, user: &str, password: &str) -> Result<Login, Status> {
     let mut request = Request::new(LoginRequest { user: user.to_owned(), password: password.to_owned() });
-    request.set_timeout(LOGIN);
+    request.set_timeout(LOGIN_TIMEOUT);
     let given = AccessServiceClient::new(channel.clone()).login(request).await?.into_inner();
     let token = Token::new(&given.token).map_err(Status::unauthenticated)?;
     Ok(Login { token, expires: UNIX_EPOCH + Duration::from_millis(given.expires_ms) })

@@ -1,6 +1,6 @@
-//! Why a call to one node failed.
+//! Errors of a single attempt at one node: an error response, or a failed connection.
 //!
-//! Not here: what the caller of the client sees (crate::error).
+//! Not here: the error of a whole request after its retries (`crate::error`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use crate::service_error::ServiceError;
 /// The node answered with an error, or did not answer.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum CallError {
-    /// The node's answer.
+    /// The node returned an error.
     #[error(transparent)]
     Service(#[from] ServiceError),
-    /// No answer.
+    /// The node did not respond.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
 }
 
 impl CallError {
-    /// What became of the request, if it was a write.
+    /// Returns whether the request, if it was a write, may have been applied.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -32,31 +32,31 @@ impl CallError {
     }
 }
 
-/// The same with the answer as nodes give it, which grows.
+/// Like [`CallError`], with the current service errors, which may gain variants.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum CallFailure {
-    /// The node's answer.
+    /// The node returned an error.
     #[error(transparent)]
     Service(#[from] wire::Explained),
-    /// No answer.
+    /// The node did not respond.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
 }
 
 impl CallFailure {
-    /// What became of the request, if it was a write.
+    /// Returns whether the request, if it was a write, may have been applied.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
-            Self::Service(told) => told.error.outcome(),
+            Self::Service(received) => received.error.outcome(),
             Self::Connection(error) => error.outcome(),
         }
     }
 
-    /// What the node answered, if it did.
+    /// Returns the node's error, if the node responded.
     #[must_use]
     pub fn service(&self) -> Option<&wire::ServiceError> {
-        if let Self::Service(told) = self { Some(&told.error) } else { None }
+        if let Self::Service(received) = self { Some(&received.error) } else { None }
     }
 }
 
@@ -69,45 +69,45 @@ impl From<wire::ServiceError> for CallFailure {
 impl From<CallFailure> for CallError {
     fn from(failure: CallFailure) -> Self {
         match failure {
-            CallFailure::Service(told) => Self::Service(told.into()),
+            CallFailure::Service(received) => Self::Service(received.into()),
             CallFailure::Connection(error) => Self::Connection(error),
         }
     }
 }
 
-/// Why there is no answer.
+/// The reason why a node did not respond.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionError {
-    /// The node failed a moment ago and has not been seen alive since.
-    #[error("node {address} failed a moment ago; trying it again in {} ms", retry_after.as_millis())]
+    /// The node failed recently, and its circuit breaker is open.
+    #[error("node {address} failed recently; retrying it in {} ms", retry_after.as_millis())]
     CircuitOpen {
-        /// Which node.
+        /// The node's address.
         address: Arc<str>,
-        /// Least time until asking again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     },
     /// No connection could be made.
-    #[error("nothing answers at {address}: {why}")]
+    #[error("cannot connect to {address}: {why}")]
     Unreachable {
-        /// Which node.
+        /// The node's address.
         address: Arc<str>,
-        /// What the network said.
+        /// The underlying network error.
         why: String,
     },
     /// The connection broke before the answer came.
     #[error("lost the connection to node {address}: {why}")]
     Lost {
-        /// Which node.
+        /// The node's address.
         address: Arc<str>,
-        /// What the network said.
+        /// The underlying network error.
         why: String,
         /// Whether the request may have reached the node.
         sent: bool,
     },
     /// The deadline passed before the answer came.
-    #[error("{address} did not answer in time")]
+    #[error("{address} did not respond in time")]
     TimedOut {
-        /// Which node.
+        /// The node's address.
         address: Arc<str>,
         /// Whether the request may have reached the node.
         sent: bool,
@@ -155,7 +155,7 @@ impl ConnectionError {
         }
     }
 
-    /// What became of the request, if it was a write.
+    /// Returns whether the request, if it was a write, may have been applied.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         if self.sent() { Outcome::Unknown } else { Outcome::NotApplied }

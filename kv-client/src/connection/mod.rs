@@ -1,11 +1,11 @@
-//! Connections to nodes: one per address, shared by everyone, each carrying one pipelined stream.
+//! Connections to nodes: one per address, shared by all requests, each with one pipelined gRPC stream.
 //!
 //! Invariants:
 //! - a call ends by its deadline, whatever the node does;
-//! - a call that was never handed to the network fails as not sent, and only then is its write surely not applied;
-//! - a dead node costs one connect timeout, then its circuit refuses at once while a probe looks after it.
+//! - without a response, a write counts as not applied only if it was never handed to the network;
+//! - a dead node costs one connect timeout; then its circuit breaker fails calls at once, and probes in the background.
 //!
-//! Not here: which node to ask (routes), what to do about a failure (retry).
+//! Not here: choosing a node (`choice`) and retrying (`retry`).
 
 mod pool;
 
@@ -24,5 +24,5 @@ pub use credentials::Credentials;
 pub(crate) use credentials::REAUTHENTICATIONS_MAX;
 pub use error::{CallError, CallFailure, ConnectionError};
 pub use pool::{ConnectionOptions, NodeConnection, NodePool, is_here};
-pub(crate) use pool::{PATIENCE, Standing};
+pub(crate) use pool::{FAST_CONNECT_TIMEOUT, Reachability};
 pub(crate) use token::{Token, user_changed};

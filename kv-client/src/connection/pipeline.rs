@@ -1,17 +1,18 @@
-//! One pipelined stream to one node: many callers, one message for all that wait at the same moment.
+//! Multiplexes concurrent calls over one bidirectional gRPC stream to a node, and batches them into messages.
 //!
-//! Callers put their calls into a queue. Whenever the transport can take a message it pulls one from [`Gather`], which
-//! joins everything that waits then: alone a call leaves at once, under load they share a message. Nothing lingers.
+//! Callers queue their calls. Whenever the transport can write, it pulls all queued calls from [`CallBatcher`] as one
+//! message. There is no batching delay: a lone call is sent at once, and calls share messages only under load.
 //!
 //! Invariants:
-//! - a call is in `calls` from before it is queued until it is answered, failed or given up;
-//! - once the stream is closed, every call in it has been failed and no other one enters;
-//! - a call given up before it was pulled is never sent;
-//! - each call ends by its deadline: the reader fails those whose time is up, with one timer for all;
-//! - calls name the cluster they are meant for until one of them was served; a stream leads to one node to its end;
-//! - a stream carries one token. Once that is superseded the pool opens another stream, and the calls in flight finish on this one.
+//! - a call is registered in `calls` from before it is queued until it completes, fails or is cancelled;
+//! - closing the stream fails all its calls, and no call enters afterwards;
+//! - a call that is cancelled before the transport pulls it is never sent;
+//! - each call ends by its deadline, which the reader enforces with one timer for all calls;
+//! - calls carry the cluster id until one of them succeeds, which suffices because a stream never changes its node;
+//! - a stream carries one token. When the token is superseded, the pool opens another stream, and calls in flight
+//!   finish on the old one.
 //!
-//! Not here: when to connect (pool).
+//! Not here: when to connect (`pool`).
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -37,42 +38,42 @@ use super::credentials::Credentials;
 use super::error::{CallFailure, ConnectionError};
 use super::token::Token;
 
-/// Two messages' worth: one being written, one gathering. Callers beyond wait in their own tasks.
+/// The queue holds two messages: one being written and one being filled. Further callers wait in their own tasks.
 const CALLS_QUEUED_MAX: usize = 2 * PIPELINE_CALLS_MAX;
 
-/// A message that holds several calls stays around this size: more only delays the first of them.
+/// The target size of a message with several calls. A larger message would only delay its first call.
 const GATHERED_BYTES_MAX: usize = 1 << 20;
 
-/// Who was not let in tries again after this.
-const DENIED: Duration = Duration::from_secs(1);
+/// The pause before the client logs in again after a failed login.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Field tags and lengths around one call, generously.
+/// An upper bound on the protobuf tags and lengths around one call.
 const CALL_OVERHEAD_BYTES: usize = 32;
 
 const _: () = assert!(GATHERED_BYTES_MAX < MESSAGE_BYTES_MAX, "gathered calls fit into a message");
 
-type Answer = Result<pipeline_reply::Response, CallFailure>;
+type CallResult = Result<pipeline_reply::Response, CallFailure>;
 
 /// Why a stream ended.
 #[derive(Clone, Debug)]
 pub(crate) struct Closed {
-    /// Whether the node is to blame; false if it ended the stream in order.
+    /// Whether the stream failed, as opposed to an orderly end.
     pub(crate) failed: bool,
     pub(crate) why: String,
     pub(crate) at: Instant,
 }
 
-struct Waiting {
+struct PendingCall {
     sent: bool,
     deadline: Instant,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<CallResult>,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: HashMap<u64, Waiting>,
-    /// When the reader next looks whose time is up: by the first deadline of all that wait.
-    next_look: Option<Instant>,
+    waiting: HashMap<u64, PendingCall>,
+    /// When the reader next checks for timeouts: no later than the earliest deadline.
+    next_timeout: Option<Instant>,
     closed: Option<Closed>,
 }
 
@@ -80,40 +81,40 @@ struct State {
 pub(crate) struct Calls {
     address: Arc<str>,
     state: Mutex<State>,
-    /// The next look is due earlier than the reader believes.
-    look_earlier: Notify,
+    /// Wakes the reader when a new call has the earliest deadline.
+    deadline_changed: Notify,
 }
 
 impl Calls {
     fn new(address: Arc<str>) -> Self {
-        Self { address, state: Mutex::default(), look_earlier: Notify::new() }
+        Self { address, state: Mutex::default(), deadline_changed: Notify::new() }
     }
 
-    fn enter(&self, id: u64, deadline: Instant, answer: oneshot::Sender<Answer>) -> Result<(), ConnectionError> {
+    fn enter(&self, id: u64, deadline: Instant, answer: oneshot::Sender<CallResult>) -> Result<(), ConnectionError> {
         let is_first = {
             let mut state = self.state.lock();
             if let Some(closed) = &state.closed {
                 return Err(self.lost(closed, false));
             }
-            state.waiting.insert(id, Waiting { sent: false, deadline, answer });
-            let is_first = state.next_look.is_none_or(|at| deadline < at);
+            state.waiting.insert(id, PendingCall { sent: false, deadline, answer });
+            let is_first = state.next_timeout.is_none_or(|at| deadline < at);
             if is_first {
-                state.next_look = Some(deadline);
+                state.next_timeout = Some(deadline);
             }
             is_first
         };
         if is_first {
-            self.look_earlier.notify_one();
+            self.deadline_changed.notify_one();
         }
         Ok(())
     }
 
-    /// Takes a call out; whether it was sent, None if it had left already.
+    /// Unregisters a call. Returns whether it was sent, or `None` if it was not registered.
     fn leave(&self, id: u64) -> Option<bool> {
         self.state.lock().waiting.remove(&id).map(|waiting| waiting.sent)
     }
 
-    /// Drops what was given up meanwhile or is late, and marks the rest as sent.
+    /// Drops cancelled and expired calls, and marks the rest as sent.
     fn send(&self, calls: &mut Vec<PipelineCall>, now: Instant) {
         let mut state = self.state.lock();
         calls.retain(|call| {
@@ -138,29 +139,29 @@ impl Calls {
         }
     }
 
-    /// Fails the calls whose time is up at `now`; when the first of the others ends.
+    /// Fails the calls that have timed out, and returns the earliest remaining deadline.
     fn expire(&self, now: Instant) -> Option<Instant> {
-        let (expired, next_look) = {
+        let (expired, next_timeout) = {
             let mut state = self.state.lock();
-            let expired: Vec<Waiting> =
+            let expired: Vec<PendingCall> =
                 state.waiting.extract_if(|_, waiting| waiting.deadline <= now).map(|(_, waiting)| waiting).collect();
-            state.next_look = state.waiting.values().map(|waiting| waiting.deadline).min();
-            (expired, state.next_look)
+            state.next_timeout = state.waiting.values().map(|waiting| waiting.deadline).min();
+            (expired, state.next_timeout)
         };
-        for Waiting { sent, answer, .. } in expired {
+        for PendingCall { sent, answer, .. } in expired {
             let _ = answer.send(Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into()));
         }
-        next_look
+        next_timeout
     }
 
     /// Fails each call when its time is up.
     async fn keep_deadlines(&self) {
         loop {
             match self.expire(Instant::now()) {
-                None => self.look_earlier.notified().await,
+                None => self.deadline_changed.notified().await,
                 Some(at) => tokio::select! {
                     () = sleep_until(at) => {}
-                    () = self.look_earlier.notified() => {}
+                    () = self.deadline_changed.notified() => {}
                 },
             }
         }
@@ -186,12 +187,12 @@ impl Calls {
     }
 }
 
-fn to_answer(response: Option<pipeline_reply::Response>) -> Answer {
+fn to_answer(response: Option<pipeline_reply::Response>) -> CallResult {
     match response {
         Some(pipeline_reply::Response::Failure(failure)) => Err(Explained::from_failure(failure).into()),
         Some(response) => Ok(response),
         None => {
-            let message = "the node's reply holds no response this client knows".to_owned();
+            let message = "the node sent a response type that this client does not support".to_owned();
             Err(ServiceError::Foreign { code: Code::Unimplemented, message }.into())
         }
     }
@@ -202,26 +203,26 @@ struct Queued {
     bytes: usize,
 }
 
-/// A call that has begun.
-struct Begun<'a> {
-    give_up: GiveUp<'a>,
-    answer: oneshot::Receiver<Answer>,
+/// A registered call, as its caller holds it.
+struct StartedCall<'a> {
+    give_up: CancelGuard<'a>,
+    answer: oneshot::Receiver<CallResult>,
     /// The call itself if the queue was full.
     unsent: Option<Box<Queued>>,
-    /// Whether it names the cluster.
+    /// Whether the call carries the cluster id.
     names: bool,
 }
 
 /// The request half: pulled by the transport whenever it can write.
-struct Gather {
+struct CallBatcher {
     queue: mpsc::Receiver<Queued>,
-    /// Was pulled and did not fit into the last message.
+    /// A dequeued call that did not fit into the previous message.
     carried: Option<Queued>,
     calls: Arc<Calls>,
 }
 
-impl Gather {
-    /// Everything that waits now; None once the queue has ended, pending if nothing waits.
+impl CallBatcher {
+    /// Takes the queued calls for one message. Pending while the queue is empty, and `None` once it is closed.
     fn poll_gather(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<PipelineCall>>> {
         let mut gathered: Vec<PipelineCall> = vec![];
         let mut bytes = 0;
@@ -248,7 +249,7 @@ impl Gather {
     }
 }
 
-impl Stream for Gather {
+impl Stream for CallBatcher {
     type Item = PipelineRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<PipelineRequest>> {
@@ -270,7 +271,7 @@ pub(crate) struct Link {
     next_id: AtomicU64,
     /// The node served a call that named the cluster, or said that it belongs to it.
     is_confirmed: AtomicBool,
-    /// Why the client was not let in, and when.
+    /// The error and time of a failed login.
     denied: Option<(Explained, Instant)>,
     credentials: Credentials,
     /// The token that the stream was opened with.
@@ -286,13 +287,13 @@ impl Link {
     ) -> Result<(Self, Reader), Status> {
         let (queue, receiver) = mpsc::channel(CALLS_QUEUED_MAX);
         let calls = Arc::new(Calls::new(address));
-        let gather = Gather { queue: receiver, carried: None, calls: calls.clone() };
+        let gather = CallBatcher { queue: receiver, carried: None, calls: calls.clone() };
         let mut client = KvServiceClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let mut request = Request::new(gather);
         let (token, denied) = match credentials.token(&channel).await {
-            // That is no fault of the node: each call says it.
+            // The node is healthy, so open the stream and fail each call with this error.
             Err(status) if status.code() == Code::Unauthenticated => {
                 (None, Some((Explained::from_status(&status), Instant::now())))
             }
@@ -315,7 +316,7 @@ impl Link {
         self.channel.clone()
     }
 
-    /// Whether its node is known to be of the cluster that calls name.
+    /// Returns whether the node is known to belong to the client's cluster.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.is_confirmed.load(Ordering::Relaxed)
     }
@@ -325,7 +326,7 @@ impl Link {
     }
 
     pub(crate) fn closed(&self) -> Option<Closed> {
-        if let Some((why, at)) = self.denied.as_ref().filter(|(_, at)| at.elapsed() > DENIED) {
+        if let Some((why, at)) = self.denied.as_ref().filter(|(_, at)| at.elapsed() > LOGIN_BACKOFF) {
             return Some(Closed { failed: false, why: why.to_string(), at: *at });
         }
         self.calls.state.lock().closed.clone()
@@ -341,27 +342,27 @@ impl Link {
         self.token.as_ref().filter(|_| self.credentials.rotates())
     }
 
-    /// Calls without an answer yet.
+    /// Returns the number of calls in flight.
     pub(crate) fn pending(&self) -> usize {
         self.calls.state.lock().waiting.len()
     }
 
-    /// Sends one call and waits for its answer. Dropping the future gives the call up. The request is made of what it is
-    /// to name as its cluster: `cluster`, or nothing once the node has served a call that named it.
+    /// Sends one call and waits for its response. Dropping the future cancels the call. `request` receives the cluster
+    /// id for its header: `cluster`, or an empty string once the node has confirmed it.
     pub(crate) async fn call(
         &self,
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
         deadline: Instant,
-    ) -> Answer {
+    ) -> CallResult {
         if let Some((why, _)) = &self.denied {
             return Err(why.clone().into());
         }
         // A block, so that the future keeps no space for the answer while it waits for a token.
         let refused = {
-            let Begun { give_up, mut answer, unsent, names } = self.begin(cluster, request, deadline)?;
+            let StartedCall { give_up, mut answer, unsent, names } = self.begin(cluster, request, deadline)?;
             let ended = match unsent {
-                // Boxed: every call would carry the space of this rare way.
+                // Boxed, so that this rare path does not enlarge the future of every call.
                 Some(unsent) => Box::pin(self.send(*unsent, &mut answer)).await,
                 None => None,
             };
@@ -375,8 +376,10 @@ impl Link {
                 self.confirm();
             }
             match answer {
-                Err(CallFailure::Service(told)) if matches!(told.error, ServiceError::Unauthenticated { .. }) => {
-                    Box::pin(self.refused(told, deadline))
+                Err(CallFailure::Service(received))
+                    if matches!(received.error, ServiceError::Unauthenticated { .. }) =>
+                {
+                    Box::pin(self.refused(received, deadline))
                 }
                 answer => return answer,
             }
@@ -393,26 +396,26 @@ impl Link {
         }
     }
 
-    /// Queues a call if there is room; else it is to be sent when there is. The request is not part of what waits for the
-    /// answer, which every caller holds and moves.
+    /// Registers a call, and queues it unless the queue is full. Synchronous, which keeps the request out of the future
+    /// that every caller holds and moves.
     fn begin(
         &self,
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
         deadline: Instant,
-    ) -> Result<Begun<'_>, CallFailure> {
+    ) -> Result<StartedCall<'_>, CallFailure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let named = if self.is_confirmed() { "" } else { cluster };
         let call = PipelineCall { id, request: Some(request(named.to_owned())) };
         let queued = Queued { bytes: call.encoded_len() + CALL_OVERHEAD_BYTES, call };
         if queued.bytes > MESSAGE_BYTES_MAX {
-            // The transport would end the stream, and with it everyone's calls.
-            let why = format!("holds {} bytes, at most {MESSAGE_BYTES_MAX} fit into a message", queued.bytes);
+            // An oversized message would end the stream and fail all other calls.
+            let why = format!("is {} bytes, which exceeds the message limit of {MESSAGE_BYTES_MAX}", queued.bytes);
             return Err(ServiceError::invalid("request", why).into());
         }
         let (sender, answer) = oneshot::channel();
         self.calls.enter(id, deadline, sender)?;
-        let give_up = GiveUp { calls: &self.calls, id };
+        let give_up = CancelGuard { calls: &self.calls, id };
         let unsent = match self.queue.try_send(queued) {
             Ok(()) => None,
             Err(TrySendError::Full(queued)) => Some(Box::new(queued)),
@@ -421,15 +424,15 @@ impl Link {
                 None
             }
         };
-        Ok(Begun { give_up, answer, unsent, names: !named.is_empty() })
+        Ok(StartedCall { give_up, answer, unsent, names: !named.is_empty() })
     }
 
-    /// Waits for room; how the call ended if it did before there was any.
+    /// Waits for capacity in the queue. Returns the call's result if the call ended first.
     async fn send(
         &self,
         unsent: Queued,
-        answer: &mut oneshot::Receiver<Answer>,
-    ) -> Option<Result<Answer, oneshot::error::RecvError>> {
+        answer: &mut oneshot::Receiver<CallResult>,
+    ) -> Option<Result<CallResult, oneshot::error::RecvError>> {
         tokio::select! {
             ended = answer => Some(ended),
             sent = self.queue.send(unsent) => {
@@ -446,31 +449,31 @@ impl Link {
         self.calls.close(true, "the stream ended".to_owned());
     }
 
-    fn lost_answer(&self, given_up: &GiveUp<'_>) -> ConnectionError {
+    fn lost_answer(&self, given_up: &CancelGuard<'_>) -> ConnectionError {
         let sent = given_up.now().unwrap_or(true);
-        let why = "the answer was dropped".to_owned();
+        let why = "the response was dropped".to_owned();
         ConnectionError::Lost { address: self.calls.address.clone(), why, sent }
     }
 }
 
-/// Takes the call out when its caller stops waiting, for whatever reason.
-struct GiveUp<'a> {
+/// Unregisters a call when its caller stops waiting.
+struct CancelGuard<'a> {
     calls: &'a Calls,
     id: u64,
 }
 
-impl GiveUp<'_> {
+impl CancelGuard<'_> {
     fn now(&self) -> Option<bool> {
         self.calls.leave(self.id)
     }
 
-    /// It has left already.
+    /// Disarms the guard of a completed call.
     fn answered(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for GiveUp<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         self.now();
     }
@@ -483,7 +486,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Hands out replies and fails calls whose time is up until the stream ends, then fails what is left.
+    /// Delivers responses and enforces deadlines until the stream ends, then fails the remaining calls.
     pub(crate) async fn run(mut self) {
         let calls = Arc::clone(&self.calls);
         tokio::select! {
@@ -497,7 +500,7 @@ impl Reader {
             match self.replies.message().await {
                 Ok(Some(response)) => {
                     self.calls.complete(response.replies);
-                    // Deadlines are looked at also while one message follows another.
+                    // Yield, so that deadlines are enforced while messages arrive continuously.
                     tokio::task::consume_budget().await;
                 }
                 Ok(None) => return self.calls.close(false, "the node ended the stream".to_owned()),
@@ -513,7 +516,7 @@ impl Drop for Reader {
     }
 }
 
-/// A status with the causes that the transport hides behind it.
+/// Formats a status with its chain of source errors.
 pub(crate) fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);

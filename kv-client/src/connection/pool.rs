@@ -1,4 +1,4 @@
-//! The pool: one [`NodeConnection`] per address, opened when it is first needed.
+//! The connection pool: one [`NodeConnection`] per address, opened when it is first needed.
 //!
 //! Invariants: at most one connection attempt per node at a time; every task belongs to the pool and ends with it.
 //!
@@ -29,30 +29,30 @@ use super::credentials::Credentials;
 use super::error::{CallError, CallFailure, ConnectionError};
 use super::pipeline::{Link, Reader, describe};
 
-/// Connecting takes less between neighbours. What takes longer is waited for only if nobody else can be asked.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(200);
+/// A request waits longer than this for a connection only if no other node can take it.
+pub(crate) const FAST_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A shard whose leader fails has another one before that.
-const TAKEOVER: Duration = Duration::from_secs(2);
+/// The time within which a shard replaces a failed leader.
+const FAILOVER_TIME: Duration = Duration::from_secs(2);
 
-/// A refusal comes sooner. What fails later may have run out of time, as a ping does.
-const REFUSAL: Duration = Duration::from_secs(1);
+/// A connection attempt that fails within this time was refused. A later failure may be a timeout, such as a ping's.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How nodes are connected to.
+/// Options for connections to nodes.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConnectionOptions {
-    /// Most time to connect and be answered once.
+    /// The timeout for connecting and opening the stream.
     pub connect_timeout: Duration,
-    /// How often a silent connection is pinged.
+    /// The interval of keepalive pings on a connection that receives nothing.
     pub keepalive_interval: Duration,
     /// How long the answer to a ping may take before the connection counts as dead.
     pub keepalive_timeout: Duration,
-    /// What the connections call themselves, before the name of the library; empty for that alone.
+    /// An optional user agent, sent before the library's name.
     pub user_agent: String,
-    /// What secures the connections.
+    /// The TLS configuration.
     pub tls: Connector,
-    /// Who the client is.
+    /// The client's credentials.
     pub credentials: Credentials,
 }
 
@@ -81,7 +81,7 @@ struct Pool {
     releases: TaskTracker,
 }
 
-/// Who the tasks belong to.
+/// Tracks and cancels the pool's tasks.
 #[derive(Clone)]
 struct Owner {
     tasks: TaskTracker,
@@ -128,7 +128,7 @@ impl NodePool {
         Ok(Box::pin(self.0.options.credentials.load_first_token(deadline)).await?)
     }
 
-    /// Does something that nobody waits for, unless the pool is closed before.
+    /// Runs a background task, which is cancelled when the pool closes.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.0.owner.stop.clone();
         self.0.owner.tasks.spawn(async move { stop.run_until_cancelled(work).await });
@@ -144,12 +144,12 @@ impl NodePool {
         self.0.releases.wait().await;
     }
 
-    /// None if the pool is closed first.
+    /// Runs `work`, or returns `None` if the pool closes first.
     pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.0.owner.stop.run_until_cancelled(work).await
     }
 
-    /// Fails what is in flight and waits until all tasks of the pool have ended. The pool is of no use afterwards.
+    /// Fails calls in flight and waits for all tasks of the pool. The pool cannot be used afterwards.
     pub async fn close(&self) {
         self.0.owner.stop.cancel();
         self.0.owner.tasks.close();
@@ -163,7 +163,7 @@ impl fmt::Debug for NodePool {
     }
 }
 
-/// A node by its address. Cheap to clone.
+/// The connection to one node. Cheap to clone.
 #[derive(Clone)]
 pub struct NodeConnection(Arc<Node>);
 
@@ -177,27 +177,27 @@ struct Node {
 struct NodeState {
     circuit: Circuit,
     link: LinkState,
-    /// When it was last known to answer.
+    /// When the node was last known to be reachable.
     reached: Option<Instant>,
-    /// Why it was not reached last.
-    trouble: Option<String>,
+    /// The last connection error.
+    last_error: Option<String>,
     /// Whether the last attempt to connect was turned down, rather than running out of time or succeeding.
     refuses: bool,
     /// The answer of another cluster's node, while that answer is the reason why the circuit is open.
     mismatch: Option<ServiceError>,
 }
 
-/// How a node can be asked from here.
+/// Whether this client can reach a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// It is connected.
+pub(crate) enum Reachability {
+    /// The node is connected.
     Up,
-    /// Nobody waited long for it yet.
+    /// No connection attempt has failed or stalled yet.
     Untried,
-    /// It answered until a moment ago: whoever takes over for it can be reached as well.
+    /// The node was reachable until recently, so its successor as leader is probably reachable too.
     Failed,
-    /// It was never reached, or not for long. Other nodes may reach it.
-    Beyond,
+    /// The node was never reachable, or not recently. Other nodes may be able to reach it.
+    Unreachable,
 }
 
 type Connected = Result<Arc<Link>, ConnectionError>;
@@ -220,7 +220,7 @@ impl NodeConnection {
             circuit: Circuit::new(),
             link: LinkState::Down,
             reached: None,
-            trouble: None,
+            last_error: None,
             refuses: false,
             mismatch: None,
         };
@@ -228,19 +228,20 @@ impl NodeConnection {
         Self(Arc::new(Node { address, options, owner, state }))
     }
 
-    /// As given to [`NodePool::get`].
+    /// Returns the address that was passed to [`NodePool::get`].
     #[must_use]
     pub fn address(&self) -> &Arc<str> {
         &self.0.address
     }
 
-    /// Sends one request on the node's stream and waits for its reply, at most until `deadline`, which is kept by the
-    /// runtime that first called the node. Dropping the future gives the call up. `request` is given the id of the cluster
-    /// it is to name: `cluster`, the same for all calls of a pool, until the node has served one on this stream, then
-    /// nothing.
+    /// Sends one request on the node's stream and waits for the response. Dropping the future cancels the call.
+    ///
+    /// The runtime that first called this node enforces `deadline`. `cluster` must be the same for all calls of a pool.
+    /// `request` receives the cluster id for its header: `cluster`, or an empty string once the node has confirmed it
+    /// on this stream.
     ///
     /// # Errors
-    /// What the node answered, or why it did not.
+    /// If the node returns an error or does not respond.
     pub async fn call(
         &self,
         cluster: &str,
@@ -250,10 +251,10 @@ impl NodeConnection {
         Ok(self.call_latest(cluster, |cluster| request(cluster).into(), deadline).await?.into())
     }
 
-    /// The same with everything that nodes take and give today; see [`crate::latest`].
+    /// Like [`Self::call`], with the current message types; see [`crate::latest`].
     ///
     /// # Errors
-    /// As there.
+    /// If the node returns an error or does not respond.
     pub async fn call_latest(
         &self,
         cluster: &str,
@@ -272,33 +273,33 @@ impl NodeConnection {
         Ok(self.link(deadline).await?.channel())
     }
 
-    /// Whether a call would be tried now, not refused by the circuit. Where a probe of the node is due this begins it, so
-    /// that a node nobody calls any more because it failed is still found alive again.
+    /// Returns whether the circuit breaker admits calls. Starts a probe if one is due, so that the client notices the
+    /// recovery of a node that it no longer calls.
     #[must_use]
     pub fn is_available(&self) -> bool {
-        self.standing();
+        self.reachability();
         !self.0.state.lock().circuit.is_open()
     }
 
-    /// How it can be asked; begins a probe as well.
-    pub(crate) fn standing(&self) -> Standing {
+    /// Returns the node's reachability, and starts a probe if one is due.
+    pub(crate) fn reachability(&self) -> Reachability {
         let mut state = self.0.state.lock();
         if !state.circuit.is_open() {
             match &state.link {
-                LinkState::Up(_) => return Standing::Up,
-                LinkState::Connecting(connecting) if connecting.since.elapsed() >= PATIENCE => {}
-                LinkState::Down | LinkState::Connecting(_) => return Standing::Untried,
+                LinkState::Up(_) => return Reachability::Up,
+                LinkState::Connecting(connecting) if connecting.since.elapsed() >= FAST_CONNECT_TIMEOUT => {}
+                LinkState::Down | LinkState::Connecting(_) => return Reachability::Untried,
             }
         } else if !self.0.owner.stop.is_cancelled() && state.circuit.admit(Instant::now()) == Admission::Probe {
             state.link = LinkState::Connecting(self.0.connect(None));
         }
-        let is_recent = state.reached.is_some_and(|reached| reached.elapsed() < TAKEOVER);
-        if is_recent { Standing::Failed } else { Standing::Beyond }
+        let is_recent = state.reached.is_some_and(|reached| reached.elapsed() < FAILOVER_TIME);
+        if is_recent { Reachability::Failed } else { Reachability::Unreachable }
     }
 
-    /// Why it was not reached last; None while it is.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        self.0.state.lock().trouble.clone()
+    /// Returns the last connection error, or `None` while the node is reachable.
+    pub(crate) fn last_error(&self) -> Option<String> {
+        self.0.state.lock().last_error.clone()
     }
 
     /// Whether the last attempt to connect was turned down.
@@ -306,7 +307,7 @@ impl NodeConnection {
         self.0.state.lock().refuses
     }
 
-    /// Treats the node as one that cannot be reached, since what answers at its address is not it.
+    /// Marks the node as unreachable, because a node of another cluster responds at its address.
     pub(crate) fn reject(&self, why: String, mismatch: ServiceError) {
         let mut state = self.0.state.lock();
         state.fail(Instant::now(), why);
@@ -321,11 +322,11 @@ impl NodeConnection {
 
     /// The error for a watch, if the last attempt to connect failed because no trusted CA has signed the node's certificate.
     pub(crate) fn untrusted(&self) -> Option<ConnectionError> {
-        let cause = self.trouble().filter(|cause| cause.contains(UNKNOWN_CA))?;
+        let cause = self.last_error().filter(|cause| cause.contains(UNKNOWN_CA))?;
         Some(ConnectionError::untrusted(self.0.address.clone(), &cause))
     }
 
-    /// Calls that wait for their reply now.
+    /// Returns the number of calls in flight.
     #[must_use]
     pub fn pending(&self) -> usize {
         match &self.0.state.lock().link {
@@ -337,7 +338,7 @@ impl NodeConnection {
     pub(crate) async fn link(&self, deadline: Instant) -> Connected {
         match self.0.acquire()? {
             Acquired::Up(link) => Ok(link),
-            // Boxed: every call would carry the space of this rare way.
+            // Boxed, so that this rare path does not enlarge the future of every call.
             Acquired::Connecting(connecting) => Box::pin(self.connected(connecting, deadline)).await,
         }
     }
@@ -367,7 +368,7 @@ impl NodeState {
     fn fail(&mut self, at: Instant, why: String) {
         self.circuit.failed(at, rand::random());
         self.link = LinkState::Down;
-        self.trouble = Some(why);
+        self.last_error = Some(why);
         self.mismatch = None;
     }
 }
@@ -415,7 +416,8 @@ impl Node {
         ConnectionError::CircuitOpen { address: self.address.clone(), retry_after }
     }
 
-    /// One task connects, tells everyone who waits, then reads replies until the stream ends. With a `channel` it opens only a new stream.
+    /// Spawns the task that connects, notifies waiting callers, and reads responses until the stream ends. Given a
+    /// `channel`, the task only opens a new stream.
     fn connect(self: &Arc<Self>, channel: Option<Channel>) -> Connecting {
         let (sender, connected) = watch::channel(None);
         let (address, options, node) = (self.address.clone(), self.options.clone(), Arc::downgrade(self));
@@ -425,7 +427,7 @@ impl Node {
                 let (began, limit) = (Instant::now(), options.connect_timeout);
                 let opened = match timeout(limit, open(&address, channel, &options)).await {
                     Ok(opened) => opened,
-                    Err(_) => Err(format!("no answer within {}", words::limit(limit))),
+                    Err(_) => Err(format!("no response within {}", words::limit(limit))),
                 };
                 let (opened, reader) = match opened {
                     Ok((link, reader)) => (Ok(Arc::new(link)), Some(reader)),
@@ -433,7 +435,7 @@ impl Node {
                 };
                 report(&node, &opened, began.elapsed());
                 let connected = opened.map_err(|why| ConnectionError::Unreachable { address, why });
-                // Nobody may wait any more.
+                // All callers may have stopped waiting.
                 let _ = sender.send(Some(connected));
                 drop(sender);
                 if let Some(reader) = reader {
@@ -453,12 +455,12 @@ impl Node {
 fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>, took: Duration) {
     let Some(node) = node.upgrade() else { return };
     let mut state = node.state.lock();
-    state.refuses = opened.is_err() && took < REFUSAL.min(node.options.connect_timeout);
+    state.refuses = opened.is_err() && took < REFUSAL_TIME_MAX.min(node.options.connect_timeout);
     match opened {
         Ok(link) => {
             state.circuit.succeeded();
             state.link = LinkState::Up(link.clone());
-            (state.reached, state.trouble) = (Some(Instant::now()), None);
+            (state.reached, state.last_error) = (Some(Instant::now()), None);
             state.mismatch = None;
         }
         Err(why) => {
@@ -485,26 +487,27 @@ async fn new_channel(address: &Arc<str>, options: &ConnectionOptions) -> Result<
     let pings = Pings { every: options.keepalive_interval, timeout: options.keepalive_timeout, while_idle: false };
     let user_agent = options.user_agent.as_str();
     if options.credentials.is_set() && !options.tls.is_set() && !is_here(address) {
-        return Err(READ_BY_OTHERS.to_owned());
+        return Err(CREDENTIALS_WITHOUT_TLS.to_owned());
     }
     let tls = Some(&options.tls);
     let settings = Settings { within: Some(options.connect_timeout), pings: Some(pings), user_agent, tls };
     dial(address, settings).await.map_err(|error| error.to_string())
 }
 
-const READ_BY_OTHERS: &str = "whoever is between could read the password or key: say whom to trust over TLS";
+const CREDENTIALS_WITHOUT_TLS: &str =
+    "refusing to send credentials to another machine without TLS: configure a CA to trust";
 
-/// Whether an address is of this machine.
+/// Returns whether an address is a loopback address or `localhost`.
 #[must_use]
 pub fn is_here(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']));
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Most likely somebody took the wrong one of a node's two ports.
-const NOT_GRPC: &str = "what answers there does not speak gRPC; a node's HTTP port is not the one for clients";
+/// The error for a server that does not speak HTTP/2, most likely a node's HTTP port.
+const NOT_GRPC: &str = "the server does not speak gRPC; use the node's gRPC port, not its HTTP port";
 
-/// Whether the first bytes of the answer, read as a frame, have an impossible length, as those of a text have.
+/// Returns whether the server sent an invalid HTTP/2 frame length, as a text protocol would.
 fn speaks_otherwise(status: &Status) -> bool {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     let reasons = causes.filter_map(|error| error.downcast_ref::<h2::Error>()?.reason());

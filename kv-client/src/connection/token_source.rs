@@ -89,7 +89,7 @@ impl TokenSource {
         }
     }
 
-    /// The same, after a load if one is due.
+    /// Returns the token, after reloading it if a reload is due.
     pub(super) async fn fresh_token(&self) -> Result<Arc<Token>, String> {
         if self.next_load() <= Instant::now() {
             let loaded = self.load().result.await;

@@ -1,10 +1,10 @@
-//! Changes that a program was given, and what it says of them.
+//! A batch of changes that a consumer group delivers to the application, and its acknowledgement.
 //!
-//! Invariants: an acknowledgement is written together with what the program writes beside it, or neither is.
+//! Invariants: an acknowledgement commits atomically with the application's writes that accompany it.
 
 use tokio::sync::oneshot;
 
-use super::place::Place;
+use super::place::Checkpoint;
 use crate::Timestamp;
 use crate::error::{Error, Result};
 use crate::lease::Validity;
@@ -12,25 +12,25 @@ use crate::requests::{Batch, BatchResult, Event, Transaction, WatchPosition};
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
 
-/// Changes of one part of a consumer's keys. They come again, here or to another member, unless they are acknowledged: also if this is dropped.
-/// What comes after them in their part comes once they are.
+/// Changes from one part of a consumer group. They are redelivered, to this member or another, unless acknowledged;
+/// dropping does not acknowledge. The part delivers no later changes until then.
 #[derive(Debug)]
-#[must_use = "what is not acknowledged comes again"]
+#[must_use = "unacknowledged changes are redelivered"]
 pub struct Delivery {
     events: Vec<Event>,
     part: u16,
-    before: Place,
+    before: Checkpoint,
     after: WatchPosition,
     validity: Validity,
     acknowledged: Option<oneshot::Sender<Timestamp>>,
 }
 
 impl Delivery {
-    /// With who waits for the version of what acknowledges it.
+    /// Returns the delivery and a receiver for the version of its acknowledgement.
     pub(super) fn new(
         events: Vec<Event>,
         part: u16,
-        before: Place,
+        before: Checkpoint,
         after: WatchPosition,
         validity: Validity,
     ) -> (Self, oneshot::Receiver<Timestamp>) {
@@ -38,13 +38,13 @@ impl Delivery {
         (Self { events, part, before, after, validity, acknowledged: Some(sender) }, acknowledged)
     }
 
-    /// What became of the keys: all changes of a key in order, and together what one request changed in a shard.
+    /// Returns the changes. Those of one key are in order, and those of one request in one shard are adjacent.
     #[must_use]
     pub fn events(&self) -> &[Event] {
         &self.events
     }
 
-    /// Of which part of the keys they are, from 0 on.
+    /// Returns the zero-based number of the part.
     #[must_use]
     pub fn part(&self) -> u16 {
         self.part
@@ -56,20 +56,20 @@ impl Delivery {
         self.validity.clone()
     }
 
-    /// Says that they need not come again.
+    /// Acknowledges the changes, so that they are not redelivered.
     ///
     /// # Errors
-    /// `Refused` if the part is another member's by now, which is given them as well: the cluster heard nothing of this one for longer than its lease.
+    /// `Refused` if this member's lease expired and the part moved to another member, which receives the changes again.
     pub async fn acknowledge(mut self) -> Result<()> {
         let alone = Batch::new(&self.before.scope);
         self.acknowledge_with(alone).await.map(drop)
     }
 
-    /// Says so together with a batch: both are written or neither is, so that what follows from these changes takes effect exactly once. If a condition of
-    /// the batch does not hold, nothing is written, and another batch can be tried.
+    /// Acknowledges the changes atomically with a batch, so that their processing takes effect exactly once. If a
+    /// condition of the batch fails, nothing is written and the caller may try another batch.
     ///
     /// # Errors
-    /// As of [`Delivery::acknowledge`]; nothing of the batch is applied then.
+    /// See [`Delivery::acknowledge`]. A refused batch is not applied.
     pub async fn acknowledge_with(&mut self, batch: Batch) -> Result<BatchResult> {
         self.check(batch.keyspace())?;
         let own = batch.conditions();
@@ -77,7 +77,7 @@ impl Delivery {
         match &result {
             BatchResult::Applied { version, .. } => {
                 if let Some(acknowledged) = self.acknowledged.take() {
-                    // Nobody waits for it if the consumer is gone.
+                    // The receiver is gone if the member has left.
                     let _ = acknowledged.send(*version);
                 }
             }
@@ -87,7 +87,7 @@ impl Delivery {
         Ok(result)
     }
 
-    /// Says so in a transaction, if that commits. Drop this afterwards.
+    /// Acknowledges the changes as part of a transaction. Drop the delivery after the commit.
     ///
     /// ```no_run
     /// # async fn run(client: kv_client::Client, delivery: kv_client::Delivery) -> Result<(), kv_client::Error> {
@@ -110,7 +110,7 @@ impl Delivery {
     /// ```
     ///
     /// # Errors
-    /// As of [`Delivery::acknowledge`].
+    /// See [`Delivery::acknowledge`].
     pub async fn acknowledge_in(&self, transaction: &Transaction) -> Result<()> {
         self.check(transaction.keyspace())?;
         let found = transaction.get(&self.before.key).await?;
@@ -125,7 +125,7 @@ impl Delivery {
         let own = &self.before.scope.name;
         if keyspace.name != *own {
             let why = format!(
-                "the consumer is of keyspace {own:?}: what is written in {:?} cannot acknowledge",
+                "the consumer belongs to keyspace {own:?}: a write to {:?} cannot acknowledge its changes",
                 keyspace.name
             );
             return Err(Error::usage(why));
@@ -134,8 +134,10 @@ impl Delivery {
     }
 
     fn lost(&self) -> Error {
-        let why =
-            format!("part {} of the consumer went to another member or was reset: the changes come again", self.part);
+        let why = format!(
+            "part {} of the consumer moved to another member or was reset: the changes will be redelivered",
+            self.part
+        );
         Error::foreseen(ServiceError::Refused { why, force: String::new() })
     }
 }

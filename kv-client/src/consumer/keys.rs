@@ -1,9 +1,10 @@
-//! The keys that a consumer is made of, and what their values mean. Pure.
+//! The keys and values that store a consumer group. No I/O.
 //!
-//! All begin with `consumer:{NAME}`, so that in a hash keyspace they lie in one shard. That key alone says what the consumer follows:
-//! the number of its parts, a blank, and what the keys begin with. `consumer:{NAME}:part:N` holds the position of a part.
+//! All keys start with `consumer:{NAME}`, whose hash tag puts them in one shard of a hash keyspace. That key itself
+//! holds the definition: the number of parts, a space, and the watched prefix. `consumer:{NAME}:part:N` holds the
+//! position of part N.
 //!
-//! Not here: the keys below these that say who its members are (lock).
+//! Not here: the format of the lock keys that record the members (`lock`).
 
 use bytes::Bytes;
 use kv_proto::ids::CONSUMER_PREFIX;
@@ -15,43 +16,44 @@ use crate::error::{Error, Result};
 pub(super) struct Keys(String);
 
 impl Keys {
-    /// Fails if the name would make them those of another consumer.
+    /// Fails for a name whose keys could collide with those of another group.
     pub(super) fn new(name: &str) -> Result<Self> {
         if name.is_empty() || name.contains(['{', '}']) {
             return Err(Error::usage(format!(
-                "the name of a consumer is not empty and holds no braces: {name:?} is none"
+                "invalid consumer name {name:?}: it must not be empty or contain braces"
             )));
         }
         Ok(Self(format!("{CONSUMER_PREFIX}{name}}}")))
     }
 
-    /// What it follows. All others begin so.
+    /// Returns the key of the definition, which is also the prefix of all other keys.
     pub(super) fn definition(&self) -> &str {
         &self.0
     }
 
-    /// Of a part's position.
+    /// Returns the key of a part's position.
     pub(super) fn part(&self, part: u16) -> String {
         format!("{}:part:{part}", self.0)
     }
 
-    /// Of the lock that all members share.
+    /// Returns the key of the shared lock that all members hold.
     pub(super) fn members(&self) -> String {
         format!("{}:members", self.0)
     }
 
-    /// Of the lock that the member holds which reads a part.
+    /// Returns the key of the lock that a part's reader holds.
     pub(super) fn reader(&self, part: u16) -> String {
         format!("{}:reader:{part}", self.0)
     }
 }
 
-/// Whether a key is of some consumer. None is told of those: each acknowledgement would be a change to acknowledge.
-pub(super) fn is_of_a_consumer(key: &[u8]) -> bool {
+/// Returns whether a key stores consumer state. Such keys are not delivered, or each acknowledgement would cause a
+/// delivery.
+pub(super) fn is_consumer_state(key: &[u8]) -> bool {
     key.starts_with(CONSUMER_PREFIX.as_bytes())
 }
 
-/// What keys of consumers begin with.
+/// Returns the prefix of all consumer state.
 pub(super) fn all() -> &'static str {
     CONSUMER_PREFIX
 }
@@ -62,7 +64,7 @@ pub(super) fn defined(key: &[u8]) -> Option<&str> {
     (!name.contains('}')).then_some(name)
 }
 
-/// Keys that begin so, for people.
+/// Describes a prefix for an error message.
 pub(super) fn described(prefix: &[u8]) -> String {
     if prefix.is_empty() {
         "all keys".to_owned()
@@ -71,12 +73,12 @@ pub(super) fn described(prefix: &[u8]) -> String {
     }
 }
 
-/// What a consumer follows.
+/// The stored definition of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Definition {
-    /// What its keys begin with.
+    /// The prefix of the watched keys.
     pub(super) prefix: Bytes,
-    /// At least one.
+    /// The number of parts, at least 1.
     pub(super) parts: u16,
 }
 
@@ -85,7 +87,7 @@ impl Definition {
         [self.parts.to_string().as_bytes(), b" ", &self.prefix].concat()
     }
 
-    /// None for what is no definition.
+    /// Parses a stored definition.
     pub(super) fn read(value: &Bytes) -> Option<Self> {
         let blank = value.iter().position(|byte| *byte == b' ')?;
         let parts = std::str::from_utf8(value.get(..blank)?).ok()?.parse().ok().filter(|parts| *parts > 0)?;
@@ -114,7 +116,7 @@ mod tests {
         let keys = Keys::new("a:part:1").unwrap();
         assert_eq!(defined(keys.definition().as_bytes()), Some("a:part:1"));
         for other in [keys.part(1), keys.members(), keys.reader(1)] {
-            assert!(defined(other.as_bytes()).is_none() && is_of_a_consumer(other.as_bytes()), "{other}");
+            assert!(defined(other.as_bytes()).is_none() && is_consumer_state(other.as_bytes()), "{other}");
         }
     }
 }

@@ -1,10 +1,11 @@
-//! What a member does with one part of a consumer's keys: it waits until the part is its own and nobody reads it, and delivers what changes.
+//! Reads one part (a partition of the watched keys) of a consumer group: waits until the part is assigned to this
+//! member, locks it, and delivers its changes.
 //!
 //! Invariants:
-//! - the next changes are delivered once those before are acknowledged;
-//! - a part that is another member's is given to it as soon as the program has nothing of it.
+//! - a delivery follows only after the previous one is acknowledged;
+//! - a reassigned part is released as soon as the application holds no delivery from it.
 //!
-//! Not here: whose a part is (member).
+//! Not here: the assignment of parts (`member`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,39 +15,39 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::delivery::Delivery;
-use super::keys::is_of_a_consumer;
-use super::member::{Member, PAUSE, Share, watch_part};
-use super::place::Place;
+use super::keys::is_consumer_state;
+use super::member::{Member, PartAssignment, RETRY_BACKOFF, watch_part};
+use super::place::Checkpoint;
 use crate::error::{Error, Result};
 use crate::lock::Lock;
 use crate::requests::{Batch, Commit, Event, WatchPosition, WatchStream};
 use crate::service_error::ServiceError;
 
-/// While nothing of the part changes, its position is written this often, or it would be too old one day.
-const SAVE: Duration = Duration::from_secs(10);
+/// An idle part stores its position this often, so that the position is not compacted.
+const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Bytes after which nothing is added to a delivery.
 const FULL_BYTES: usize = 1 << 20;
 
-/// See the module.
+/// The task that reads one part for a member.
 pub(super) struct Part {
     member: Arc<Member>,
     number: u16,
-    share: watch::Receiver<Share>,
+    share: watch::Receiver<PartAssignment>,
 }
 
 impl Part {
-    pub(super) fn new(member: &Arc<Member>, number: u16, share: watch::Receiver<Share>) -> Self {
+    pub(super) fn new(member: &Arc<Member>, number: u16, share: watch::Receiver<PartAssignment>) -> Self {
         Self { member: member.clone(), number, share }
     }
 
-    /// Until the member leaves.
+    /// Runs until the member leaves.
     pub(super) async fn run(self) {
         let left = self.member.left.clone();
         while left.run_until_cancelled(self.becomes(true)).await.is_some() {
             if let Err(error) = self.hold().await {
-                self.member.tell(Some(self.number), error);
-                left.run_until_cancelled(sleep(PAUSE)).await;
+                self.member.report(Some(self.number), error);
+                left.run_until_cancelled(sleep(RETRY_BACKOFF)).await;
             }
         }
     }
@@ -57,7 +58,7 @@ impl Part {
         let _ = share.wait_for(|share| share.has(self.number, self.member.definition.parts) == own).await;
     }
 
-    /// Reads it while it is this member's.
+    /// Locks the part and reads it while it is assigned to this member.
     async fn hold(&self) -> Result<()> {
         let left = &self.member.left;
         let gone = async {
@@ -66,18 +67,18 @@ impl Part {
         let lock = self.member.lock(self.member.keys.reader(self.number));
         let Some(lock) = lock.unless(gone).await? else { return Ok(()) };
         let read = left.run_until_cancelled(self.read(&lock)).await;
-        // If the cluster cannot be told, it goes to the next one after the lease.
+        // If the release fails, the lock expires with its lease.
         let _ = lock.release().await;
         read.unwrap_or(Ok(()))
     }
 
     async fn read(&self, lock: &Lock) -> Result<()> {
         let Member { scope, keys, definition, .. } = &*self.member;
-        let Some(found) = Place::read(scope, keys.part(self.number)).await? else {
+        let Some(found) = Checkpoint::read(scope, keys.part(self.number)).await? else {
             let (what, name) = ("consumer".to_owned(), self.member.name.clone());
             return Err(Error::foreseen(ServiceError::NotFound { what, name }));
         };
-        // Written anew, so that whoever had the part before acknowledges nothing any more.
+        // Rewriting the position changes its version, which fences off the previous reader.
         let position = found.position.clone();
         let Some(mut place) = found.write(lock.guard(Batch::new(scope)), position).await? else { return Ok(()) };
         let mut changes = watch_part(scope, definition, self.number)?.after(place.position.clone()).await?;
@@ -86,7 +87,7 @@ impl Part {
             let next = tokio::select! {
                 biased;
                 () = self.ends(lock) => return Ok(()),
-                () = sleep_until(written_at + SAVE) => {
+                () = sleep_until(written_at + IDLE_CHECKPOINT_INTERVAL) => {
                     written_at = Instant::now();
                     let position = changes.position();
                     if position != place.position {
@@ -106,7 +107,7 @@ impl Part {
         }
     }
 
-    /// Ready once the part is another member's.
+    /// Completes when the part is reassigned or its lock is lost.
     async fn ends(&self, lock: &Lock) {
         tokio::select! {
             () = self.becomes(false) => {}
@@ -114,17 +115,17 @@ impl Part {
         }
     }
 
-    /// What a commit changed, and those after it, as far as they are here.
+    /// Collects the events of a commit, and of later commits that have already arrived.
     fn gather(&self, first: Commit, changes: &mut WatchStream) -> Vec<Event> {
         let (mut events, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(commit) = next {
-            events.extend(commit.events.into_iter().filter(|event| !is_of_a_consumer(event.key())).inspect(|event| {
+            events.extend(commit.events.into_iter().filter(|event| !is_consumer_state(event.key())).inspect(|event| {
                 bytes += event.key().len() + event.value().map_or(0, |value| value.len());
             }));
             if events.len() >= self.member.full_at || bytes >= FULL_BYTES {
                 break;
             }
-            // A failure comes again after these.
+            // The stream repeats an error on the next call.
             next = changes.try_next().now_or_never().and_then(Result::ok).flatten();
         }
         events
@@ -135,8 +136,8 @@ impl Part {
         &self,
         lock: &Lock,
         events: Vec<Event>,
-        (before, after): (Place, WatchPosition),
-    ) -> Result<Option<Place>> {
+        (before, after): (Checkpoint, WatchPosition),
+    ) -> Result<Option<Checkpoint>> {
         let (delivery, mut acknowledged) =
             Delivery::new(events, self.number, before.clone(), after.clone(), lock.validity());
         let (ready, source) = (&self.member.ready, Some(self.number));
@@ -151,10 +152,10 @@ impl Part {
             }
         };
         if let Ok(version) = acknowledged {
-            return Ok(Some(Place { version, position: after, ..before }));
+            return Ok(Some(Checkpoint { version, position: after, ..before }));
         }
-        // Given up; or a transaction acknowledged them, or a write whose answer was lost.
-        let now = Place::read(&before.scope, before.key).await?;
+        // The delivery was dropped, or acknowledged by a transaction or by a write whose response was lost.
+        let now = Checkpoint::read(&before.scope, before.key).await?;
         Ok(now.filter(|now| now.position == after))
     }
 }

@@ -1,6 +1,6 @@
-//! What waits for a consumer's program to take it.
+//! The FIFO queue of deliveries and errors that a member of a consumer group has not yet passed to the application.
 //!
-//! Invariants: of each part one thing at most; the first is taken first.
+//! Invariants: the queue holds at most one item per part.
 
 use std::collections::VecDeque;
 
@@ -13,15 +13,15 @@ use crate::error::Result;
 /// A part; None for the member itself.
 type Source = Option<u16>;
 
-/// See the module.
+/// Deliveries and errors that wait for `Consumer::next`.
 #[derive(Debug, Default)]
-pub(super) struct Ready {
+pub(super) struct DeliveryQueue {
     waiting: Mutex<VecDeque<(Source, Result<Delivery>)>>,
     news: Notify,
 }
 
-impl Ready {
-    /// Instead of what the same source put there before.
+impl DeliveryQueue {
+    /// Queues an item, replacing any earlier item of the same source.
     pub(super) fn put(&self, source: Source, next: Result<Delivery>) {
         let mut waiting = self.waiting.lock();
         waiting.retain(|(own, _)| *own != source);
@@ -30,7 +30,7 @@ impl Ready {
         self.news.notify_one();
     }
 
-    /// Whether it was still there.
+    /// Removes the item of a source, and returns whether there was one.
     pub(super) fn take_back(&self, source: Source) -> bool {
         let mut waiting = self.waiting.lock();
         let before = waiting.len();
@@ -46,7 +46,7 @@ impl Ready {
             };
             if let Some((_, next)) = next {
                 if is_more {
-                    // Whoever else waits was told once for all.
+                    // Notifications coalesce, so wake the next waiter.
                     self.news.notify_one();
                 }
                 return next;

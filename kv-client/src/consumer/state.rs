@@ -1,6 +1,6 @@
-//! Looking at consumers from outside, and changing them.
+//! Lists, inspects, resets and deletes consumer groups without joining them.
 //!
-//! Not here: being a member (member, part).
+//! Not here: consuming changes (`member`, `part`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use kv_proto::timestamp::Timestamp;
 use tokio::time::{Instant, timeout};
 
 use super::ConsumerRequest;
-use super::keys::{self, Definition, Keys, is_of_a_consumer};
+use super::keys::{self, Definition, Keys, is_consumer_state};
 use super::member::watch_part;
 use super::place::position;
 use crate::data::Entry;
@@ -22,35 +22,35 @@ use crate::requests::{Batch, Scan, WatchPosition};
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
 
-/// For a node to tell what waits. If there is anything, it comes at once.
-const LOOK: Duration = Duration::from_secs(1);
-const STEP: Duration = Duration::from_millis(10);
+/// How long to wait for a part's first unacknowledged change. A node sends an existing change at once.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A consumer of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerListing {
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// What the keys that it follows begin with; empty for all.
+    /// The watched prefix; empty for all keys.
     pub prefix: Bytes,
-    /// How many members can share them.
+    /// The number of parts.
     pub parts: u16,
 }
 
-/// A consumer as it is now.
+/// The current state of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerState {
-    /// What the keys that it follows begin with; empty for all.
+    /// The watched prefix; empty for all keys.
     pub prefix: Bytes,
-    /// Its members, the first first.
+    /// The members, in join order.
     pub members: Vec<LockClaim>,
-    /// Its parts, in their order.
+    /// The parts, by number.
     pub parts: Vec<ConsumerPart>,
 }
 
-/// A part of what a consumer follows.
+/// The state of one part of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerPart {
@@ -58,11 +58,11 @@ pub struct ConsumerPart {
     pub reader: Option<LockClaim>,
     /// The version of the first change that is not acknowledged.
     pub waiting: Option<Timestamp>,
-    /// Whether changes after its position are not known any more: then the consumer has to be reset.
+    /// Whether the part's position was compacted, so that the group must be reset.
     pub is_lost: bool,
 }
 
-/// All consumers of a keyspace, by their names.
+/// Lists the consumer groups of a keyspace, sorted by name.
 pub(crate) async fn list(scope: &Arc<Scope>) -> Result<Vec<ConsumerListing>> {
     let all: Vec<Entry> = Scan::new(scope).prefix(keys::all()).stream().try_collect().await?;
     let listing = |entry: &Entry| {
@@ -76,10 +76,10 @@ pub(crate) async fn list(scope: &Arc<Scope>) -> Result<Vec<ConsumerListing>> {
 }
 
 impl ConsumerRequest {
-    /// Looks at the consumer without joining it; None if there is none of that name.
+    /// Returns the group's state without joining it, or `None` if the group does not exist.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If a request to the cluster fails.
     pub async fn state(&self) -> Result<Option<ConsumerState>> {
         let keys = Keys::new(&self.name)?;
         let Some(definition) = self.defined(&keys).await? else { return Ok(None) };
@@ -116,22 +116,22 @@ impl ConsumerRequest {
         now: &WatchPosition,
     ) -> Result<Option<Timestamp>> {
         let mut changes = watch_part(&self.scope, definition, part)?.keys_only().after(position).await?;
-        let until = Instant::now() + LOOK;
+        let until = Instant::now() + BACKLOG_TIMEOUT;
         while !changes.position().reaches(now) && Instant::now() < until {
-            let Ok(next) = timeout(STEP, changes.try_next()).await else { continue };
+            let Ok(next) = timeout(BACKLOG_POLL_INTERVAL, changes.try_next()).await else { continue };
             let Some(commit) = next? else { break };
-            if let Some(first) = commit.events.iter().find(|event| !is_of_a_consumer(event.key())) {
+            if let Some(first) = commit.events.iter().find(|event| !is_consumer_state(event.key())) {
                 return Ok(Some(first.version()));
             }
         }
         Ok(None)
     }
 
-    /// Has it go on with what is written from now on, or [after](Self::after) a position. Members that are at work do so as well. False if there is no
-    /// such consumer.
+    /// Moves the group, including its running members, to the current time or to [`after`](Self::after). Returns false
+    /// if the group does not exist.
     ///
     /// # Errors
-    /// If the cluster cannot be asked.
+    /// If a request to the cluster fails.
     pub async fn reset(&self) -> Result<bool> {
         let keys = Keys::new(&self.name)?;
         let Some(definition) = self.defined(&keys).await? else { return Ok(false) };
@@ -139,10 +139,10 @@ impl ConsumerRequest {
         Ok(self.begin(&keys, &definition, batch).await?.await?.applied())
     }
 
-    /// Forgets it. False if there is no such consumer.
+    /// Deletes the group. Returns false if it does not exist.
     ///
     /// # Errors
-    /// If it has members, or the cluster cannot be asked.
+    /// If the group has members, or a request to the cluster fails.
     pub async fn delete(&self) -> Result<bool> {
         let keys = Keys::new(&self.name)?;
         if self.defined(&keys).await?.is_none() {
@@ -150,7 +150,7 @@ impl ConsumerRequest {
         }
         let entries = self.entries(&keys).await?;
         if let Some(member) = claims(&entries, &keys.members()).first() {
-            let why = format!("consumer {:?} has members, as {:?}: they have to leave first", self.name, member.owner);
+            let why = format!("consumer {:?} has members, such as {:?}: stop them first", self.name, member.owner);
             return Err(Error::foreseen(ServiceError::Refused { why, force: String::new() }));
         }
         let batch = Batch::new(&self.scope).require_exists(keys.definition());
@@ -163,12 +163,12 @@ impl ConsumerRequest {
     }
 }
 
-/// Whether a watch that starts without a position cannot resume after one. The position of a deleted keyspace is invalid, not collected.
+/// Returns whether a node refused a position: as compacted, or as invalid because its keyspace was deleted.
 fn is_refused_position(error: &Error) -> bool {
     error.is_position_collected() || error.service().is_some_and(|error| error.reason() == "INVALID_REQUEST")
 }
 
-/// Of the lock whose claims lie below this key.
+/// Returns the claims of the lock with this key.
 fn claims(entries: &[Entry], lock: &str) -> Vec<LockClaim> {
     let own = |entry: &&Entry| entry.key.strip_prefix(lock.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
     read_claims(&entries.iter().filter(own).cloned().collect::<Vec<_>>())

@@ -1,34 +1,35 @@
-//! Who holds a lock, and who waits, by the keys that say so. Pure.
+//! Computes a lock's holders and waiters from its stored claims. No I/O.
 //!
-//! Each claim is a key that says who claims the lock and how. Its version is its place in the queue, which renewing it leaves as it is.
+//! Each claim is a key whose value names the owner and the lock mode. The key's version, which renewals do not change,
+//! is its position in the queue.
 //!
-//! Invariants: whoever came first is served first; nobody holds a lock beside an exclusive holder.
+//! Invariants: claims are granted in FIFO order; an exclusive holder is the only holder.
 
 use bytes::Bytes;
 use kv_proto::timestamp::Timestamp;
 
 use crate::data::Entry;
 
-/// Beside whom a lock is held.
+/// How a lock is shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockMode {
-    /// Nobody.
+    /// One holder.
     Exclusive,
-    /// Others that share it.
+    /// Any number of shared holders.
     Shared,
-    /// So many at once, this one included.
+    /// A semaphore with at most this many holders.
     Among(u32),
 }
 
-/// Somebody who holds a lock or waits for it.
+/// A holder of a lock, or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockClaim {
-    /// As it calls itself.
+    /// The owner's display name.
     pub owner: String,
-    /// Beside whom.
+    /// The requested mode.
     pub mode: LockMode,
-    /// When it came, and what proves that it holds the lock: later holders have higher ones.
+    /// The fencing token, which also orders the queue: later claims have higher tokens.
     pub token: Timestamp,
     /// Whether it holds the lock. Otherwise it waits.
     pub holds: bool,
@@ -36,7 +37,7 @@ pub struct LockClaim {
 }
 
 impl LockMode {
-    /// As the value of a claim's key.
+    /// Encodes the value of a claim's key.
     pub(crate) fn describe(self, owner: &str) -> String {
         match self {
             Self::Exclusive => format!("exclusive {owner}"),
@@ -45,7 +46,7 @@ impl LockMode {
         }
     }
 
-    /// The mode and the owner; what another build wrote and this one does not know is taken for exclusive.
+    /// Decodes the mode and the owner. An unknown mode from a newer client counts as exclusive.
     fn read(value: &[u8]) -> (Self, String) {
         let text = String::from_utf8_lossy(value);
         let (mode, owner) = text.split_once(' ').unwrap_or((&text, ""));
@@ -59,7 +60,7 @@ impl LockMode {
     }
 }
 
-/// The claims, the first first.
+/// Returns the claims in queue order, with the holders marked.
 pub(crate) fn read(entries: &[Entry]) -> Vec<LockClaim> {
     let claim = |entry: &Entry| {
         let (mode, owner) = LockMode::read(&entry.value);
@@ -75,7 +76,7 @@ pub(crate) fn read(entries: &[Entry]) -> Vec<LockClaim> {
                 LockMode::Shared => true,
                 LockMode::Among(most) => before < most,
             };
-        // Whoever comes after one that waits for all others to end waits as well, or it would wait for ever.
+        // Claims behind an exclusive claim wait too, so that it does not starve.
         is_taken |= claim.mode == LockMode::Exclusive;
         before += 1;
     }

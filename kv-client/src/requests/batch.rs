@@ -1,4 +1,4 @@
-//! Writes that are applied together.
+//! Builders of batch writes: the atomic, conditional [`Batch`], and [`SpreadBatch`], which is split by shard.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,9 +24,9 @@ use crate::scope::Scope;
 use crate::service_error::ServiceError;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-/// Writes and conditions on any keys: if all conditions hold, all writes are applied at one moment; otherwise none is. Within one
-/// shard it costs least: in a hash keyspace keys with the same hash tag, as in `{user1}:name` and `{user1}:mail`, share one. For loading
-/// many keys see [`Batch::spread`].
+/// An atomic batch: if all conditions hold, all writes are applied; otherwise none is. Keys may be in any shards, but a
+/// single shard is cheapest. In a hash keyspace, keys with one hash tag, such as `{user1}:name` and `{user1}:mail`,
+/// share a shard. For bulk loads see [`Batch::spread`].
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -53,7 +53,7 @@ pub struct Batch {
     timeout: Option<Duration>,
 }
 
-/// What a batch did. A refusal is an answer, not an error.
+/// The result of a batch. A failed condition is a result, not an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BatchResult {
     /// All conditions held; all writes are applied.
@@ -67,13 +67,13 @@ pub enum BatchResult {
     Refused {
         /// Position of the first such condition, in the order they were required.
         condition: usize,
-        /// Its key as it is; None if it does not exist.
+        /// The current entry of that condition's key, if the key exists.
         current: Option<Entry>,
     },
 }
 
 impl BatchResult {
-    /// Whether it changed anything.
+    /// Returns whether the batch was applied.
     #[must_use]
     pub fn applied(&self) -> bool {
         match self {
@@ -93,22 +93,22 @@ impl Batch {
         self
     }
 
-    /// Only if the key does not exist.
+    /// Requires that the key does not exist.
     pub fn require_absent(self, key: impl Into<Data>) -> Self {
         self.require(key.into(), Expected::Exists(false))
     }
 
-    /// Only if the key exists.
+    /// Requires that the key exists.
     pub fn require_exists(self, key: impl Into<Data>) -> Self {
         self.require(key.into(), Expected::Exists(true))
     }
 
-    /// Only if the key holds exactly this value.
+    /// Requires that the key holds exactly this value.
     pub fn require_value(self, key: impl Into<Data>, value: impl Into<Data>) -> Self {
         self.require(key.into(), Expected::Value(value.into().0))
     }
 
-    /// Only if the key was last written at this version.
+    /// Requires that the key was last written at this version.
     pub fn require_version(self, key: impl Into<Data>, version: Timestamp) -> Self {
         self.require(key.into(), Expected::CommitTimestamp(version.0))
     }
@@ -119,17 +119,17 @@ impl Batch {
         self
     }
 
-    /// The same, of a key that ceases to exist so long after it was written.
+    /// Writes a key with a TTL.
     pub fn put_for(self, key: impl Into<Data>, value: impl Into<Data>, ttl: Duration) -> Self {
         self.put_until(key, value, after(ttl))
     }
 
-    /// The same, of a key that ceases to exist at a moment, or by the write if that has passed.
-    pub fn put_expiring(self, key: impl Into<Data>, value: impl Into<Data>, moment: SystemTime) -> Self {
-        self.put_until(key, value, at(moment))
+    /// Writes a key with an expiry time. A past time deletes the key.
+    pub fn put_expiring(self, key: impl Into<Data>, value: impl Into<Data>, time: SystemTime) -> Self {
+        self.put_until(key, value, at(time))
     }
 
-    /// The same, of a key that lives as long as a lease.
+    /// Writes a key that is attached to a lease.
     pub fn put_leased(self, key: impl Into<Data>, value: impl Into<Data>, lease: impl Into<LeaseId>) -> Self {
         self.put_until(key, value, with(lease.into()))
     }
@@ -146,13 +146,13 @@ impl Batch {
         self
     }
 
-    /// Has another batch be applied if a condition of this one does not hold, at one moment as well.
+    /// Adds an else branch, as in an etcd transaction: `other` is applied atomically if a condition fails.
     ///
     /// ```no_run
     /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
     /// let taken = client.batch().put("seat/7/refused", "ann");
     /// let result = client.batch().require_absent("seat/7").put("seat/7", "ann").otherwise(taken).await?;
-    /// println!("{}", if result.succeeded { "it is hers" } else { "somebody sits there" });
+    /// println!("{}", if result.succeeded { "booked" } else { "already taken" });
     /// # Ok(()) }
     /// ```
     pub fn otherwise(self, other: Self) -> Either {
@@ -163,30 +163,30 @@ impl Batch {
         (self.scope, self.conditions, self.operations, self.timeout)
     }
 
-    /// Where its keys lie.
+    /// Returns the batch's keyspace.
     pub(crate) fn keyspace(&self) -> &Scope {
         &self.scope
     }
 
-    /// How many conditions it has.
+    /// Returns the number of conditions.
     pub(crate) fn conditions(&self) -> usize {
         self.conditions.len()
     }
 
-    /// How many writes it holds.
+    /// Returns the number of writes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.operations.len()
     }
 
-    /// Whether it holds no writes.
+    /// Returns whether the batch has no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
-    /// Splits it by shard, and by the limits of one request: each part is atomic, all together are NOT. Some parts may
-    /// be applied and others not. For loading many keys.
+    /// Splits the batch by shard and by request limits, for bulk loads. Each part is atomic, but the whole is **not**:
+    /// some parts may be applied while others fail.
     pub fn spread(self) -> SpreadBatch {
         SpreadBatch { batch: self }
     }
@@ -203,15 +203,15 @@ fn put(key: Bytes, value: Bytes, expiry: Option<pb::Expiry>) -> pb::WriteOperati
     pb::WriteOperation { operation: Some(Write::Put(pb::PutOperation { key, value, expiry })) }
 }
 
-/// Which shards a batch may be of.
+/// Whether a batch may span shards.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Spans {
-    /// Of one: others are refused with `CROSS_SHARD`.
+    /// One shard only; otherwise the batch fails with `CROSS_SHARD`.
     One,
     Any,
 }
 
-/// About the last key of a range, if that is what a condition is of: it tells whether other shards are concerned.
+/// Returns the approximate last key of a range condition, which shows whether the range reaches other shards.
 fn end_of_range(condition: &pb::Condition) -> Option<&Bytes> {
     static LAST: Bytes = Bytes::from_static(&[u8::MAX]);
     let Some(Expected::NoOthersBefore(before)) = &condition.expected else { return None };
@@ -228,7 +228,7 @@ pub(super) async fn write(
     let read = conditions.iter().flat_map(|condition| [&condition.key].into_iter().chain(end_of_range(condition)));
     let keys: Vec<&Bytes> = read.chain(operations.iter().map(pb::WriteOperation::key)).collect();
     if keys.is_empty() {
-        return Err(Error::foreseen(ServiceError::invalid("operations", "a batch holds at least one operation")));
+        return Err(Error::foreseen(ServiceError::invalid("operations", "a batch needs at least one operation")));
     }
     let message = |header| {
         let (conditions, operations) = (conditions.to_vec(), operations.to_vec());
@@ -248,25 +248,25 @@ pub(super) async fn write(
     })
 }
 
-/// A batch over many shards, atomic only within each part; the parts of one shard are written in the order of the batch,
-/// though one of unknown outcome may still be applied after those behind it. Awaiting it gives what became of each part.
+/// A batch that is atomic only within each part. Resolves to the result of each part. The parts of one shard are
+/// written in order, but a part with an unknown outcome may still be applied after later ones.
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing before it is awaited"]
 pub struct SpreadBatch {
     batch: Batch,
 }
 
-/// What became of one part of a spread batch.
+/// The result of one part of a spread batch.
 #[derive(Clone, Debug)]
 pub struct SpreadPart {
     /// Positions in the batch of the writes in this part.
     pub operations: Vec<usize>,
-    /// What became of them.
+    /// The result of these writes.
     pub result: Result<BatchResult>,
 }
 
 impl SpreadBatch {
-    /// Time all of it gets, retries included, instead of the client's.
+    /// Overrides the client's timeout for the whole batch, including retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.batch.timeout = Some(timeout);
         self
@@ -312,14 +312,15 @@ impl std::future::IntoFuture for SpreadBatch {
 
 type Part = Vec<(usize, pb::WriteOperation)>;
 
-/// The parts of one shard, one after the other: a later one may write a key again. Leaves over what is to be split anew.
+/// Writes one shard's parts in order, since they may repeat a key. Also returns the writes to regroup after a shard
+/// split.
 async fn write_in_order(scope: &Scope, parts: Vec<Part>, deadline: Deadline) -> (Vec<SpreadPart>, Part) {
     let mut done = vec![];
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         let (positions, operations): (Vec<_>, Vec<_>) = part.into_iter().unzip();
         match write(scope, (Spans::One, 0), &[], &operations, deadline).await {
-            // The shard was split before the part was applied: split it as well, and what comes after it.
+            // The shard was split first, so regroup this part and the later ones.
             Err(Error::Service { error: ServiceError::CrossShard { .. }, outcome: Outcome::NotApplied, .. }) => {
                 return (done, positions.into_iter().zip(operations).chain(parts.flatten()).collect());
             }

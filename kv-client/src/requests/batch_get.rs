@@ -1,4 +1,4 @@
-//! Reading many keys, from all their shards at once.
+//! The multi-key read, which queries all shards concurrently.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +17,8 @@ use crate::scope::Scope;
 use crate::service_error::ServiceError;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-/// Reads many keys; awaiting it gives an `Option<Entry>` for each, in the order asked. Keys of one shard are read at one
-/// point of its history, as far as one answer holds them (4,096 keys, 3.3 MiB of keys and values); other keys at
-/// different ones, unless the read is a snapshot.
+/// Reads many keys. Resolves to one `Option<Entry>` per key, in the given order. Keys of one shard are read atomically
+/// if they fit into one response (4,096 keys, 3.3 MiB). Only a snapshot read is atomic beyond that.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -41,7 +40,7 @@ impl BatchGet {
         Self { scope: scope.clone(), keys, consistency: Consistency::default(), timeout: None }
     }
 
-    /// What the reads promise; linearizable unless set.
+    /// Sets the consistency level. The default is linearizable.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
@@ -51,10 +50,10 @@ impl BatchGet {
         Ok(self.in_full().await?.into_iter().map(|entry| entry.map(Entry::from)).collect())
     }
 
-    /// Reads them with all that the cluster tells of each.
+    /// Reads the keys as wire entries, with all their metadata.
     ///
     /// # Errors
-    /// As without it.
+    /// If a request fails.
     pub async fn in_full(self) -> Result<Vec<Option<pb::KeyValue>>> {
         let scope = &self.scope;
         let deadline = scope.deadline(self.timeout);
@@ -86,21 +85,21 @@ impl BatchGet {
 
 super::request!(BatchGet -> Vec<Option<Entry>>);
 
-/// What became of one request.
+/// The result of one request.
 pub(super) enum Read {
     Done(Vec<pb::KeyValue>),
     /// The shard was split meanwhile.
     Regroup(Vec<Bytes>),
-    /// One answer does not hold their values.
+    /// The values do not fit into one response.
     Halve(Vec<Bytes>),
 }
 
-/// What the node says of the keys together, not of one of them.
+/// Returns whether the node refused the size of the whole request, as opposed to one key.
 fn is_too_much(error: &ServiceError) -> bool {
     matches!(error, ServiceError::Invalid { violations } if violations.iter().all(|found| found.field == "keys"))
 }
 
-/// Asks for keys in one request.
+/// Reads keys in one request.
 pub(super) async fn read(
     scope: &Scope,
     keys: Vec<Bytes>,

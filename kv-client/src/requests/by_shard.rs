@@ -1,8 +1,9 @@
-//! What many keys are cut into: by shard, and within one by the limits of a request.
+//! Groups many keys into requests: by shard, then by the size limits of a request.
 //!
-//! Invariants: what goes to one shard keeps its order; each part fits one request, unless one item alone does not.
+//! Invariants: the items of one shard keep their order; each part fits into one request, unless a single item is too
+//! large.
 //!
-//! Not here: what is sent (batch, batch_get).
+//! Not here: sending the requests (`batch`, `batch_get`).
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,7 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 
 use crate::routes::Routes;
 
-/// The parts of each shard, by an item's key and the bytes it takes. What lies in no known shard is kept together, and its
-/// request finds out more.
+/// Returns the parts of each shard. Items without a known route form one group, whose request refreshes the routes.
 pub(super) fn by_shard<T>(
     routes: &Routes,
     items: Vec<T>,

@@ -1,4 +1,4 @@
-//! Changing one key if it is as expected.
+//! Builders of a compare-and-set on one key.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::scope::Scope;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-/// Begins a conditional write: say what is expected, then what to do.
+/// Starts a compare-and-set. Call an `expect_` method, then `set` or `delete`.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -28,7 +28,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "say what is expected and what to do"]
+#[must_use = "call an `expect_` method, then `set` or `delete`"]
 pub struct CompareAndSet {
     scope: Arc<Scope>,
     key: Bytes,
@@ -36,7 +36,7 @@ pub struct CompareAndSet {
 
 /// An expectation without an action yet.
 #[derive(Clone, Debug)]
-#[must_use = "say what to do: `set` or `delete`"]
+#[must_use = "call `set` or `delete`"]
 pub struct Expecting {
     scope: Arc<Scope>,
     condition: pb::Condition,
@@ -53,7 +53,7 @@ pub struct ConditionalWrite {
     timeout: Option<Duration>,
 }
 
-/// What a conditional write did. A refusal is an answer, not an error.
+/// The result of a compare-and-set. A failed condition is a result, not an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CasResult {
     /// The key was as expected and has been changed.
@@ -63,7 +63,7 @@ pub enum CasResult {
     },
     /// The key was not as expected; nothing changed.
     Refused {
-        /// The key as it is; None if it does not exist.
+        /// The key's current entry, if it exists.
         current: Option<Entry>,
     },
 }
@@ -89,34 +89,34 @@ impl CompareAndSet {
         Expecting { scope: self.scope, condition }
     }
 
-    /// The key holds exactly this value.
+    /// Requires that the key has exactly this value.
     pub fn expect_value(self, value: impl Into<Data>) -> Expecting {
         self.expect(Expected::Value(value.into().0))
     }
 
-    /// The key was last written at this version.
+    /// Requires that the key has this version.
     pub fn expect_version(self, version: Timestamp) -> Expecting {
         self.expect(Expected::CommitTimestamp(version.0))
     }
 
-    /// The key does not exist.
+    /// Requires that the key does not exist.
     pub fn expect_absent(self) -> Expecting {
         self.expect(Expected::Exists(false))
     }
 
-    /// The key exists.
+    /// Requires that the key exists.
     pub fn expect_exists(self) -> Expecting {
         self.expect(Expected::Exists(true))
     }
 }
 
 impl Expecting {
-    /// Then write this value.
+    /// Writes this value if the condition holds.
     pub fn set(self, value: impl Into<Data>) -> ConditionalWrite {
         self.then(Some(value.into().0))
     }
 
-    /// Then delete the key.
+    /// Deletes the key if the condition holds.
     pub fn delete(self) -> ConditionalWrite {
         self.then(None)
     }
@@ -127,19 +127,19 @@ impl Expecting {
 }
 
 impl ConditionalWrite {
-    /// The key ceases to exist so long after it was written; a key that is deleted does so anyway.
+    /// Sets the key's TTL. Has no effect on a delete.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.expiry = self.new_value.is_some().then(|| after(ttl));
         self
     }
 
-    /// The key ceases to exist at this moment, or by the write if that has passed.
-    pub fn expires_at(mut self, moment: SystemTime) -> Self {
-        self.expiry = self.new_value.is_some().then(|| at(moment));
+    /// Sets the key's expiry time. A past time deletes the key.
+    pub fn expires_at(mut self, time: SystemTime) -> Self {
+        self.expiry = self.new_value.is_some().then(|| at(time));
         self
     }
 
-    /// The key lives as long as a lease: it ceases to exist soon after the lease has ended.
+    /// Attaches the key to a lease. The key is deleted soon after the lease ends.
     pub fn lease(mut self, lease: impl Into<LeaseId>) -> Self {
         self.expiry = self.new_value.is_some().then(|| with(lease.into()));
         self

@@ -1,4 +1,4 @@
-//! Deleting one key.
+//! The builder of a request that deletes one key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::scope::Scope;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-/// Deletes a key; awaiting it tells whether there was one.
+/// Deletes a key. The result says whether the key existed.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -29,7 +29,7 @@ pub struct Delete {
     timeout: Option<Duration>,
 }
 
-/// What a delete did.
+/// The result of a delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deleted {
     /// Its commit timestamp.

@@ -1,4 +1,4 @@
-//! One thing if all conditions hold, another if one does not.
+//! A conditional batch with a then branch and an else branch, like an etcd transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,14 +47,15 @@ impl Either {
     async fn run(self) -> Result<EitherResult> {
         if !self.is_plain {
             return Err(Error::usage(
-                "what is done otherwise takes no conditions: it is done if those of the first do not hold",
+                "the `otherwise` batch must have no conditions: it is applied when a condition of the first \
+                 batch fails",
             ));
         }
         let read = self.conditions.iter().map(|condition| &condition.key);
         let changed = self.operations.iter().chain(&self.otherwise).map(pb::WriteOperation::key);
         let keys: Vec<&Bytes> = read.chain(changed).collect();
         if keys.is_empty() {
-            return Err(Error::usage("a batch holds at least one operation"));
+            return Err(Error::usage("a batch needs at least one operation"));
         }
         let message = |header| {
             let (conditions, operations) = (self.conditions.clone(), self.operations.clone());

@@ -1,4 +1,4 @@
-//! Keys that cease to exist by themselves: when they do, and changing that.
+//! Builders of the requests that read, set and remove a key's TTL.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::data::{Consistency, Data, TimeToLive};
 use crate::error::Result;
 use crate::scope::Scope;
 
-/// Reads how long a key still exists; awaiting it gives `Option<TimeToLive>`, None if there is no such key.
+/// Reads a key's remaining TTL. Resolves to `None` if the key does not exist.
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing before it is awaited"]
 pub struct GetTimeToLive(Get);
 
-/// Changes when a key ceases to exist; awaiting it tells whether there is such a key. It gets a new version.
+/// Sets or removes a key's expiry, which gives the key a new version. Resolves to whether the key exists.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -48,12 +48,12 @@ impl GetTimeToLive {
         Self(Get::new(scope, key))
     }
 
-    /// What the read promises; linearizable unless set.
+    /// Sets the consistency level. The default is linearizable.
     pub fn consistency(self, consistency: Consistency) -> Self {
         Self(self.0.consistency(consistency))
     }
 
-    /// Time this request gets, retries included, instead of the client's.
+    /// Overrides the client's timeout for this request, including retries.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
     }
@@ -87,22 +87,22 @@ impl Expire {
     }
 }
 
-/// So long after the write. What is shorter than a millisecond is one.
+/// Returns an expiry relative to the write, of at least one millisecond.
 pub(crate) fn after(ttl: Duration) -> pb::Expiry {
     pb::Expiry { when: Some(When::AfterMs(millis(ttl).max(1))) }
 }
 
-/// At a moment of the system's clock; one before 1970 has passed like any other.
-pub(crate) fn at(moment: SystemTime) -> pb::Expiry {
-    pb::Expiry { when: Some(When::AtMs(millis(moment.duration_since(UNIX_EPOCH).unwrap_or_default()).max(1))) }
+/// Returns an absolute expiry. A time before 1970 is treated like any other past time.
+pub(crate) fn at(time: SystemTime) -> pb::Expiry {
+    pb::Expiry { when: Some(When::AtMs(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()).max(1))) }
 }
 
-/// Once it was not renewed for so long: a lease.
+/// Returns the expiry of a lease, which ends when it is not renewed within `ttl`.
 pub(crate) fn leased(ttl: Duration) -> pb::Expiry {
     pb::Expiry { when: Some(When::LeaseMs(millis(ttl).max(1))) }
 }
 
-/// Soon after a lease has ended.
+/// Returns the expiry of a key that is attached to a lease.
 pub(crate) fn with(lease: LeaseId) -> pb::Expiry {
     pb::Expiry { when: Some(When::LeaseId(lease.0)) }
 }

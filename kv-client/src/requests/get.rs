@@ -1,4 +1,4 @@
-//! Reading one key.
+//! The builder of a request that reads one key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub struct Get {
     key: Bytes,
     consistency: Consistency,
     timeout: Option<Duration>,
-    /// See [`pb::RequestHeader`].
+    /// The `reserve` field of [`pb::RequestHeader`].
     reserve: u64,
 }
 
@@ -39,13 +39,13 @@ impl Get {
         Self { scope: scope.clone(), key: key.0, consistency: Consistency::default(), timeout: None, reserve: 0 }
     }
 
-    /// What the read promises; linearizable unless set.
+    /// Sets the consistency level. The default is linearizable.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Holds the key for a transaction.
+    /// Reserves the key for a retried transaction.
     pub(super) fn reserve(mut self, reserve: u64) -> Self {
         self.reserve = reserve;
         self
@@ -55,7 +55,7 @@ impl Get {
         Ok(self.read().await?.map(Entry::from))
     }
 
-    /// Reads the key and tells until when it exists.
+    /// Reads the key together with its remaining TTL.
     ///
     /// ```no_run
     /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -66,7 +66,7 @@ impl Get {
     /// ```
     ///
     /// # Errors
-    /// As without it.
+    /// If the request fails.
     pub async fn with_ttl(self) -> Result<Option<(Entry, TimeToLive)>> {
         Ok(self.read().await?.map(TimeToLive::beside))
     }

@@ -1,9 +1,9 @@
-//! The requests: builders that are awaited.
+//! Request builders, which send their request when they are awaited.
 //!
-//! Invariants: a builder does nothing before it is awaited; dropping its future gives the request up, which leaves a
-//! write with unknown outcome.
+//! Invariants: a builder does nothing until it is awaited; dropping its future cancels the request, which leaves the
+//! outcome of a write unknown.
 //!
-//! Not here: how one is carried out (execute).
+//! Not here: routing and retries (`execute`).
 
 mod batch;
 mod batch_get;
@@ -32,7 +32,7 @@ pub use put::Put;
 pub use scan::{Cursor, Page, Scan, ScanPageRequest, ScanStream};
 pub use snapshot::{Snapshot, TakeSnapshot};
 pub use transaction::{RunTransaction, Transaction, TransactionScan};
-pub(crate) use watch::Broken;
+pub(crate) use watch::DisconnectedSince;
 pub use watch::{Commit, Event, Watch, WatchPosition, WatchStream};
 
 use kv_proto::errors::Outcome;
@@ -41,10 +41,10 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use crate::error::Error;
 use crate::service_error::ServiceError;
 
-/// Requests that answer one call go over this many streams at once when they fan out to many shards.
+/// The maximum number of concurrent requests when one call fans out to many shards.
 const FAN_OUT_MAX: usize = 16;
 
-/// A node answered another question than it was asked.
+/// Returns the error for a response whose type does not match the request.
 fn unexpected(response: &Response) -> Error {
     let kind = match response {
         Response::Get(_) => "get",
@@ -60,8 +60,7 @@ fn unexpected(response: &Response) -> Error {
         Response::Transact(_) => "transact",
         Response::Failure(_) => "failure",
     };
-    let error =
-        ServiceError::Foreign { code: tonic::Code::Internal, message: format!("a {kind} reply to another request") };
+    let error = ServiceError::Foreign { code: tonic::Code::Internal, message: format!("unexpected {kind} response") };
     Error::Service { error, outcome: Outcome::Unknown, attempts: 1 }
 }
 
@@ -79,7 +78,7 @@ macro_rules! response {
 macro_rules! request {
     ($builder:ident -> $output:ty) => {
         impl $builder {
-            /// Time this request gets, retries included, instead of the client's.
+            /// Overrides the client's timeout for this request, including retries.
             pub fn timeout(mut self, timeout: std::time::Duration) -> Self {
                 self.timeout = Some(timeout);
                 self

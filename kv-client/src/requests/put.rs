@@ -1,4 +1,4 @@
-//! Writing one key.
+//! The builder of a request that writes one key.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -38,19 +38,19 @@ impl Put {
         Self { scope: scope.clone(), key: key.0, value: value.0, expiry: None, timeout: None }
     }
 
-    /// The key ceases to exist so long after it was written. A put without this lets a key exist for good, also one that did not.
+    /// Sets the key's TTL. A put without a TTL removes any earlier one.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.expiry = Some(after(ttl));
         self
     }
 
-    /// The key ceases to exist at this moment, or by the write if that has passed.
-    pub fn expires_at(mut self, moment: SystemTime) -> Self {
-        self.expiry = Some(at(moment));
+    /// Sets the key's expiry time. A past time deletes the key.
+    pub fn expires_at(mut self, time: SystemTime) -> Self {
+        self.expiry = Some(at(time));
         self
     }
 
-    /// The key lives as long as a lease: it ceases to exist soon after the lease has ended.
+    /// Attaches the key to a lease. The key is deleted soon after the lease ends.
     pub fn lease(mut self, lease: impl Into<LeaseId>) -> Self {
         self.expiry = Some(with(lease.into()));
         self

@@ -1,4 +1,4 @@
-//! Reading ranges of keys.
+//! Range and prefix scans, as a stream or page by page.
 //!
 //! Invariants: entries come in range order: by key in a range keyspace, by (slot, key) in a hash keyspace; a key that
 //! exists during the whole scan comes exactly once, also if shards are split or merged meanwhile.
@@ -21,7 +21,7 @@ use kv_proto::keys::{self, keyspace_range};
 use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::pb::v1 as pb;
 
-use super::scan_plan::{Bounds, Place, encoded_range, parts};
+use super::scan_plan::{Bounds, ScanPosition, encoded_range, parts};
 use crate::data::{Consistency, Data, Entry, TimeToLive};
 use crate::error::{Error, Result};
 use crate::execute::{Deadline, Kind, Operation, Target};
@@ -29,14 +29,14 @@ use crate::routes::Routes;
 use crate::scope::Scope;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-/// Entries of a page unless set: small enough to answer soon, large enough to hide the round trip.
+/// The default page size: small enough for a quick response, and large enough to amortise the round trip.
 const PAGE_SIZE: usize = 1000;
 
-/// Shards read at the same time while the first ones are still being consumed; bounds memory to as many pages.
+/// The number of shards whose first page is prefetched, which bounds the pages in memory.
 const SHARDS_AHEAD: usize = 4;
 
 /// Reads ranges of keys, as a stream or page by page. A range keyspace gives keys in order; a hash keyspace by slot, and
-/// in order within a slot. Not one moment of the keyspace unless read at a snapshot: pages are read one after another.
+/// in order within a slot. Pages are read at different times, so only a snapshot scan is atomic.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -61,25 +61,25 @@ pub struct Scan {
     keys_only: bool,
     consistency: Consistency,
     timeout: Option<Duration>,
-    /// See [`pb::RequestHeader`].
+    /// The `reserve` field of [`pb::RequestHeader`].
     reserve: u64,
 }
 
-/// Where a scan goes on; valid for the same bounds and options. Opaque bytes that may be stored.
+/// An opaque, storable position from which a scan with the same bounds and options continues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor(Bytes);
 
 impl Cursor {
-    fn at(place: Place) -> Self {
+    fn at(place: ScanPosition) -> Self {
         Self(place.encode())
     }
 
-    /// From bytes that [`Cursor::as_bytes`] gave; others are refused by the page they are used for.
+    /// Restores a cursor from [`Cursor::as_bytes`]. Invalid bytes fail the page request that uses them.
     pub fn from_bytes(bytes: impl Into<Data>) -> Self {
         Self(bytes.into().0)
     }
 
-    /// To be stored.
+    /// Returns the cursor's bytes for storage.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -89,9 +89,9 @@ impl Cursor {
 /// One page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// May be fewer than asked, even none, before the end.
+    /// The entries. A page may be short or empty even before the end.
     pub entries: Vec<Entry>,
-    /// Where to go on; None at the end.
+    /// The cursor of the next page, or `None` at the end.
     pub next: Option<Cursor>,
 }
 
@@ -115,50 +115,51 @@ impl Scan {
         &self.bounds
     }
 
-    /// Holds the keys for a transaction, also those that do not exist.
+    /// Reserves the range, including missing keys, for a retried transaction.
     pub(super) fn reserve(mut self, reserve: u64) -> Self {
         self.reserve = reserve;
         self
     }
 
-    /// Only keys that begin so.
+    /// Scans only keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Data>) -> Self {
         self.bounds.prefix = prefix.into().0;
         self
     }
 
-    /// Only keys that match: `*` stands for any bytes, `?` for one, `[a-z]` and `[^a]` for one of some, and a backslash for the byte after it.
-    /// Nodes choose them, so a page may come back with few entries or none and still go on.
+    /// Scans only keys that match a glob pattern with `*`, `?`, `[a-z]`, `[^a]` and backslash escapes. Nodes filter
+    /// each page, so pages may be short or empty.
     pub fn matching(mut self, pattern: impl Into<Data>) -> Self {
         self.pattern = pattern.into().0;
         self
     }
 
-    /// First key, inclusive. Not together with a prefix.
+    /// Sets the inclusive start key. Cannot be combined with a prefix.
     pub fn start(mut self, key: impl Into<Data>) -> Self {
         self.bounds.start = key.into().0;
         self
     }
 
-    /// Last key, exclusive. Not together with a prefix.
+    /// Sets the exclusive end key. Cannot be combined with a prefix.
     pub fn end(mut self, key: impl Into<Data>) -> Self {
         self.bounds.end = key.into().0;
         self
     }
 
-    /// Of these only encoded keys of a range, such as [`ShardRoute::range`](crate::ShardRoute::range): so several scans share a keyspace.
+    /// Restricts the scan to a range of encoded keys, such as [`ShardRoute::range`](crate::ShardRoute::range), for
+    /// parallel scans.
     pub fn within(mut self, range: KeyRange) -> Self {
         self.within = range;
         self
     }
 
-    /// Most entries of the stream.
+    /// Limits the total number of entries.
     pub fn limit(mut self, entries: usize) -> Self {
         self.limit = Some(entries);
         self
     }
 
-    /// Most entries of one page, 1 to 10,000.
+    /// Sets the maximum number of entries per page, 1 to 10,000.
     pub fn page_size(mut self, entries: usize) -> Self {
         self.page_size = entries;
         self
@@ -170,19 +171,19 @@ impl Scan {
         self
     }
 
-    /// What the reads promise; linearizable unless set.
+    /// Sets the consistency level. The default is linearizable.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Time each page gets, retries included, instead of the client's.
+    /// Overrides the client's timeout for each page, including retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// All entries, page after page, as fast as they are consumed; several shards are read ahead.
+    /// Streams all entries. Pages are fetched on demand, with several shards prefetched.
     #[must_use]
     pub fn stream(self) -> ScanStream {
         let limit = self.limit.unwrap_or(usize::MAX);
@@ -190,12 +191,12 @@ impl Scan {
         ScanStream(entries.boxed())
     }
 
-    /// One page: the first, or the one after `cursor`.
+    /// Reads one page: the first, or the one at `cursor`.
     pub fn page(self, cursor: impl Into<Option<Cursor>>) -> ScanPageRequest {
         ScanPageRequest { scan: self, cursor: cursor.into() }
     }
 
-    /// The encoded keys that it is of.
+    /// Returns the range of encoded keys that the scan covers.
     fn range(&self, routes: &Routes) -> Option<KeyRange> {
         encoded_range(routes, &self.bounds)?.intersection(&self.within)
     }
@@ -209,7 +210,7 @@ impl Scan {
         let invalid = |field, why: String| Err(Error::foreseen(ServiceError::invalid(field, why)));
         let bounded = !self.bounds.start.is_empty() || !self.bounds.end.is_empty();
         if bounded && !self.bounds.prefix.is_empty() {
-            return invalid("prefix", "not together with start or end".to_owned());
+            return invalid("prefix", "cannot be combined with start or end".to_owned());
         }
         if !(1..=PAGE_ENTRIES_MAX).contains(&self.page_size) {
             return invalid("page_size", format!("must be between 1 and {PAGE_ENTRIES_MAX}, is {}", self.page_size));
@@ -233,7 +234,7 @@ impl Scan {
             move |part| {
                 let scan = scan.clone();
                 async move {
-                    let place = Place { position: part.start().clone(), resume: Bytes::new() };
+                    let place = ScanPosition { position: part.start().clone(), resume: Bytes::new() };
                     let read = scan.read(&part, place).await?;
                     Ok::<_, Error>((part, read))
                 }
@@ -262,7 +263,7 @@ impl Scan {
     }
 
     /// One page within a part of the keyspace.
-    async fn read(&self, part: &KeyRange, place: Place) -> Result<Read> {
+    async fn read(&self, part: &KeyRange, place: ScanPosition) -> Result<Read> {
         let scope = &self.scope;
         let read = self.consistency.to_pb();
         let page_size = i32::try_from(self.page_entries()).unwrap_or(i32::MAX);
@@ -294,12 +295,12 @@ impl Scan {
             // This shard is done; the part may go on in the next one if the shard was split.
             let end = answer.route.range().end().clone();
             let more = !end.is_empty() && part.contains(&end);
-            more.then_some(Place { position: end, resume: place.resume })
+            more.then_some(ScanPosition { position: end, resume: place.resume })
         } else {
-            Some(Place { position: place.position, resume: response.cursor })
+            Some(ScanPosition { position: place.position, resume: response.cursor })
         };
         if !self.pattern.is_empty() {
-            // A node of an earlier build leaves nothing out.
+            // Older nodes ignore the pattern.
             let glob = Glob::new(&self.pattern);
             entries.retain(|entry| glob.matches(&entry.key));
         }
@@ -307,8 +308,8 @@ impl Scan {
     }
 }
 
-/// Leaves out what a shard answered that others were asked for, since it was merged with them meanwhile. Entries come in the order of their
-/// encoded keys. Tells whether they reach beyond the part.
+/// Drops entries outside the part, which a shard returns if it was merged during the scan. Entries must be in encoded
+/// key order. Returns whether they reached beyond the part.
 fn keep_part(entries: &mut Vec<pb::KeyValue>, part: &KeyRange, from: &Bytes, encode: impl Fn(&Bytes) -> Bytes) -> bool {
     let is_before = |entry: &pb::KeyValue| encode(&entry.key) < *from;
     if entries.first().is_some_and(is_before) {
@@ -324,12 +325,12 @@ fn keep_part(entries: &mut Vec<pb::KeyValue>, part: &KeyRange, from: &Bytes, enc
 
 struct Read {
     entries: Vec<pb::KeyValue>,
-    next: Option<Place>,
+    next: Option<ScanPosition>,
 }
 
 enum Step {
     Have(Read),
-    Go(Place),
+    Go(ScanPosition),
 }
 
 /// The entries of a scan. Dropping it ends the scan.
@@ -377,7 +378,7 @@ impl ScanPageRequest {
         Ok(Page { entries: entries.into_iter().map(Entry::from).collect(), next: next.map(Cursor::at) })
     }
 
-    /// Reads the page and tells, for each of its entries, until when that exists.
+    /// Reads the page together with each entry's remaining TTL.
     ///
     /// ```no_run
     /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -389,17 +390,17 @@ impl ScanPageRequest {
     /// ```
     ///
     /// # Errors
-    /// As without it.
+    /// If the request fails.
     pub async fn with_ttl(self) -> Result<(Page, Vec<TimeToLive>)> {
         let Read { entries, next } = self.read().await?;
         let (entries, ttls) = entries.into_iter().map(TimeToLive::beside).unzip();
         Ok((Page { entries, next: next.map(Cursor::at) }, ttls))
     }
 
-    /// Reads the page with all that the cluster tells of each entry, and where to go on.
+    /// Reads the page as wire entries with all their metadata, and the cursor of the next page.
     ///
     /// # Errors
-    /// As without it.
+    /// If the request fails.
     pub async fn in_full(self) -> Result<(Vec<pb::KeyValue>, Option<Cursor>)> {
         let Read { entries, next } = self.read().await?;
         Ok((entries, next.map(Cursor::at)))
@@ -416,13 +417,13 @@ impl ScanPageRequest {
         }
         let Some(range) = scan.range(&routes) else { return Ok(end) };
         let place = match &self.cursor {
-            None => Place { position: range.start().clone(), resume: Bytes::new() },
+            None => ScanPosition { position: range.start().clone(), resume: Bytes::new() },
             Some(cursor) => {
-                let is_here = |place: &Place| keyspace_range(routes.keyspace()).contains(&place.position);
-                let place = Place::decode(&cursor.0).filter(is_here);
+                let is_here = |place: &ScanPosition| keyspace_range(routes.keyspace()).contains(&place.position);
+                let place = ScanPosition::decode(&cursor.0).filter(is_here);
                 let place = place.ok_or_else(|| Error::foreseen(ServiceError::CursorMismatch))?;
-                // Earlier builds began with the slot of a hash tag.
-                Place { position: place.position.max(range.start().clone()), ..place }
+                // Cursors of older clients started at the beginning of the hash tag's slot.
+                ScanPosition { position: place.position.max(range.start().clone()), ..place }
             }
         };
         if !range.contains(&place.position) {

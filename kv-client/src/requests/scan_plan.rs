@@ -1,4 +1,4 @@
-//! Which parts of a keyspace a scan reads: pure.
+//! Divides a scan's key range into one part per shard, and encodes scan cursors. No I/O.
 //!
 //! Invariants: parts are in range order and do not overlap; together they hold every key the bounds allow.
 //!
@@ -10,7 +10,7 @@ use kv_proto::keys::{self, Layout};
 
 use crate::routes::Routes;
 
-/// What a scan asks for, in users' keys.
+/// The bounds of a scan, as user keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bounds {
     pub(crate) start: Bytes,
@@ -19,7 +19,7 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    /// The first key, and the one before which they end; empty for none.
+    /// Returns the inclusive start and the exclusive end. An empty key means unbounded.
     pub(crate) fn ends(&self) -> (Bytes, Bytes) {
         if self.prefix.is_empty() {
             return (self.start.clone(), self.end.clone());
@@ -28,7 +28,8 @@ impl Bounds {
     }
 }
 
-/// The encoded keys that may hold something. In a hash keyspace that is all of it, unless they have one hash tag.
+/// Returns the encoded range to scan. In a hash keyspace that is the whole keyspace, unless the bounds share a hash
+/// tag.
 pub(crate) fn encoded_range(routes: &Routes, bounds: &Bounds) -> Option<KeyRange> {
     let whole = keys::keyspace_range(routes.keyspace());
     match routes.layout() {
@@ -47,8 +48,7 @@ pub(crate) fn encoded_range(routes: &Routes, bounds: &Bounds) -> Option<KeyRange
     }
 }
 
-/// The parts of the range, one per shard that is known. Together they are all of it: where a route is missing, since a node has just told
-/// of a change there, the part before goes on.
+/// Divides the range at the known shard boundaries. Where a route is missing, the preceding part extends over the gap.
 pub(crate) fn parts(routes: &Routes, range: &KeyRange) -> Vec<KeyRange> {
     let later = routes.shards().iter().map(|route| route.range().start());
     let later = later.filter(|start| *start > range.start() && range.contains(start));
@@ -57,19 +57,19 @@ pub(crate) fn parts(routes: &Routes, range: &KeyRange) -> Vec<KeyRange> {
     starts.iter().zip(ends).filter_map(|(start, end)| KeyRange::new(Bytes::clone(start), end.clone())).collect()
 }
 
-/// Where a scan goes on: the encoded key at or after which the next page lies, and the last cursor a node gave. A node
-/// begins at the later of the two, so both stay right when shards split in between.
+/// The content of a cursor: the encoded key at which the next page starts, and the last cursor from a node. The node
+/// starts at the later of the two, so the position survives shard splits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct ScanPosition {
     pub(crate) position: Bytes,
     pub(crate) resume: Bytes,
 }
 
-/// Format of an encoded place.
+/// The format version of an encoded cursor.
 const FORMAT: u8 = 1;
 
-impl Place {
-    /// format (1), length of the position (2, big endian), position, resume.
+impl ScanPosition {
+    /// Encodes the format (1 byte), the length of `position` (2 bytes, big endian), `position` and `resume`.
     pub(crate) fn encode(&self) -> Bytes {
         let length = u16::try_from(self.position.len()).expect("an encoded key is a few kilobytes at most");
         let mut bytes = BytesMut::with_capacity(3 + self.position.len() + self.resume.len());
@@ -80,7 +80,7 @@ impl Place {
         bytes.freeze()
     }
 
-    /// None if these are not the bytes of a place.
+    /// Decodes a cursor, or returns `None` if it is malformed.
     pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
         let (header, _) = bytes.split_first_chunk::<3>()?;
         let [format, high, low] = *header;
@@ -155,10 +155,10 @@ mod tests {
 
     #[test]
     fn a_place_survives_its_encoding_and_other_bytes_are_refused() {
-        let place = Place { position: Bytes::from_static(b"pos"), resume: Bytes::from_static(b"cursor") };
-        assert_eq!(Place::decode(&place.encode()), Some(place));
+        let place = ScanPosition { position: Bytes::from_static(b"pos"), resume: Bytes::from_static(b"cursor") };
+        assert_eq!(ScanPosition::decode(&place.encode()), Some(place));
         for bytes in [&b""[..], b"\x01", b"\x02\x00\x00", b"\x01\x00\x09abc"] {
-            assert_eq!(Place::decode(&Bytes::from_static(bytes)), None);
+            assert_eq!(ScanPosition::decode(&Bytes::from_static(bytes)), None);
         }
     }
 }

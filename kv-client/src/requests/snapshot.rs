@@ -1,4 +1,4 @@
-//! Reading a whole keyspace as it was at one moment.
+//! MVCC snapshots: consistent reads of a whole keyspace at one timestamp.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::error::Result;
 use crate::execute::{Kind, Operation, Target};
 use crate::scope::Scope;
 
-/// How long a snapshot can be read unless something else is asked for.
+/// The default lifetime of a snapshot.
 const KEEP: Duration = Duration::from_secs(60);
 
-/// Takes a snapshot of a keyspace; awaiting it gives a [`Snapshot`]. Writes wait for it for about two commits. It needs no retention: what
-/// is overwritten is kept as long as the snapshot can be read.
+/// Takes a [`Snapshot`] of a keyspace, which delays concurrent writes by about two commits. The keyspace needs no
+/// retention: overwritten versions are kept for the snapshot's lifetime.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -43,14 +43,14 @@ impl TakeSnapshot {
         Self { scope: scope.clone(), keep: KEEP, since: None, timeout: None }
     }
 
-    /// How long it can be read: a minute unless set, an hour at most.
+    /// Sets how long the snapshot stays readable. Default one minute, at most one hour.
     pub fn keep(mut self, keep: Duration) -> Self {
         self.keep = keep;
         self
     }
 
-    /// Has an earlier snapshot last for as long, if it can still be read: whoever reads for longer than an hour asks for this now and then.
-    /// Takes nodes of feature level 8.
+    /// Also extends an earlier snapshot that is still readable to the same lifetime. Repeat this to read for more than
+    /// an hour. Requires feature level 8.
     pub fn prolonging(mut self, snapshot: &Snapshot) -> Self {
         self.since = Some(snapshot.at);
         self
@@ -60,7 +60,7 @@ impl TakeSnapshot {
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).clamp(1, SNAPSHOT_MS_MAX);
         let since = self.since.map_or(0, |since| since.0);
         let message = |header| Request::TakeSnapshot(pb::TakeSnapshotRequest { header: Some(header), keep_ms, since });
-        // Any node can lead it.
+        // Any node can coordinate a snapshot.
         let anywhere = Bytes::new();
         let operation = Operation {
             target: Target::Key(&anywhere),
@@ -76,7 +76,7 @@ impl TakeSnapshot {
 
 super::request!(TakeSnapshot -> Snapshot);
 
-/// A keyspace as it was at one moment, in all of its shards. Cheap to clone.
+/// A read-only view of all shards of a keyspace at one timestamp. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     scope: Arc<Scope>,
@@ -88,7 +88,7 @@ impl Snapshot {
         Self { scope: scope.clone(), at }
     }
 
-    /// Its moment, as [`Consistency::Snapshot`] takes it.
+    /// Returns the snapshot's timestamp, for [`Consistency::Snapshot`].
     #[must_use]
     pub fn timestamp(&self) -> Timestamp {
         self.at

@@ -1,12 +1,12 @@
-//! Reads and writes that take effect together, as if nobody else did anything meanwhile.
+//! Strictly serializable transactions with optimistic concurrency control.
 //!
-//! A transaction reads as it goes and keeps its writes to itself. To commit, it sends them with the condition that whatever it read is as it
-//! was. If that does not hold, all of it runs again, until it holds or the time is up.
+//! A transaction records its reads and buffers its writes. It commits them as one batch, on the condition that nothing
+//! it read has changed. After a conflict the application's function runs again, until it commits or times out.
 //!
-//! Invariants: nothing is written unless every read still holds at that moment; a failure of the caller's own is told only if it
-//! does as well.
+//! Invariants: nothing is written unless every read is still valid at commit; an error from the application's function
+//! is returned only if the reads that led to it were consistent.
 //!
-//! Not here: writes with conditions that are known beforehand (batch).
+//! Not here: writes whose conditions are known in advance (`batch`).
 
 mod scan;
 
@@ -39,56 +39,56 @@ use crate::execute::{Deadline, Kind, Operation, Target};
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
 
-/// Longest wait before a transaction runs again; it begins with a hundredth of that.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The longest backoff before a rerun. The backoff grows exponentially from a hundredth of this.
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
-/// How long a transaction waits at most for what only helps it.
-const ADVICE: Duration = Duration::from_secs(2);
+/// The timeout of optional steps before a rerun: taking a snapshot, or waiting in the retry queue.
+const RERUN_PREPARATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most keys that are held for a transaction that runs again. One with more takes its chances.
-const HELD_MAX: usize = 32;
+/// The maximum number of keys that a rerun reserves. A larger transaction reruns without reservations.
+const RESERVED_KEYS_MAX: usize = 32;
 
-/// What a transaction is made of; clones are of the same one.
+/// The handle through which a transaction reads and writes. Clones refer to the same transaction.
 ///
-/// It may find keys as they were at different moments. Then it does not commit, and runs again.
+/// A run may observe keys from different points in time. Such a run never commits, and is repeated.
 #[derive(Clone)]
 pub struct Transaction {
     scope: Arc<Scope>,
     deadline: Deadline,
-    /// If not 0: the keys it is likely to need are held for it.
+    /// The id under which keys are reserved for this run, or 0.
     reserve: u64,
-    /// Reads see a snapshot: the last run read only, and what it read had changed.
+    /// The snapshot to read from, if the previous run was read-only and conflicted.
     at: Option<Timestamp>,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// What was read before it ran, since it was needed the last time.
+    /// Entries that were prefetched because the previous run used them.
     ahead: BTreeMap<Bytes, Option<Entry>>,
-    /// As found first.
+    /// The first result of reading each key.
     reads: BTreeMap<Bytes, Option<Entry>>,
-    /// Of which all keys were read.
+    /// The ranges that were read completely.
     ranges: BTreeSet<Range>,
-    /// How many requests read all this, each at one moment.
+    /// The number of read requests, each of which is atomic.
     requests: u32,
-    /// A key was found otherwise than before: whatever is there when it commits, this run has seen two states.
+    /// Whether two reads of a key disagreed, so that this run cannot commit.
     is_torn: bool,
-    /// The last of each key; None for one that is deleted.
-    writes: BTreeMap<Bytes, Option<Written>>,
+    /// The last write of each key; `None` is a delete.
+    writes: BTreeMap<Bytes, Option<BufferedValue>>,
 }
 
 /// A value, and when it expires.
-type Written = (Bytes, Option<pb::Expiry>);
+type BufferedValue = (Bytes, Option<pb::Expiry>);
 
 impl State {
-    /// What a key was when it was read, by itself or as one of a range.
+    /// Returns the result of an earlier read of the key, alone or as part of a range.
     fn read(&self, key: &Bytes) -> Option<Option<&Entry>> {
         let is_absent = || self.ranges.iter().any(|range| range.contains(key));
         self.reads.get(key).map(Option::as_ref).or_else(|| is_absent().then_some(None))
     }
 
-    /// Keeps what was found of a key, unless it was read before; gives what counts.
+    /// Records a read, and returns the first result for that key.
     fn note(&mut self, key: Bytes, found: Option<Entry>) -> Option<Entry> {
         let Some(before) = self.read(&key).map(Option::<&Entry>::cloned) else {
             return self.reads.entry(key).or_insert(found).clone();
@@ -97,7 +97,7 @@ impl State {
         before
     }
 
-    /// What the next run is likely to need for itself. A range is named by its first key, whichever keys it holds by then.
+    /// Returns the keys and ranges that the next run should reserve. A range is identified by its start key.
     fn needed(&self) -> (BTreeSet<Bytes>, BTreeSet<Bytes>) {
         let is_alone = |key: &&Bytes| !self.ranges.iter().any(|range| range.contains(key));
         let keys = self.reads.keys().chain(self.writes.keys()).filter(is_alone).cloned().collect();
@@ -106,7 +106,7 @@ impl State {
     }
 }
 
-fn own(key: &Bytes, written: Option<&Written>) -> Option<Entry> {
+fn own(key: &Bytes, written: Option<&BufferedValue>) -> Option<Entry> {
     written.map(|(value, _)| Entry { key: key.clone(), value: value.clone(), version: Timestamp(0) })
 }
 
@@ -119,8 +119,8 @@ impl Transaction {
         Self { scope: scope.clone(), deadline, reserve: 0, at: None, state: Arc::default() }
     }
 
-    /// The next run. One that only read gets a snapshot. Others wait until it is their turn to have the keys of this run, which are
-    /// read ahead.
+    /// Prepares the next run. A read-only transaction gets a snapshot. A writing one waits in the retry queue, then
+    /// reserves and prefetches this run's keys.
     async fn again(&self) -> Result<Self> {
         let next = Self::new(&self.scope, self.deadline);
         let ((keys, ranges), writes) = {
@@ -129,15 +129,15 @@ impl Transaction {
         };
         if !writes {
             let left = self.deadline.remaining();
-            // Where no snapshot can be had now it tries as before.
-            let snapshot = TakeSnapshot::new(&self.scope).keep(left).timeout(left.min(ADVICE)).await;
+            // Without a snapshot, rerun optimistically.
+            let snapshot = TakeSnapshot::new(&self.scope).keep(left).timeout(left.min(RERUN_PREPARATION_TIMEOUT)).await;
             return Ok(Self { at: snapshot.ok().map(|snapshot| snapshot.timestamp()), ..next });
         }
-        if keys.len() + ranges.len() > HELD_MAX {
+        if keys.len() + ranges.len() > RESERVED_KEYS_MAX {
             return Ok(next);
         }
         let next = Self { reserve: rand::random::<u64>() | 1, ..next };
-        // Without its turn it takes its chances.
+        // The queue is advisory, so continue if the wait fails.
         let _ = next.turn(keys.union(&ranges).cloned().collect()).await;
         let read = |key: Bytes| {
             let get = Get::new(&self.scope, Data(key.clone())).timeout(self.deadline.remaining());
@@ -149,33 +149,32 @@ impl Transaction {
         Ok(next)
     }
 
-    /// Waits for its turn; without keys, ends it.
+    /// Waits in the retry queue for these keys. An empty list leaves the queue.
     async fn turn(&self, keys: Vec<Bytes>) -> Result<()> {
         let message = |header| {
             let header = Some(pb::RequestHeader { reserve: self.reserve, ..header });
             Request::TakeTurn(pb::TakeTurnRequest { header, keys: keys.clone() })
         };
-        // All ask the same node.
+        // All clients must use the same node's queue.
         let place = Bytes::new();
         let (target, kind) = (Target::Key(&place), Kind::reading(Consistency::Linearizable));
-        let deadline = Deadline::after(self.deadline.remaining().min(ADVICE));
+        let deadline = Deadline::after(self.deadline.remaining().min(RERUN_PREPARATION_TIMEOUT));
         self.scope.execute(Operation { target, kind, deadline, message: &message }).await.map(drop)
     }
 
-    /// Others have their turn, without a wait for the answer.
+    /// Leaves the retry queue in the background.
     fn end_turn(self) {
         if self.reserve != 0 {
             let pool = self.scope.core.pool.clone();
-            // If it fails, the turn runs out.
+            // If the request fails, the queue entry expires.
             pool.spawn(async move { drop(self.turn(Vec::new()).await) });
         }
     }
 
-    /// Reads a key, as it will be after what this transaction wrote before. What it wrote itself has version 0. A key that is read again
-    /// is as it was the first time.
+    /// Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0.
     ///
     /// # Errors
-    /// As of [`Keyspace::get`](crate::Keyspace::get).
+    /// See [`Keyspace::get`](crate::Keyspace::get).
     pub async fn get(&self, key: impl Into<Data>) -> Result<Option<Entry>> {
         let key = key.into().0;
         if let Some(known) = self.known(&key) {
@@ -194,7 +193,7 @@ impl Transaction {
         Ok(state.note(key, found))
     }
 
-    /// Reads a range of keys, and goes by all of it.
+    /// Scans a range of keys. Any concurrent change in the range, including an insert, is a conflict.
     pub fn scan(&self) -> TransactionScan {
         TransactionScan::new(self)
     }
@@ -205,7 +204,7 @@ impl Transaction {
         written.or_else(|| state.read(key).map(Option::<&Entry>::cloned))
     }
 
-    /// Where its keys lie.
+    /// Returns the transaction's keyspace.
     pub(crate) fn keyspace(&self) -> &Scope {
         &self.scope
     }
@@ -215,7 +214,7 @@ impl Transaction {
         self.state.lock().writes.insert(key.into().0, Some((value.into().0, None)));
     }
 
-    /// The same, of a key that ceases to exist so long after the commit.
+    /// Writes a key with a TTL that starts at the commit.
     pub fn put_for(&self, key: impl Into<Data>, value: impl Into<Data>, ttl: Duration) {
         self.state.lock().writes.insert(key.into().0, Some((value.into().0, Some(after(ttl)))));
     }
@@ -230,14 +229,14 @@ impl Transaction {
         self.state.lock().writes.insert(key.into().0, None);
     }
 
-    /// The version of what was written, or 0 if nothing was; None if something that was read has changed.
+    /// Commits, and returns the version of the writes (0 without writes), or `None` after a conflict.
     async fn commit(&self) -> Result<Option<Timestamp>> {
         let (conditions, operations) = {
             let state = self.state.lock();
             if state.is_torn {
                 return Ok(None);
             }
-            let operation = |(key, written): (&Bytes, &Option<Written>)| {
+            let operation = |(key, written): (&Bytes, &Option<BufferedValue>)| {
                 let key = key.clone();
                 let operation = Some(match written.clone() {
                     Some((value, expiry)) => Write::Put(pb::PutOperation { key, value, expiry }),
@@ -256,7 +255,7 @@ impl Transaction {
         }
     }
 
-    /// Whether all that was read was so at one moment. What one request read was.
+    /// Returns whether all reads are consistent with one point in time. A single request always is.
     async fn holds(&self) -> Result<bool> {
         let (reads, requests, ranges) = {
             let state = self.state.lock();
@@ -282,9 +281,9 @@ impl Transaction {
             && now.next().is_none())
     }
 
-    /// The same of keys in several shards or answers, which are read at different moments. One that has the same version twice had it all the
-    /// while, so all had when the first was read again. One that was not there twice may have come and gone: the shards are asked
-    /// to look at one moment, as for a write.
+    /// Validates reads that span several shards or responses. If every key has the same version on a second read, all
+    /// were valid when that read began. A key that is missing twice may have existed in between, which requires atomic
+    /// validation.
     async fn holds_apart(&self, reads: BTreeMap<Bytes, Option<Entry>>) -> Result<bool> {
         let keys = reads.keys().cloned().map(Data).collect();
         let now = BatchGet::new(&self.scope, keys).timeout(self.deadline.remaining()).await?;
@@ -298,7 +297,8 @@ impl Transaction {
         self.holds_at_once().await
     }
 
-    /// The same, by the shards' logs. Of more than a request may ask it is not known: one that does not write then reads a snapshot.
+    /// Validates the reads atomically through the shards' logs. A read-only run with too many conditions counts as a
+    /// conflict, so that it reruns on a snapshot.
     async fn holds_at_once(&self) -> Result<bool> {
         let conditions = conditions(&self.state.lock());
         match batch::write(&self.scope, (Spans::Any, self.reserve), &conditions, &[], self.deadline).await {
@@ -310,7 +310,7 @@ impl Transaction {
     }
 }
 
-/// That keys are as they were read, and that ranges hold no others.
+/// Returns the commit conditions: the keys read are unchanged, and the scanned ranges contain no other keys.
 fn conditions(state: &State) -> Vec<pb::Condition> {
     let condition = |(key, found): (&Bytes, &Option<Entry>)| {
         let version = |found: &Entry| Expected::CommitTimestamp(found.version.0);
@@ -324,11 +324,11 @@ fn conditions(state: &State) -> Vec<pb::Condition> {
     state.reads.iter().map(condition).chain(state.ranges.iter().map(no_others)).collect()
 }
 
-/// Runs a transaction; awaiting it gives what the caller's function returned in the run that was committed.
+/// Runs a transaction. Resolves to the value that the function returned in the committed run.
 ///
-/// The function may run several times, so it does nothing but read, write and compute. Its error ends the transaction, and nothing is
-/// written; so does the end of its time, also if the function waits for ever. Its keys may lie in any shards; within one shard it costs half. In a hash keyspace those with the same hash tag share one, as
-/// `{user1}:name` and `{user1}:mail`.
+/// The function may run several times, so it must have no side effects. If it returns an error or runs past the
+/// timeout, nothing is written. Keys may be in any shards, but a single shard halves the cost. In a hash keyspace, keys
+/// with one hash tag, such as `{user1}:name` and `{user1}:mail`, share a shard.
 ///
 /// ```no_run
 /// use kv_client::{Client, Error, Transaction};
@@ -358,16 +358,16 @@ impl<F> RunTransaction<F> {
         Self { scope: scope.clone(), run, timeout: None }
     }
 
-    /// Time all runs get together, instead of the client's for one request.
+    /// Sets the timeout for all runs together. The default is the client's request timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// Tells also the version of every key it wrote; 0 if it wrote none.
+    /// Runs the transaction and also returns the version of its writes, or 0 if it wrote nothing.
     ///
     /// # Errors
-    /// Those of the function, and of the requests it took, as a whole.
+    /// If the function or one of the transaction's requests fails.
     pub async fn versioned<R, T, E>(self) -> Result<(T, Timestamp), E>
     where
         F: Fn(Transaction) -> R,
@@ -386,7 +386,7 @@ impl<F> RunTransaction<F> {
         loop {
             runs += 1;
             let run = (self.run)(transaction.clone());
-            // Also of one that waits for something else than its reads.
+            // The timeout also covers waits other than the function's reads.
             let Ok(ran) = timeout(deadline.remaining(), run).await else {
                 transaction.end_turn();
                 return Err(late(runs).into());
@@ -402,7 +402,7 @@ impl<F> RunTransaction<F> {
                     }
                 }
                 Err(error) => {
-                    // What it went by may never have been so.
+                    // The error may result from inconsistent reads.
                     let held = transaction.holds().await;
                     if held != Ok(false) {
                         transaction.end_turn();
@@ -410,7 +410,7 @@ impl<F> RunTransaction<F> {
                     }
                 }
             }
-            let pause = (PAUSE_MAX / 100 * 2_u32.saturating_pow(runs)).min(PAUSE_MAX).mul_f64(rand::random());
+            let pause = (BACKOFF_MAX / 100 * 2_u32.saturating_pow(runs)).min(BACKOFF_MAX).mul_f64(rand::random());
             if deadline.remaining() <= pause {
                 return Err(late(runs).into());
             }

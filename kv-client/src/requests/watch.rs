@@ -1,9 +1,9 @@
-//! Being told of changes as they are committed.
+//! Watches: streams of committed changes that resume at another node after a failure.
 //!
-//! Invariants: each change of a key comes once and in order, whatever node or connection breaks meanwhile, or the stream ends with an error;
-//! what one request changed in a shard comes together.
+//! Invariants: each change of a key is delivered exactly once and in order, or the stream ends with an error; the
+//! changes of one request in one shard are delivered together.
 //!
-//! Not here: who tells (kv-node, watch).
+//! Not here: the server side (kv-node's `watch`).
 
 mod search;
 
@@ -41,15 +41,15 @@ use crate::connection::{CallFailure, ConnectionError, NodePool};
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
-use crate::membership::without_strangers;
+use crate::membership::reject_foreign_node;
+use crate::root_cause::FailureHistory;
 use crate::scope::Scope;
-use crate::trouble::Troubles;
 
-/// Between two tries to find a node that goes on, up to the longer.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The first backoff between rounds of reconnection attempts. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Watches keys: awaited it gives a stream of changes, which has all that is written from then on.
+/// Watches keys. Resolves to a stream of all changes that are committed from then on.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -75,42 +75,42 @@ pub struct Watch {
     slots: Option<Slots>,
     keys_only: bool,
     previous: bool,
-    only: Option<Only>,
+    only: Option<EventFilter>,
     after: Positions,
     timeout: Option<Duration>,
 }
 
 /// Changes of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Only {
+enum EventFilter {
     Puts,
     Deletes,
 }
 
-/// Where a watch has come to. Opaque bytes that may be stored.
+/// An opaque, storable position from which a watch can resume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchPosition(Positions);
 
 impl WatchPosition {
-    /// From bytes that [`WatchPosition::to_bytes`] gave; None for others.
+    /// Restores a position from [`WatchPosition::to_bytes`]. Returns `None` for invalid bytes.
     pub fn from_bytes(bytes: impl Into<Data>) -> Option<Self> {
-        let told = pb::WatchStarted::decode(bytes.into().0).ok()?;
-        Positions::from_pb(&told.positions).filter(|positions| !positions.is_empty()).map(Self)
+        let received = pb::WatchStarted::decode(bytes.into().0).ok()?;
+        Positions::from_pb(&received.positions).filter(|positions| !positions.is_empty()).map(Self)
     }
 
-    /// To be stored.
+    /// Encodes the position for storage.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         pb::WatchStarted { positions: self.0.to_pb() }.encode_to_vec()
     }
 
-    /// Whether all is known that came up to a moment, with none of the keys left behind.
+    /// Returns whether the watch has delivered all changes up to a timestamp, in every shard.
     #[must_use]
     pub fn has_reached(&self, at: Timestamp) -> bool {
         !self.0.is_empty() && self.0.iter().all(|(_, place)| place >= at)
     }
 
-    /// Whether it is before another one with none of its keys.
+    /// Returns whether this position is at or past `other` for all keys.
     pub(crate) fn reaches(&self, other: &Self) -> bool {
         let is_before = |(range, place): (&KeyRange, Timestamp)| {
             other.0.iter().any(|(own, reached)| reached > place && own.intersection(range).is_some())
@@ -119,22 +119,22 @@ impl WatchPosition {
     }
 }
 
-/// What became of a key.
+/// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It was written.
+    /// The key was written.
     Put(Entry),
-    /// It was deleted, or has expired.
+    /// The key was deleted or has expired.
     Deleted {
         /// The key.
         key: Bytes,
-        /// When.
+        /// The commit timestamp of the deletion.
         version: Timestamp,
     },
 }
 
 impl Event {
-    /// Of which key.
+    /// Returns the changed key.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match self {
@@ -143,7 +143,7 @@ impl Event {
         }
     }
 
-    /// Since when.
+    /// Returns the commit timestamp of the change.
     #[must_use]
     pub fn version(&self) -> Timestamp {
         match self {
@@ -152,7 +152,7 @@ impl Event {
         }
     }
 
-    /// What it holds now; None if it is gone.
+    /// Returns the new value, or `None` for a deletion.
     #[must_use]
     pub fn value(&self) -> Option<&Bytes> {
         match self {
@@ -162,17 +162,17 @@ impl Event {
     }
 }
 
-/// What one request changed, as far as the watch is of it and one shard holds it.
+/// The changes that one request made to the watched keys of one shard.
 ///
 /// A watch that catches up after two shards were merged gets requests with the same timestamp in both as one commit.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Commit {
-    /// Each key once.
+    /// One event per changed key.
     pub events: Vec<Event>,
-    /// If the watch asked for it: what each of these keys held before; None if it did not exist.
+    /// With [`Watch::previous`], each key's previous entry, or `None` if the key did not exist.
     pub previous: Vec<Option<Entry>>,
-    /// The same events with all that the cluster tells of them.
+    /// The events as wire messages, with all their metadata.
     pub changes: Vec<pb::KeyChange>,
 }
 
@@ -182,25 +182,25 @@ impl Watch {
         Self { scope, keys: None, slots: None, keys_only: false, previous: false, only: None, after, timeout: None }
     }
 
-    /// One key.
+    /// Watches one key.
     pub fn key(mut self, key: impl Into<Data>) -> Self {
         self.keys = Some(Keys::Key(key.into().0));
         self
     }
 
-    /// Keys that begin so.
+    /// Watches the keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Data>) -> Self {
         self.keys = Some(Keys::Prefix(prefix.into().0));
         self
     }
 
-    /// Keys from the first on and before the last; an empty last one is no bound.
+    /// Watches the keys from `start`, inclusive, to `end`, exclusive. An empty `end` means unbounded.
     pub fn range(mut self, start: impl Into<Data>, end: impl Into<Data>) -> Self {
         self.keys = Some(Keys::Range(pb::UserRange { start: start.into().0, end: end.into().0 }));
         self
     }
 
-    /// Of these only keys that belong to some slots.
+    /// Restricts the watch to keys in these hash slots.
     pub(crate) fn slots(mut self, slots: Slots) -> Self {
         self.slots = Some(slots);
         self
@@ -212,21 +212,21 @@ impl Watch {
         self
     }
 
-    /// Tells what the keys held before as well: see [`Commit::previous`]. Of keyspaces that keep old versions.
+    /// Also reports previous values in [`Commit::previous`]. Requires a keyspace with retention.
     pub fn previous(mut self) -> Self {
         self.previous = true;
         self
     }
 
-    /// Tells only of what is written.
+    /// Reports only writes.
     pub fn only_puts(mut self) -> Self {
-        self.only = Some(Only::Puts);
+        self.only = Some(EventFilter::Puts);
         self
     }
 
-    /// Tells only of what is deleted, or expires.
+    /// Reports only deletions and expirations.
     pub fn only_deletes(mut self) -> Self {
-        self.only = Some(Only::Deletes);
+        self.only = Some(EventFilter::Deletes);
         self
     }
 
@@ -241,12 +241,12 @@ impl Watch {
         let loaded = self.scope.core.pool.load_first_token(deadline.at).await;
         loaded.map_err(|error| Error::from_call(error, Outcome::NotApplied, 0))?;
         let positions = Arc::new(Mutex::new(self.after.clone()));
-        let broken = Broken::default();
-        let mut watching = Watching {
+        let broken = DisconnectedSince::default();
+        let mut watching = WatchState {
             watch: self,
             positions: Arc::clone(&positions),
             broken: broken.clone(),
-            told: None,
+            received: None,
             ready: VecDeque::new(),
             begun: Vec::new(),
         };
@@ -261,38 +261,38 @@ impl Watch {
 
 super::request!(Watch -> WatchStream);
 
-/// Since when nobody tells of changes.
+/// The time at which a watch lost its connection, if it has none.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Broken(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct DisconnectedSince(Arc<Mutex<Option<Instant>>>);
 
-impl Broken {
-    /// For how long, if it is so.
+impl DisconnectedSince {
+    /// Returns how long the watch has been disconnected.
     pub(crate) fn elapsed(&self) -> Option<Duration> {
         self.0.lock().map(|since| since.elapsed())
     }
 }
 
-/// What a node tells.
-struct Told {
+/// The open gRPC stream of a watch.
+struct OpenStream {
     answers: Streaming<pb::WatchResponse>,
-    /// The node goes on for as long as there may be requests.
+    /// Keeps the request half open, without which the node ends the stream.
     _requests: mpsc::Sender<pb::WatchRequest>,
 }
 
-/// A watch between two commits.
-struct Watching {
+/// The state behind a [`WatchStream`].
+struct WatchState {
     watch: Watch,
-    /// Up to where the caller has it.
+    /// The positions up to which the caller has received changes.
     positions: Arc<Mutex<Positions>>,
-    broken: Broken,
-    told: Option<Told>,
-    /// What came and the caller has not taken: each with the position after it.
+    broken: DisconnectedSince,
+    received: Option<OpenStream>,
+    /// Commits that the caller has not yet taken, each with the position after it.
     ready: VecDeque<(Commit, Option<(KeyRange, Timestamp)>)>,
-    /// Of a commit whose rest is still to come.
+    /// The changes of a partly received commit.
     begun: Vec<pb::KeyChange>,
 }
 
-impl Watching {
+impl WatchState {
     async fn next(&mut self) -> Result<Commit> {
         loop {
             if let Some((commit, position)) = self.ready.pop_front() {
@@ -304,20 +304,20 @@ impl Watching {
                 }
                 return Ok(commit);
             }
-            let Some(told) = &mut self.told else {
+            let Some(received) = &mut self.received else {
                 self.open(None).await?;
                 continue;
             };
-            let answer = self.watch.scope.core.pool.unless_closed(told.answers.message()).await;
-            match answer.and_then(|answer| answer.ok()).flatten().and_then(|told| told.response) {
+            let answer = self.watch.scope.core.pool.unless_closed(received.answers.message()).await;
+            match answer.and_then(|answer| answer.ok()).flatten().and_then(|received| received.response) {
                 Some(Response::Changes(changes)) => self.take_in(changes),
                 Some(Response::Started(_)) => {}
                 Some(Response::Ended(failure)) => {
                     self.broken();
-                    let told = Explained::from_failure(failure);
+                    let received = Explained::from_failure(failure);
                     // After its token has expired, the watch is opened again with the current one.
-                    if told.error.code() != Code::Unauthenticated && !is_behind(&told.error) {
-                        fail(told)?;
+                    if received.error.code() != Code::Unauthenticated && !is_behind(&received.error) {
+                        fail(received)?;
                     }
                 }
                 None => self.broken(),
@@ -325,9 +325,9 @@ impl Watching {
         }
     }
 
-    /// Another node tells the commit again from its begin.
+    /// Drops the stream and any partial commit, which the next node sends again in full.
     fn broken(&mut self) {
-        (self.told, self.begun) = (None, Vec::new());
+        (self.received, self.begun) = (None, Vec::new());
         self.broken.0.lock().get_or_insert_with(Instant::now);
     }
 
@@ -337,7 +337,8 @@ impl Watching {
         if goes_on {
             return;
         }
-        let position = position.and_then(|told| Some((KeyRange::new(told.start, told.end)?, Timestamp(told.place))));
+        let position = position
+            .and_then(|received| Some((KeyRange::new(received.start, received.end)?, Timestamp(received.place))));
         let all = std::mem::take(&mut self.begun);
         for commit in all.chunk_by(|one, other| one.place == other.place) {
             let place = commit.first().map_or(0, |change| change.place);
@@ -353,8 +354,8 @@ impl Watching {
     /// Finds a node that resumes at the caller's position. Without a deadline it searches until the [`Search`] is hopeless.
     async fn open(&mut self, deadline: Option<Deadline>) -> Result<()> {
         let core = Arc::clone(&self.watch.scope.core);
-        let (mut pause, mut attempts) = (PAUSE_MIN, 0);
-        let (mut search, mut troubles) = (Search::default(), Troubles::default());
+        let (mut pause, mut attempts) = (BACKOFF_MIN, 0);
+        let (mut search, mut history) = (Search::default(), FailureHistory::default());
         let mut attempt_timeout = core.timeouts.attempt;
         let failed = |failure, attempts| Error::from_call(failure, Outcome::NotApplied, attempts);
         loop {
@@ -368,7 +369,7 @@ impl Watching {
                 let until = deadline.map_or(until, |deadline| deadline.at.min(until));
                 let Err(failure) = self.ask(&address, until).await else { return Ok(()) };
                 let node = core.pool.get(&address);
-                let failure = without_strangers(failure, &node);
+                let failure = reject_foreign_node(failure, &node);
                 let cause = if timed_out(&failure) {
                     ConnectionError::TimedOut { address: address.clone(), sent: true }.into()
                 } else {
@@ -376,11 +377,13 @@ impl Watching {
                 };
                 // An attempt that had no time says nothing about the node.
                 if started < until {
-                    troubles.note(&address, &cause, node.trouble());
+                    history.note(&address, &cause, node.last_error());
                 }
                 failures.push(failure.clone());
                 answers.push(match failure {
-                    CallFailure::Service(told) if is_behind(&told.error) || told.error.retry().helps() => Some(told),
+                    CallFailure::Service(received) if is_behind(&received.error) || received.error.retry().helps() => {
+                        Some(received)
+                    }
                     last @ (CallFailure::Service(_) | CallFailure::Connection(ConnectionError::Closed)) => {
                         return Err(failed(last, attempts));
                     }
@@ -389,7 +392,7 @@ impl Watching {
                 untrusted = untrusted.or_else(|| node.untrusted());
                 if let Some(deadline) = deadline.filter(|deadline| deadline.remaining().is_zero()) {
                     let (timeout, outcome) = (deadline.timeout, Outcome::NotApplied);
-                    let last = Some(Box::new(troubles.tell(cause).into()));
+                    let last = Some(Box::new(history.root_cause(cause).into()));
                     let late = Error::DeadlineExceeded { timeout, attempts, outcome, last };
                     return Err(search.into_evidence().map_or(late, |evidence| failed(evidence, attempts)));
                 }
@@ -399,7 +402,7 @@ impl Watching {
             }
             attempt_timeout = next_attempt_timeout(attempt_timeout, &failures);
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
@@ -417,18 +420,18 @@ impl Watching {
             after: self.positions.lock().to_pb(),
             keys_only: self.watch.keys_only,
             previous: self.watch.previous,
-            without_puts: self.watch.only == Some(Only::Deletes),
-            without_deletes: self.watch.only == Some(Only::Puts),
+            without_puts: self.watch.only == Some(EventFilter::Deletes),
+            without_deletes: self.watch.only == Some(EventFilter::Puts),
             slots: self.watch.slots.map(Slots::to_pb),
         };
         let start = pb::WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
         let asked = start_stream(&core.pool, channel, start, until);
         let late = || ServiceError::DeadlineExceeded { stage: "transport".to_owned(), outcome: Outcome::NotApplied };
-        let (told, first) = match timeout_at(until, asked).await {
+        let (received, first) = match timeout_at(until, asked).await {
             Ok(asked) => asked.map_err(|status| {
-                let told = Explained::from_status(&status);
-                let lost = ConnectionError::Lost { address: address.clone(), why: told.to_string(), sent: true };
-                if told.error.is_broken_connection() { lost.into() } else { CallFailure::Service(told) }
+                let received = Explained::from_status(&status);
+                let lost = ConnectionError::Lost { address: address.clone(), why: received.to_string(), sent: true };
+                if received.error.is_broken_connection() { lost.into() } else { CallFailure::Service(received) }
             })?,
             Err(_) => return Err(late().into()),
         };
@@ -437,7 +440,7 @@ impl Watching {
                 if let Some(positions) = Positions::from_pb(&started.positions) {
                     *self.positions.lock() = positions;
                 }
-                self.told = Some(told);
+                self.received = Some(received);
                 *self.broken.0.lock() = None;
                 core.answered(address);
                 Ok(())
@@ -454,12 +457,12 @@ async fn start_stream(
     channel: Channel,
     start: pb::WatchRequest,
     deadline: Instant,
-) -> std::result::Result<(Told, Option<Response>), Status> {
+) -> std::result::Result<(OpenStream, Option<Response>), Status> {
     let mut client = KvServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let mut authorizer = pool.authorizer(deadline);
     loop {
         let (requests, sent) = mpsc::channel(1);
-        // There is room for the first.
+        // The new channel has capacity for this request.
         let _ = requests.try_send(start.clone());
         let request = authorizer.request(&channel, ReceiverStream::new(sent)).await?;
         let failure = match client.watch(request).await {
@@ -469,7 +472,7 @@ async fn start_stream(
                     Some(Response::Ended(failure)) if Code::from_i32(failure.code) == Code::Unauthenticated => {
                         Status::from(Explained::from_failure(failure))
                     }
-                    first => return Ok((Told { answers, _requests: requests }, first)),
+                    first => return Ok((OpenStream { answers, _requests: requests }, first)),
                 }
             }
             Err(failure) => failure,
@@ -478,12 +481,12 @@ async fn start_stream(
     }
 }
 
-/// Fails if no node would go on.
-fn fail(told: Explained) -> Result<()> {
-    if told.error.retry().helps() {
+/// Returns an error unless the watch can be retried.
+fn fail(received: Explained) -> Result<()> {
+    if received.error.retry().helps() {
         return Ok(());
     }
-    Err(Error::from_call(CallFailure::Service(told), Outcome::NotApplied, 1))
+    Err(Error::from_call(CallFailure::Service(received), Outcome::NotApplied, 1))
 }
 
 fn event(change: pb::KeyChange) -> Option<Event> {
@@ -491,24 +494,26 @@ fn event(change: pb::KeyChange) -> Option<Event> {
     Some(if change.deleted { Event::Deleted { key: entry.key, version: entry.version } } else { Event::Put(entry) })
 }
 
-/// The changes of the keys that are watched, commit after commit. It goes on by itself at another node when one is lost, for as long as it
-/// takes. It fails if the changes that came meanwhile are not known any more: see [`Error::is_position_collected`]. It fails with
-/// `CLUSTER_MISMATCH` if another cluster has replaced the client's, or with [`Error::Connection`] if that cluster has another CA: connect
-/// a new client, start a new watch, then read the keys.
+/// The changes of the watched keys, one commit at a time. If its node fails, the stream resumes at another node,
+/// however long that takes.
+///
+/// The stream fails if its position was compacted meanwhile: see [`Error::is_position_collected`]. It fails with
+/// `CLUSTER_MISMATCH` if the cluster was replaced, or with [`Error::Connection`] if the new cluster has another CA.
+/// Then connect a new client, start a new watch, and read the keys again.
 pub struct WatchStream {
     commits: BoxStream<'static, Result<Commit>>,
     positions: Arc<Mutex<Positions>>,
-    broken: Broken,
+    broken: DisconnectedSince,
 }
 
 impl WatchStream {
-    /// Where it has come to with what it gave: another watch of the same keys can go on after it.
+    /// Returns the position after the last delivered commit, from which another watch of the same keys can resume.
     #[must_use]
     pub fn position(&self) -> WatchPosition {
         WatchPosition(self.positions.lock().clone())
     }
 
-    pub(crate) fn broken(&self) -> Broken {
+    pub(crate) fn broken(&self) -> DisconnectedSince {
         self.broken.clone()
     }
 }

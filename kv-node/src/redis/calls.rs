@@ -1,6 +1,7 @@
-//! The ordinary requests that a round makes of its database, as a node, each until it is answered.
+//! Opens the keyspace behind a Redis database, and reads and writes its rows with ordinary gets, scans and batches. The
+//! requests run with the node's permissions and are retried until a deadline.
 //!
-//! Invariants: all attempts of a batch carry one session; it fails with an unknown outcome if any attempt had one.
+//! Invariants: all attempts of a batch share one session; a batch fails with an unknown outcome if any attempt had one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kv_client::latest::Lane as Numbers;
+use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::keys::{self, Layout};
 use kv_proto::levels::REDIS;
@@ -36,30 +37,35 @@ use crate::security::access::caller::Caller;
 use crate::serve::Server;
 use crate::services::admin::AdminApi;
 
-/// A node that neither answers nor hangs up costs an attempt so much.
-const ATTEMPT: Duration = Duration::from_secs(2);
-/// Between attempts, at least.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The timeout of one attempt, which bounds the wait for a hung node.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A read-only node fails a request at once, unless a retry may still resolve an unknown outcome.
+const RETRY_POLICY: RetryPolicy = RetryPolicy {
+    backoff: Duration::from_millis(10),
+    attempt_time_min: Duration::ZERO,
+    fails_fast: |error, outcome| matches!(error, ServiceError::ReadOnly { .. }) && outcome == Outcome::NotApplied,
+};
 
 /// The keyspace of a database, for one round.
 #[derive(Clone)]
 pub(super) struct Database {
     pub(super) server: Server,
-    pub(super) numbers: Arc<Numbers>,
+    pub(super) numbers: Arc<WriteSequencer>,
     pub(super) stop: CancellationToken,
-    /// What [`Redis::stop`] waits for.
+    /// The tasks that [`Redis::stop`] waits for.
     pub(super) tasks: TaskTracker,
     pub(super) name: String,
     pub(super) space: Space,
     pub(super) until: Instant,
-    /// How often what the round had read was changed. From the first time on other writers wait a moment for the keys that it reads.
+    /// The number of conflicts of this round. After the first, reads reserve their keys, which briefly blocks other
+    /// writers.
     pub(super) conflicts: u32,
-    /// For whom they are held.
+    /// The id under which keys are reserved.
     pub(super) owner: u64,
 }
 
 impl Redis {
-    /// The keyspace of a database, if it serves.
+    /// Returns a database's keyspace, if its options allow Redis data.
     pub(super) fn space(&self, name: String) -> Result<Space, ServiceError> {
         let header = RequestHeader { keyspace: name, ..RequestHeader::default() };
         let space = self.shared().situation(&self.shared().view.load()).space(&header)?;
@@ -67,13 +73,15 @@ impl Redis {
             self.shared().view.load().policies().of(space.id.0).is_some_and(|policy| policy.max_age.is_some());
         let why = match space.layout {
             Layout::Hash if !has_age => return Ok(space),
-            Layout::Hash => "has a greatest age of keys, by which values would lose their older pages: take that back",
-            Layout::Range => "is in ranges, and that of a database is hashed: delete it",
+            Layout::Hash => {
+                "has a maximum key age, which would expire parts of large Redis values: remove the maximum age"
+            }
+            Layout::Range => "is a range keyspace, but a Redis database needs a hash keyspace: delete it",
         };
         Err(ServiceError::Refused { why: format!("keyspace {:?} {why}", header.keyspace), force: String::new() })
     }
 
-    /// A database comes to exist with its first use.
+    /// Opens a database, and creates its keyspace on first use.
     pub(super) async fn open(&self, database: u32, until: Instant) -> Result<Database, ServiceError> {
         self.check_level()?;
         let name = keyspace(database);
@@ -97,21 +105,22 @@ impl Redis {
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
-        let replicas = self.replicas().ok_or_else(|| creating("the cluster waits for its first nodes"))?;
+        let replicas = self.replicas().ok_or_else(|| creating("the cluster is waiting for its initial nodes"))?;
         let mut request =
             tonic::Request::new(CreateKeyspaceRequest { name: name.to_owned(), replicas, ..Default::default() });
         request.extensions_mut().insert(Caller::Node);
         let made = AdminApi::new(Arc::clone(self.shared())).create_keyspace(request).await;
-        let why =
-            made.err().map_or_else(|| "its shards elect leaders".to_owned(), |status| status.message().to_owned());
+        let why = made
+            .err()
+            .map_or_else(|| "its shards are electing leaders".to_owned(), |status| status.message().to_owned());
         self.space(name.to_owned()).map_err(|_| creating(&format!("keyspace {name:?} is being created: {why}")))
     }
 
-    /// Of a database that is made now. Left to the default, it would get a single one while a node of three is away.
+    /// Returns the replica count for a new database. The default would be 1 while one of three nodes is down.
     pub(super) fn replicas(&self) -> Option<u32> {
         let view = self.shared().view.load();
         let members = view.members().count() as u32;
-        // The keyspace `default` comes once the first nodes have.
+        // The keyspace `default` is created once the initial nodes have joined.
         if members >= 3 { Some(3) } else { (view.catalog().keyspaces.len() > 1).then_some(1) }
     }
 
@@ -121,7 +130,7 @@ impl Redis {
 }
 
 impl Database {
-    /// As of now.
+    /// Reads a row linearizably.
     pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Row>, ServiceError> {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
@@ -154,7 +163,7 @@ impl Database {
         Ok((page.entries.into_iter().map(|entry| entry.key).collect(), next))
     }
 
-    /// Whether its conditions held.
+    /// Commits a batch, and returns whether its conditions held.
     pub(super) async fn commit(&self, batch: Batch) -> Result<bool, ServiceError> {
         let condition = |(key, version): (Bytes, Option<u64>)| pb::Condition {
             key,
@@ -170,38 +179,40 @@ impl Database {
         Ok(written.succeeded)
     }
 
-    /// Behind a pointer, or the whole way of a request would be compiled into each caller.
+    /// Boxes the future, so that the whole request path is not compiled into each caller.
     fn call(&self, request: Request) -> BoxFuture<'_, Result<Response, ServiceError>> {
-        Box::pin(self.insist(request))
+        Box::pin(self.call_with_retries(request))
     }
 
-    async fn insist(&self, request: Request) -> Result<Response, ServiceError> {
+    async fn call_with_retries(&self, request: Request) -> Result<Response, ServiceError> {
         let mut write = requests::is_write(&request).then(|| self.numbers.begin());
-        let (mut is_unknown, mut began) = (false, 0);
+        let mut retry = LocalRetry::new(RETRY_POLICY, write.is_some());
         loop {
             let mut attempt = request.clone();
             *requests::header_mut(&mut attempt) = RequestHeader {
                 keyspace: self.name.clone(),
-                timeout_ms: self.until.saturating_duration_since(Instant::now()).clamp(PAUSE, ATTEMPT).as_millis()
-                    as u32,
+                timeout_ms: self
+                    .until
+                    .saturating_duration_since(Instant::now())
+                    .clamp(RETRY_POLICY.backoff, ATTEMPT_TIMEOUT)
+                    .as_millis() as u32,
                 session: write.as_ref().map(|write| write.session()),
                 reserve: if self.conflicts > 0 { self.owner } else { 0 },
-                began,
+                began: retry.began(),
                 ..RequestHeader::default()
             };
             let error = match self.server.call(&Caller::Node, attempt, grpc_timeout(None)).await {
                 Ok((response, _)) => return Ok(response),
-                Err(told) => told.error,
+                Err(failure) => failure.error,
             };
-            let mut helps = error.retry().helps() && !matches!(error, ServiceError::ReadOnly { .. } if !is_unknown);
-            if let ServiceError::Yielded { began: first } = error {
-                (write, began, is_unknown, helps) = (Some(self.numbers.begin()), first, false, true);
-            }
-            is_unknown |= write.is_some() && error.outcome() == Outcome::Unknown;
-            let pause = error.retry_after().unwrap_or_default().max(PAUSE);
-            if !helps || Instant::now() + pause >= self.until {
-                return Err(if is_unknown { unknown(&error) } else { error });
-            }
+            let renew_sequence = || {
+                write = Some(self.numbers.begin());
+                true
+            };
+            let time_left = self.until.saturating_duration_since(Instant::now());
+            let Some(pause) = retry.after_failure(&error, time_left, renew_sequence) else {
+                return Err(if retry.outcome() == Outcome::Unknown { unknown(&error) } else { error });
+            };
             sleep(pause).await;
         }
     }
@@ -218,5 +229,5 @@ fn operation(Edit { key, value, expires }: Edit) -> pb::WriteOperation {
 }
 
 fn mismatched() -> ServiceError {
-    internal("an answer of another kind", Outcome::Unknown)
+    internal("the response does not match the request", Outcome::Unknown)
 }

@@ -1,7 +1,7 @@
-//! The calls to the node that one HTTP request makes, with its credentials and by its deadline.
+//! Makes the gRPC calls of one HTTP request to the local node, with the request's credentials and deadline.
 //!
-//! Invariants: all attempts of a write carry one session, so an election is waited for and the write applied once; the outcome that is
-//! told is unknown once that of any attempt was.
+//! Invariants: all attempts of a write share one session, so the write survives a leader election and is applied once;
+//! a failed write has an unknown outcome if any attempt had one.
 //!
 //! Not here: finding a shard's leader, which the node does.
 
@@ -17,7 +17,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use kv_client::Trace;
-use kv_client::latest::Lane;
+use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::rpc::Rpc;
@@ -26,17 +26,21 @@ use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use self::idempotency::Numbers;
+use self::idempotency::WriteSession;
 use crate::barrier::Barriers;
 use crate::budget::Budget;
 use crate::problem::Problem;
 
-/// Unless a request names its own: several elections fit.
+/// The default timeout of a request, long enough for several elections.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that neither answers nor hangs up costs a first attempt so much.
-const FIRST_ATTEMPT: Duration = Duration::from_secs(2);
-/// Between attempts, at least.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The timeout of the first attempt, which bounds the wait for a hung node. It doubles with each retry.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Overload and internal errors go straight to the HTTP client, instead of keeping it waiting.
+const RETRY_POLICY: RetryPolicy = RetryPolicy {
+    backoff: Duration::from_millis(50),
+    attempt_time_min: Duration::from_millis(50),
+    fails_fast: |error, _| matches!(error.code(), Code::ResourceExhausted | Code::Internal),
+};
 
 /// The gRPC services of a node; messages are encoded.
 #[tonic::async_trait]
@@ -51,19 +55,19 @@ pub trait Node: Send + Sync {
         request: Request<Bytes>,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status>;
 
-    /// Whether requests for a host of this name are meant for it.
+    /// Returns whether the node accepts requests with this `Host` name.
     fn answers_to(&self, host: &str) -> bool;
 }
 
-/// What all requests share.
+/// The state that all HTTP requests share.
 pub(crate) struct Shared {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) bodies: Budget,
     pub(crate) answers: Budget,
     pub(crate) barriers: Barriers,
-    /// Changes of the cluster that were made here: what was seen before one is not shown after it.
+    /// Counts the administrative changes made through this node. Each one invalidates cached cluster state.
     pub(crate) changes: AtomicU64,
-    lane: Arc<Lane>,
+    sequencer: Arc<WriteSequencer>,
 }
 
 impl Shared {
@@ -74,7 +78,7 @@ impl Shared {
             answers: Budget::new(budget),
             barriers: Barriers::default(),
             changes: AtomicU64::new(0),
-            lane: Lane::new(),
+            sequencer: WriteSequencer::new(),
         }
     }
 }
@@ -85,9 +89,9 @@ pub(crate) struct Call {
     pub(crate) head: Parts,
     pub(crate) deadline: Instant,
     pub(crate) trace: Trace,
-    /// Changes are only tried out.
+    /// Whether changes are dry runs.
     pub(crate) is_dry: bool,
-    /// A body that is no JSON.
+    /// The raw body, if it is not JSON.
     pub(crate) bare: Option<Bytes>,
 }
 
@@ -107,7 +111,7 @@ impl Call {
         }
     }
 
-    /// One that is no text counts as empty, not as absent.
+    /// Returns a header. A header that is not text counts as empty, not as absent.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name).map(|value| value.to_str().unwrap_or_default().trim())
     }
@@ -116,7 +120,7 @@ impl Call {
         self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
     }
 
-    /// No header goes on but the credentials: others have a meaning between nodes.
+    /// Builds a gRPC request. Only the credentials are passed on, because nodes trust some other headers.
     fn request(&self, message: Vec<u8>, is_dry: bool) -> Request<Bytes> {
         let mut headers =
             HeaderMap::from_iter(self.head.headers.get(AUTHORIZATION).map(|shown| (AUTHORIZATION, shown.clone())));
@@ -126,12 +130,12 @@ impl Call {
         Request::from_parts(MetadataMap::from_headers(headers), self.head.extensions.clone(), message.into())
     }
 
-    /// Asks something about the cluster.
+    /// Makes a read-only administrative call.
     pub(crate) async fn ask<M: Rpc>(&self, message: M) -> Result<M::Response, Problem> {
         decode(self.once(M::PATH, message.encode_to_vec(), false).await?)
     }
 
-    /// Changes the cluster, or tries that out.
+    /// Makes an administrative change, or its dry run.
     pub(crate) async fn change<M: Rpc>(&self, message: M) -> Result<M::Response, Problem> {
         decode(self.once(M::PATH, message.encode_to_vec(), true).await?)
     }
@@ -140,9 +144,9 @@ impl Call {
         let (mut request, changes) = (self.request(message, is_change && self.is_dry), is_change && !self.is_dry);
         request.set_timeout(self.left());
         let answer = self.shared.node.call(path, request).await.map_err(|status| {
-            let told = Explained::from_status(&status);
-            let outcome = if changes { told.error.outcome() } else { Outcome::NotApplied };
-            Problem::of(told, outcome)
+            let failure = Explained::from_status(&status);
+            let outcome = if changes { failure.error.outcome() } else { Outcome::NotApplied };
+            Problem::of(failure, outcome)
         })?;
         self.shared.changes.fetch_add(changes.into(), Ordering::Relaxed);
         Ok(answer)
@@ -179,44 +183,38 @@ impl Call {
         encode: Encode<'_>,
         is_write: bool,
     ) -> Result<Bytes, Problem> {
-        let mut numbers = match self.header("idempotency-key") {
+        let mut session = match self.header("idempotency-key") {
             _ if !is_write => None,
-            Some(key) => Some(Numbers::of_key(key, &[path.as_bytes(), &encode(None)])?),
-            None => Some(Numbers::Own(self.shared.lane.begin())),
+            Some(key) => Some(WriteSession::of_key(key, &[path.as_bytes(), &encode(None)])?),
+            None => Some(WriteSession::Own(self.shared.sequencer.begin())),
         };
-        let (mut outcome, mut began, mut within) = (Outcome::NotApplied, 0, FIRST_ATTEMPT);
+        let mut retry = LocalRetry::new(RETRY_POLICY, is_write);
+        let mut within = FIRST_ATTEMPT_TIMEOUT;
         loop {
             let header = RequestHeader {
                 keyspace: keyspace.to_owned(),
                 timeout_ms: self.left().min(within).as_millis() as u32,
-                session: numbers.as_ref().map(Numbers::session),
+                session: session.as_ref().map(WriteSession::session),
                 trace: Some(Box::new(self.trace.into())),
-                began,
+                began: retry.began(),
                 ..RequestHeader::default()
             };
-            let told = match self.shared.node.call(path, self.request(encode(Some(header)), false)).await {
+            let failure = match self.shared.node.call(path, self.request(encode(Some(header)), false)).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => Explained::from_status(&status),
             };
-            // Whoever causes too much load is told so, and not kept waiting.
-            let mut helps =
-                told.error.retry().helps() && !matches!(told.error.code(), Code::ResourceExhausted | Code::Internal);
-            if let (ServiceError::Yielded { began: first }, Some(numbers)) = (&told.error, &mut numbers) {
-                (outcome, began, helps) = (Outcome::NotApplied, *first, numbers.begin_anew(&self.shared.lane));
-            } else if is_write && told.error.outcome() == Outcome::Unknown {
-                outcome = Outcome::Unknown;
-            }
-            let pause = told.error.retry_after().unwrap_or_default().max(PAUSE);
-            if !helps || pause + PAUSE >= self.left() {
-                return Err(Problem::of(told, outcome));
-            }
+            let renew_sequence =
+                || session.as_mut().is_some_and(|session| session.renew_sequence(&self.shared.sequencer));
+            let Some(pause) = retry.after_failure(&failure.error, self.left(), renew_sequence) else {
+                return Err(Problem::of(failure, retry.outcome()));
+            };
             within = within.saturating_mul(2);
             sleep(pause).await;
         }
     }
 }
 
-/// What the node answered.
+/// Decodes the node's response.
 pub(crate) fn decode<M: Message + Default>(answer: Bytes) -> Result<M, Problem> {
     M::decode(answer)
         .map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::Unknown }.into())

@@ -1,8 +1,8 @@
-//! Reading a range of keys within a transaction.
+//! Range scans inside a transaction.
 //!
-//! The transaction then goes by what was in the range and by what was not, so nobody can add a key to it unseen.
+//! The commit validates both the keys that were found and the absence of others, which prevents phantom reads.
 //!
-//! Not here: when it commits (transaction).
+//! Not here: the commit (`transaction`).
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
@@ -17,12 +17,11 @@ use crate::error::{Error, Result};
 use crate::requests::scan::Scan;
 use crate::service_error::ServiceError;
 
-/// Most keys of one scan: as many conditions as a request may hold, and some for other keys.
+/// The maximum number of keys per scan: a request's limit on conditions, less a margin for other keys.
 const KEYS_MAX: usize = 4_000;
 
-/// Reads keys in order, as they will be after what the transaction wrote before; awaiting it gives them. It reads at most 4,000; with a
-/// limit the transaction goes only by the keys up to the last of them. In a hash keyspace all of them must have one hash tag, as those that
-/// begin with `{user1}:`.
+/// Reads up to 4,000 keys in order, including the transaction's own writes. With a limit, only the range up to the last
+/// returned key can conflict. In a hash keyspace all keys must share a hash tag, as with the prefix `{user1}:`.
 ///
 /// ```no_run
 /// use kv_client::{Client, Error, Transaction};
@@ -51,25 +50,25 @@ impl TransactionScan {
         Self { transaction: transaction.clone(), scan: Scan::new(&transaction.scope), limit: usize::MAX }
     }
 
-    /// Only keys that begin so.
+    /// Scans only keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Data>) -> Self {
         self.scan = self.scan.prefix(prefix);
         self
     }
 
-    /// First key, inclusive. Not together with a prefix.
+    /// Sets the inclusive start key. Cannot be combined with a prefix.
     pub fn start(mut self, key: impl Into<Data>) -> Self {
         self.scan = self.scan.start(key);
         self
     }
 
-    /// Last key, exclusive. Not together with a prefix.
+    /// Sets the exclusive end key. Cannot be combined with a prefix.
     pub fn end(mut self, key: impl Into<Data>) -> Self {
         self.scan = self.scan.end(key);
         self
     }
 
-    /// Most keys.
+    /// Limits the number of entries.
     pub fn limit(mut self, entries: usize) -> Self {
         self.limit = entries;
         self
@@ -88,7 +87,7 @@ impl TransactionScan {
         if keys::range(routes.keyspace(), routes.layout(), &range.start, &range.end).is_none() {
             return Err(unusable(&range));
         }
-        // Some of what is found may be deleted by the transaction itself.
+        // The transaction may already have deleted some of the stored keys.
         let wanted = limit.saturating_add(state.lock().deleted_within(&range));
         let scan = scan.limit(wanted.min(KEYS_MAX));
         let (mut found, mut pages, mut next) = (Vec::new(), 0, None);
@@ -116,7 +115,7 @@ impl TransactionScan {
         }
         let mut entries = state.within(&read);
         entries.truncate(limit);
-        state.went_by(read);
+        state.record_range(read);
         Ok(entries)
     }
 }
@@ -130,7 +129,7 @@ impl IntoFuture for TransactionScan {
     }
 }
 
-/// Keys from one on and before another, which if empty is none.
+/// A half-open key range. An empty `end` means unbounded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Range {
     pub(super) start: Bytes,
@@ -157,8 +156,8 @@ impl State {
         entries.into_values().flatten().collect()
     }
 
-    /// Makes one of ranges that touch each other.
-    fn went_by(&mut self, mut read: Range) {
+    /// Records a scanned range, merging it with ranges that it overlaps or touches.
+    fn record_range(&mut self, mut read: Range) {
         let reaches = |one: &Range, other: &Range| one.end.is_empty() || other.start <= one.end;
         self.ranges.retain(|other| {
             let is_apart = !(reaches(&read, other) && reaches(other, &read));
@@ -177,12 +176,12 @@ fn unusable(range: &Range) -> Error {
     if !range.end.is_empty() && range.end <= range.start {
         return Error::foreseen(ServiceError::invalid("end", "must come after start"));
     }
-    let why = "in a hash keyspace a transaction scans keys of one hash tag, as of the prefix `{user1}:`; \
-               a snapshot, or a range keyspace, has no such bound";
+    let why = "in a hash keyspace a transaction can scan only keys of one hash tag, such as the prefix `{user1}:`; \
+     otherwise use a snapshot or a range keyspace";
     Error::foreseen(ServiceError::invalid("prefix", why))
 }
 
-/// The first of all keys after a key.
+/// Returns the smallest key after `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
@@ -196,10 +195,10 @@ mod tests {
         let mut state = State::default();
         let range = |start: &'static str, end: &'static str| Range { start: start.into(), end: end.into() };
         for (start, end) in [("c", "d"), ("f", "g"), ("a", "b"), ("b", "c"), ("x", ""), ("e", "h")] {
-            state.went_by(range(start, end));
+            state.record_range(range(start, end));
         }
         assert_eq!(state.ranges, [range("a", "d"), range("e", "h"), range("x", "")].into());
-        state.went_by(range("", "y"));
+        state.record_range(range("", "y"));
         assert_eq!(state.ranges, [range("", "")].into());
     }
 }

@@ -1,4 +1,4 @@
-//! Decides when the search for a node that serves a watch is hopeless, and how much time each node gets. Pure.
+//! Decides when a disconnected watch stops looking for a node, and the timeout of each attempt. No I/O.
 //!
 //! A watch outlasts any outage. It ends only on evidence that its cluster or keyspace is gone: a node answers for another cluster, or
 //! does not know the keyspace. A single such answer proves nothing, since another cluster may have taken one address and a node may lag.
@@ -15,7 +15,7 @@ use tonic::Code;
 
 use crate::connection::{CallFailure, ConnectionError};
 
-/// How long silent nodes may take to contradict the evidence: longer than a restart or an election.
+/// How long unreachable nodes may take to contradict the evidence: longer than a restart or an election.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
 /// The limit to which the timeout of an attempt grows.
@@ -29,7 +29,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Takes the answers of one round over all addresses, None for a silent node, and the error of a silent node whose certificate is from
+    /// Takes the answers of one round over all addresses, None for an unreachable node, and the error of an unreachable node whose certificate is from
     /// an unknown CA. Returns the error that ends the watch, if any.
     pub(super) fn after_round(
         &mut self,

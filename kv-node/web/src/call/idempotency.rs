@@ -1,26 +1,27 @@
-//! The session of a write: the node's own, or the one that an `Idempotency-Key` names. Pure.
+//! Chooses the exactly-once session of a REST write: the node's own, or one derived from an `Idempotency-Key`. No I/O.
 //!
-//! A key is CLIENT-SEQUENCE. Free-form keys would each take a session, and 273 of them a second fill a shard's table for everybody.
+//! A key has the form CLIENT-SEQUENCE. Free-form keys would need one session each, and 273 per second would fill a
+//! shard's session table.
 //!
-//! Invariants: every node, of every build, makes the same session of the same key and request. Another request under a key that was used
-//! is another write: taken for a repeat, it would be acknowledged and lost.
+//! Invariants: every node of every version derives the same session from the same key and request. A different request
+//! with a reused key is a new write; treated as a retry, it would be acknowledged and lost.
 
 use aws_lc_rs::digest::{Context, SHA256, digest};
 use bytes::Bytes;
-use kv_client::latest::{Lane, Write};
+use kv_client::latest::{Write, WriteSequencer};
 use kv_proto::pb::v1::Session;
 
 use crate::problem::{Problem, invalid};
 
-/// So many sequences below a client's highest can be sent again. Each costs its shard a little with every write.
+/// How far below a client's highest sequence number a write can be retried. A larger window slows every write.
 const WINDOW: u64 = 256;
 
-pub(super) enum Numbers {
+pub(super) enum WriteSession {
     Own(Write),
     OfKey(Session),
 }
 
-impl Numbers {
+impl WriteSession {
     pub(super) fn of_key(key: &str, request: &[&[u8]]) -> Result<Self, Problem> {
         let parts = key
             .trim_matches('"')
@@ -30,7 +31,8 @@ impl Numbers {
         else {
             return Err(invalid(
                 "Idempotency-Key",
-                "is not CLIENT-SEQUENCE, as in 7f3a9c21-1: up to 64 characters that a process draws once, and a count of its writes from 1",
+                "must be CLIENT-SEQUENCE, such as 7f3a9c21-1: a random id per process of up to 64 characters, \
+                 and a write counter that starts at 1",
             ));
         };
         let mut hash = Context::new(&SHA256);
@@ -51,11 +53,11 @@ impl Numbers {
         }
     }
 
-    /// After a transaction was given up for good under its number; false if there is no other. A key has only one: a repeat would ask
-    /// under the first, and be refused by what a later one wrote.
-    pub(super) fn begin_anew(&mut self, lane: &Lane) -> bool {
+    /// Takes a new sequence number after a transaction was aborted. Returns false for an idempotency key, which has
+    /// only one number: the client's retry would use the first, and its conditions would fail on its own write.
+    pub(super) fn renew_sequence(&mut self, sequencer: &WriteSequencer) -> bool {
         let Self::Own(write) = self else { return false };
-        *write = lane.begin();
+        *write = sequencer.begin();
         true
     }
 }
@@ -66,18 +68,18 @@ mod tests {
 
     #[test]
     fn a_key_makes_the_same_session_in_every_build_and_a_uuid_makes_none() {
-        let session = Numbers::of_key("\"abc-300\"", &[b"a", b"bc"]).unwrap().session();
+        let session = WriteSession::of_key("\"abc-300\"", &[b"a", b"bc"]).unwrap().session();
         assert_eq!((session.sequence, session.lowest_unfinished), (300 << 32 | 0xba78_16bf, 44 << 32));
         assert_eq!(session.client_id[..2], [0xba, 0x78]);
         for key in ["8e03978e-40d5-43e8-bc93-000000000012", "abc", "abc-0", "-1", ""] {
-            assert!(Numbers::of_key(key, &[]).is_err(), "{key}");
+            assert!(WriteSession::of_key(key, &[]).is_err(), "{key}");
         }
     }
 
     #[test]
     fn a_write_with_a_key_is_never_tried_under_a_second_number() {
-        let lane = Lane::new();
-        assert!(!Numbers::of_key("abc-1", &[]).unwrap().begin_anew(&lane));
-        assert!(Numbers::Own(lane.begin()).begin_anew(&lane));
+        let sequencer = WriteSequencer::new();
+        assert!(!WriteSession::of_key("abc-1", &[]).unwrap().renew_sequence(&sequencer));
+        assert!(WriteSession::Own(sequencer.begin()).renew_sequence(&sequencer));
     }
 }

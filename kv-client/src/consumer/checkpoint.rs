@@ -1,8 +1,8 @@
-//! How far a part of a consumer was acknowledged.
+//! The stored position up to which one part of a consumer group is acknowledged, like a committed offset in Kafka.
 //!
-//! Invariants: a position is written only over the one that its writer knows, so of two that have a part one writes nothing.
+//! Invariants: each update is a compare-and-set on the version, so only one of two competing readers succeeds.
 //!
-//! Not here: who has the part (part).
+//! Not here: which member reads the part (`part`).
 
 use std::sync::Arc;
 
@@ -13,31 +13,31 @@ use crate::error::{Error, Result};
 use crate::requests::{Batch, BatchResult, Get, WatchPosition};
 use crate::scope::Scope;
 
-/// See the module.
+/// A part's acknowledged position, with the key and version under which it is stored.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct Checkpoint {
     pub(super) scope: Arc<Scope>,
-    /// Where it is written.
+    /// The key that stores the position.
     pub(super) key: String,
-    /// Of when it was written.
+    /// The key's version.
     pub(super) version: Timestamp,
     pub(super) position: WatchPosition,
 }
 
-impl Place {
-    /// As it is written; None if the consumer is gone.
+impl Checkpoint {
+    /// Reads the checkpoint. Returns `None` if the group was deleted.
     pub(super) async fn read(scope: &Arc<Scope>, key: String) -> Result<Option<Self>> {
         let Some(entry) = Get::new(scope, (&key).into()).await? else { return Ok(None) };
         let position = position(&entry)?;
         Ok(Some(Self { scope: scope.clone(), key, version: entry.version, position }))
     }
 
-    /// Has a batch write the next position, and be applied only if this one is still the last.
+    /// Adds the next position to a batch, on the condition that this checkpoint is still current.
     pub(super) fn advance(&self, batch: Batch, next: &WatchPosition) -> Batch {
         batch.require_version(&self.key, self.version).put(&self.key, next.to_bytes())
     }
 
-    /// Writes the next position; None if somebody else wrote one, or the batch had a condition that does not hold.
+    /// Stores the next position. Returns `None` if the checkpoint has changed or another condition of the batch failed.
     pub(super) async fn write(&self, batch: Batch, next: WatchPosition) -> Result<Option<Self>> {
         Ok(match self.advance(batch, &next).await? {
             BatchResult::Applied { version, .. } => Some(Self { version, position: next, ..self.clone() }),
@@ -46,7 +46,7 @@ impl Place {
     }
 }
 
-/// What the key of a part holds. A part may have no keys, and then its position is empty.
+/// Parses a stored position. A part that covers no keys has an empty position.
 pub(super) fn position(entry: &Entry) -> Result<WatchPosition> {
     if entry.value.is_empty() {
         return Ok(WatchPosition::default());
