@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
     std::fs::write(out.join("rpc.rs"), calls)?;
-    // `bytes` fields become slices of the message that arrived. What is rare is boxed, for it makes every request larger.
+    // `bytes` fields are zero-copy slices of the received message. Rarely used fields are boxed to keep requests small.
     let build = tonic_prost_build::configure()
         .bytes(".")
         .boxed(".kv.v1.ParticipateRequest.kept")

@@ -1,12 +1,12 @@
-//! Where a node is reached, as people write it: `host:port`, and what is wrong with what is not.
+//! Validates `host:port` addresses entered by users, with errors that suggest a correction.
 //!
-//! Invariants: what [`check`] takes can be connected to if the host exists and something listens there.
+//! Invariants: an address that passes [`check`] can be connected to if the host exists and is listening.
 //!
-//! Not here: looking a name up, connecting (kv-client).
+//! Not here: name resolution and connecting (kv-net).
 
 use std::net::Ipv6Addr;
 
-/// What is wrong with an address and how to write it.
+/// An invalid address, with a suggested correction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{address:?} {why}")]
 pub struct AddressError {
@@ -14,19 +14,20 @@ pub struct AddressError {
     why: String,
 }
 
-/// Where nodes serve clients and each other unless they are told another port.
+/// The default gRPC port, for clients and other nodes.
 pub const PORT: u16 = 7001;
 
-/// Where they serve metrics and their health.
+/// The default HTTP port, for metrics and health checks.
 pub const HTTP_PORT: u16 = 7101;
 
-/// Whether `address` is `host:port`; the host is a name, an IPv4 address, or an IPv6 address in brackets. `usual` is the port
-/// to advise where there is none.
+/// Checks that `address` is `host:port`, where the host is a name, an IPv4 address or a bracketed IPv6 address. The
+/// error suggests the port `usual` if the address has none.
 pub fn check(address: &str, usual: u16) -> Result<(), AddressError> {
-    fault(address, usual).map_or(Ok(()), |why| Err(AddressError { address: address.to_owned(), why }))
+    address_problem(address, usual).map_or(Ok(()), |why| Err(AddressError { address: address.to_owned(), why }))
 }
 
-/// The endpoints in a list as people and their variables write it: with blanks, empty items, several to an item, as URLs.
+/// Parses an endpoint list from flags or environment variables. Accepts whitespace, empty items, comma-separated items
+/// and `http://` URLs, and removes duplicates.
 pub fn list<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>, AddressError> {
     let mut endpoints = Vec::new();
     for item in items.into_iter().flat_map(|item| item.split(',')).map(str::trim) {
@@ -40,16 +41,16 @@ pub fn list<'a>(items: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>,
     Ok(endpoints)
 }
 
-fn fault(address: &str, usual: u16) -> Option<String> {
+fn address_problem(address: &str, usual: u16) -> Option<String> {
     let with_port = |host: &str| with_port(host, usual);
     if address.trim().is_empty() {
-        return Some(format!("is no address: write host:port, as in 10.0.0.1:{usual}"));
+        return Some(format!("is not an address: write host:port, as in 10.0.0.1:{usual}"));
     }
     if address.split_whitespace().filter(|part| part.contains(':')).count() > 1 {
-        return Some("holds a blank: separate addresses by commas".to_owned());
+        return Some("contains a space: separate addresses by commas".to_owned());
     }
     if let Some((scheme, rest)) = address.split_once("://") {
-        let tls = if scheme.eq_ignore_ascii_case("https") { "nodes speak without TLS, " } else { "" };
+        let tls = if scheme.eq_ignore_ascii_case("https") { "the scheme does not enable TLS, " } else { "" };
         let bare = rest.split('/').next().unwrap_or_default();
         return Some(format!("begins with a scheme: {tls}write {}", with_port(bare)));
     }
@@ -69,25 +70,25 @@ fn fault(address: &str, usual: u16) -> Option<String> {
         return Some(format!("has no host: write 127.0.0.1:{port}"));
     }
     if port.parse::<u16>().is_err() || !port.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Some(format!("has no port up to 65535 after the host, but {port:?}"));
+        return Some(format!("has an invalid port {port:?}: expected a number up to 65535"));
     }
-    fault_of_host(host)
+    host_problem(host)
 }
 
-fn fault_of_host(host: &str) -> Option<String> {
+fn host_problem(host: &str) -> Option<String> {
     if let Some(inner) = host.strip_prefix('[') {
         let is_valid = inner.strip_suffix(']').is_some_and(|inner| inner.parse::<Ipv6Addr>().is_ok());
-        return (!is_valid).then(|| format!("has no IPv6 address in its brackets, but {inner:?}"));
+        return (!is_valid).then(|| format!("has an invalid IPv6 address {inner:?}"));
     }
     let is_of_name = |letter: &char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_');
     if let Some(other) = host.chars().find(|letter| !is_of_name(letter)) {
-        return Some(format!("has {other:?} in its host, which no name and no address has"));
+        return Some(format!("has an invalid character {other:?} in its host"));
     }
-    // Four numbers were meant as an address, and would be looked up as a name.
+    // Four numbers are a mistyped IPv4 address, which would otherwise be resolved as a name.
     let numbers: Vec<Option<u32>> = host.split('.').map(|part| part.parse().ok()).collect();
     let is_too_large =
         numbers.len() == 4 && numbers.iter().all(Option::is_some) && numbers.iter().any(|part| *part > Some(255));
-    is_too_large.then(|| format!("has no IPv4 address before its port, but {host:?}"))
+    is_too_large.then(|| format!("has an invalid IPv4 address {host:?}"))
 }
 
 fn with_port(host: &str, usual: u16) -> String {
@@ -95,7 +96,7 @@ fn with_port(host: &str, usual: u16) -> String {
     if has_port { host.to_owned() } else { format!("{host}:{usual}") }
 }
 
-/// The port is what follows the last colon if an address is left before it.
+/// Adds brackets to an IPv6 address. Treats the last group as a port if the rest is a valid address.
 fn bracketed(address: &str, usual: u16) -> String {
     let is_split = |ip: &str, port: &str| ip.parse::<Ipv6Addr>().is_ok() && port.parse::<u16>().is_ok();
     match address.rsplit_once(':').filter(|(ip, port)| is_split(ip, port)) {
@@ -135,25 +136,25 @@ mod tests {
             ("[::1]", "has no port: write [::1]:7001"),
             ("7001", "is a port without a host: write 127.0.0.1:7001"),
             (":7001", "has no host: write 127.0.0.1:7001"),
-            ("db1:7001 db2:7001", "holds a blank: separate addresses by commas"),
+            ("db1:7001 db2:7001", "contains a space: separate addresses by commas"),
             ("http://db1:7001", "begins with a scheme: write db1:7001"),
             ("http://db1/", "begins with a scheme: write db1:7001"),
-            ("https://db1:7001", "nodes speak without TLS, write db1:7001"),
+            ("https://db1:7001", "the scheme does not enable TLS, write db1:7001"),
             ("db1:7001/", "has a path: write db1:7001"),
             ("db1/kv", "has a path: write db1:7001"),
             ("::1", "needs brackets around its IPv6 address: write [::1]:7001"),
             ("::1:8001", "write [::1]:8001"),
             ("fe80::1:7001", "write [fe80::1]:7001"),
             ("2001:db8::1", "write [2001:db8::1]:7001"),
-            ("db1:70000", "no port up to 65535 after the host, but \"70000\""),
-            ("db1:+1", "no port up to 65535"),
-            ("db1:port", "no port up to 65535"),
-            ("db1:", "no port up to 65535"),
-            ("[::z]:7001", "no IPv6 address in its brackets"),
-            ("db 1:7001", "has ' ' in its host"),
-            ("user@db1:7001", "has '@' in its host"),
-            ("db1,db2:7001", "has ',' in its host"),
-            ("10.0.0.300:7001", "no IPv4 address before its port, but \"10.0.0.300\""),
+            ("db1:70000", "invalid port \"70000\": expected a number up to 65535"),
+            ("db1:+1", "invalid port"),
+            ("db1:port", "invalid port"),
+            ("db1:", "invalid port"),
+            ("[::z]:7001", "invalid IPv6 address"),
+            ("db 1:7001", "invalid character ' ' in its host"),
+            ("user@db1:7001", "invalid character '@' in its host"),
+            ("db1,db2:7001", "invalid character ',' in its host"),
+            ("10.0.0.300:7001", "invalid IPv4 address \"10.0.0.300\""),
         ];
         for (address, expected) in bad {
             let said = check(address, PORT).unwrap_err().to_string();

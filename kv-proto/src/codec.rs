@@ -1,10 +1,10 @@
-//! Messages of gRPC that are encoded already, or are not to be decoded.
+//! A pass-through gRPC codec, for messages that are already encoded or need no decoding.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Sends and takes bytes as they are, in place of protobuf.
+/// Sends and receives raw bytes instead of protobuf messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BytesCodec;
 

@@ -1,6 +1,7 @@
-//! The one error contract: [`ServiceError`], what became of a write that failed so, and whether to send it again.
+//! The error contract between nodes and clients. Each [`ServiceError`] has a stable reason, states whether a failed
+//! write may have been applied, and states whether a retry can help.
 //!
-//! Not here: its form on the wire (wire); what to do about an error (kv-client, retry).
+//! Not here: the wire encoding (wire); the retry policy (kv-client, retry).
 
 mod wire;
 
@@ -16,12 +17,13 @@ use self::wire::{Details, Field, ReadField};
 
 pub use self::wire::{DOMAIN, HEADERS_BYTES_MAX};
 
-/// What became of a write that failed.
+/// Whether a failed write may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It was not applied and never will be.
+    /// The write was not applied and never will be.
     NotApplied,
-    /// It may be applied, now or later; only its session tells.
+    /// The write may have been applied, or may be applied later. Only a retry with the same session can determine
+    /// which.
     Unknown,
 }
 
@@ -34,33 +36,33 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// One field at fault and what it must be.
+/// An invalid field of a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {description}")]
 pub struct Violation {
     /// Path of the field, as in `header.session.client_id`.
     pub field: String,
-    /// What is wrong and which limit applies.
+    /// The problem, including any limit that was exceeded.
     pub description: String,
 }
 
-/// Where sending a request again may help.
+/// Whether and where to retry a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Nowhere: the same request fails again.
+    /// Do not retry: the same request would fail again.
     Never,
-    /// At the same node.
+    /// Retry on the same node.
     Here,
-    /// At the same node, but as another write: this one will never be applied.
+    /// Retry on the same node with a new sequence. The old sequence will never be applied.
     Anew,
-    /// At another replica.
+    /// Retry on another replica.
     Elsewhere,
-    /// Where newly fetched routes say.
+    /// Refresh the routes, then retry.
     Refresh,
 }
 
 impl Retry {
-    /// Whether sending the same request again may help.
+    /// Returns whether retrying the unchanged request may help.
     #[must_use]
     pub fn helps(self) -> bool {
         match self {
@@ -70,33 +72,33 @@ impl Retry {
     }
 }
 
-/// What the table says of an error.
-struct Row {
+/// The fixed properties of an error variant.
+struct ErrorProperties {
     code: Code,
     reason: &'static str,
     outcome: Outcome,
     retry: Retry,
 }
 
-/// The table of errors: a row gives a variant with its message and fields, and behind the arrow its gRPC code, its reason, what
-/// became of a write that failed so, and where sending it again may help. A field of type [`Outcome`] or [`Duration`] says for itself what
-/// became of the write, or how long to wait. Fields travel under their names: see [`wire`].
+/// Defines [`ServiceError`] from a table. Each row has a variant with its message and fields, then, after the arrow,
+/// its gRPC code, reason, [`Outcome`] and [`Retry`]. A field of type [`Outcome`] overrides the row's outcome, and a
+/// field of type [`Duration`] is the retry delay. Field names are part of the wire format: see [`wire`].
 macro_rules! errors {
     ($(
         $(#[$about:meta])*
         $name:ident $({ $($(#[$about_field:meta])* $field:ident: $type:ty,)+ })?
             => $code:ident, $reason:literal, $outcome:ident, $retry:ident;
     )+) => {
-        /// Everything a node answers instead of a response.
+        /// An error returned by a node.
         #[derive(Clone, Debug, PartialEq, thiserror::Error)]
         pub enum ServiceError {
             $($(#[$about])* $name $({ $($(#[$about_field])* $field: $type,)+ })?,)+
-            /// Not from this contract: the transport, a proxy, or an unknown reason.
+            /// An error outside this contract: from the transport or a proxy, or with an unknown reason.
             #[error("{message} ({})", code_name(*code))]
             Foreign {
-                /// As received.
+                /// The received gRPC code.
                 code: Code,
-                /// As received.
+                /// The received message.
                 message: String,
             },
         }
@@ -105,15 +107,15 @@ macro_rules! errors {
         pub const REASONS: [&str; [$($reason),+].len()] = [$($reason),+];
 
         impl ServiceError {
-            fn row(&self) -> Row {
+            fn properties(&self) -> ErrorProperties {
                 match self {
-                    $(Self::$name { .. } => Row {
+                    $(Self::$name { .. } => ErrorProperties {
                         code: Code::$code,
                         reason: $reason,
                         outcome: Outcome::$outcome,
                         retry: Retry::$retry,
                     },)+
-                    Self::Foreign { code, .. } => Row {
+                    Self::Foreign { code, .. } => ErrorProperties {
                         code: *code,
                         reason: "",
                         outcome: Outcome::Unknown,
@@ -122,7 +124,7 @@ macro_rules! errors {
                 }
             }
 
-            /// Its fields with their names.
+            /// Returns the variant's fields with their names.
             fn fields(&self) -> Vec<(&'static str, &dyn Field)> {
                 match self {
                     $(Self::$name $({ $($field,)+ })? => vec![$($((stringify!($field), $field as &dyn Field),)+)?],)+
@@ -130,8 +132,8 @@ macro_rules! errors {
                 }
             }
 
-            /// The error of a reason, with the fields that came; None if it is not known or one is missing.
-            fn told(reason: &str, details: &Details<'_>) -> Option<Self> {
+            /// Decodes an error. Returns `None` if the reason is unknown or a field is missing.
+            fn from_details(reason: &str, details: &Details<'_>) -> Option<Self> {
                 Some(match reason {
                     $($reason => Self::$name $({ $($field: ReadField::read(details, stringify!($field))?,)+ })?,)+
                     _ => return None,
@@ -142,59 +144,59 @@ macro_rules! errors {
 }
 
 errors! {
-    /// Fields of the request are at fault.
+    /// The request has invalid fields.
     #[error("invalid request: {}", join(violations))]
     Invalid {
-        /// At least one.
+        /// The invalid fields; never empty.
         violations: Vec<Violation>,
     } => InvalidArgument, "INVALID_REQUEST", NotApplied, Never;
 
-    /// Neither `header.timeout_ms` nor `grpc-timeout` is there.
+    /// The request sets neither `header.timeout_ms` nor `grpc-timeout`.
     #[error("the request has no deadline: set header.timeout_ms or grpc-timeout (at most 60 s)")]
     DeadlineMissing => InvalidArgument, "DEADLINE_MISSING", NotApplied, Never;
 
     /// The deadline passed.
     #[error("deadline passed while the request was in {stage}")]
     DeadlineExceeded {
-        /// Where it was: "queue", "propose", "read", "forward", "transport".
+        /// The stage that the request had reached: "queue", "propose", "read", "forward" or "transport".
         stage: String,
-        /// Whether it may have been applied.
+        /// Whether the write may have been applied.
         outcome: Outcome,
     } => DeadlineExceeded, "DEADLINE_EXCEEDED", Unknown, Elsewhere;
 
     /// There is no such keyspace.
     #[error("keyspace {name:?} does not exist")]
     KeyspaceNotFound {
-        /// As asked.
+        /// The requested name.
         name: String,
     } => NotFound, "KEYSPACE_NOT_FOUND", NotApplied, Never;
 
     /// There is no such shard.
     #[error("shard {shard} does not exist")]
     ShardNotFound {
-        /// As asked.
+        /// The requested shard.
         shard: ShardId,
     } => NotFound, "SHARD_NOT_FOUND", NotApplied, Refresh;
 
-    /// There is no such node, action or other named thing.
+    /// A node, action or other named resource does not exist.
     #[error("{what} {name} does not exist")]
     NotFound {
-        /// "node", "action", ...
+        /// The kind of resource, such as "node" or "action".
         what: String,
-        /// As asked.
+        /// The requested name.
         name: String,
     } => NotFound, "NOT_FOUND", NotApplied, Never;
 
     /// The name is taken.
     #[error("{name:?} already exists, as a {what}")]
     AlreadyExists {
-        /// "keyspace", ...
+        /// The kind of resource, such as "keyspace".
         what: String,
-        /// As asked.
+        /// The requested name.
         name: String,
     } => AlreadyExists, "ALREADY_EXISTS", NotApplied, Never;
 
-    /// The caller speaks of another cluster.
+    /// The request is addressed to another cluster.
     #[error("this is cluster {ours}, the request is for cluster {theirs}")]
     ClusterMismatch {
         /// The id of this node's cluster.
@@ -203,30 +205,30 @@ errors! {
         theirs: String,
     } => FailedPrecondition, "CLUSTER_MISMATCH", NotApplied, Never;
 
-    /// The cursor is damaged or of another scan.
-    #[error("the cursor does not belong to this scan: begin again without one")]
+    /// The cursor is corrupt or belongs to another scan.
+    #[error("the cursor does not belong to this scan: restart the scan without a cursor")]
     CursorMismatch => InvalidArgument, "CURSOR_MISMATCH", NotApplied, Never;
 
-    /// A request names keys of several shards that takes those of one: reads, and in clusters below feature level
-    /// [`crate::levels::TRANSACTIONS`] also batches of writes.
+    /// A single-shard request has keys in several shards. Applies to batch reads and, below feature level
+    /// [`crate::levels::TRANSACTIONS`], to batch writes.
     #[error(
         "the batch names keys of shards {first} and {second}: split it, or give keys that belong together a common hash tag in a hash keyspace; writes may span shards once the cluster is at feature level 4"
     )]
     CrossShard {
         /// The shard of the first key.
         first: ShardId,
-        /// The first other one.
+        /// The shard of the first key that is not in `first`.
         second: ShardId,
     } => InvalidArgument, "CROSS_SHARD", NotApplied, Never;
 
     /// Another replica leads the shard, or the shard is not on this node.
-    #[error("shard {} is not led by the node that was asked", hint_shard(hint))]
+    #[error("shard {} is not led by the node that received the request", hint_shard(hint))]
     NotLeader {
-        /// Where to go; its leader is 0 if not known.
+        /// The shard's route. Its leader is 0 if unknown.
         hint: Box<RouteHint>,
     } => Unavailable, "NOT_LEADER", NotApplied, Elsewhere;
 
-    /// The route the request was sent by is out of date.
+    /// The client's route is out of date.
     #[error("the route to shard {} is stale", hint_shard(hint))]
     StaleRoute {
         /// The shards that hold the range now.
@@ -236,161 +238,165 @@ errors! {
     /// The shard has no leader that can reach a quorum now.
     #[error("shard {shard} has no leader now")]
     NoLeader {
-        /// Which.
+        /// The affected shard.
         shard: ShardId,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     } => Unavailable, "NO_LEADER", NotApplied, Elsewhere;
 
-    /// The entry was proposed and then lost sight of.
+    /// The write was proposed, but the node could not learn whether it was committed.
     #[error("shard {shard} changed its leader while the write was in flight: it may or may not be applied")]
     OutcomeUnknown {
-        /// Which.
+        /// The affected shard.
         shard: ShardId,
-        /// Least time until sending again, under the same session, may help.
+        /// The minimum delay before a retry, which must use the same session.
         retry_after: Duration,
     } => Unavailable, "OUTCOME_UNKNOWN", Unknown, Elsewhere;
 
-    /// The write's sequence lies below what its client declared finished, which may have been applied; or it was refused
-    /// before, which was not. Either way it is not applied any more.
-    #[error("sequence {sequence} of this client was finished or refused before: it is not applied any more")]
+    /// The client already declared this sequence finished (it may have been applied), or the write was refused earlier
+    /// (it was not). In both cases, this attempt is not applied.
+    #[error("sequence {sequence} of this client was already finished or refused, and can no longer be applied")]
     SessionStale {
-        /// As sent.
+        /// The sequence in the request.
         sequence: u64,
     } => Aborted, "SESSION_STALE", Unknown, Never;
 
-    /// A transaction over several shards has locked a key, and did not end in time.
-    #[error("a key in shard {shard} is locked by a transaction that has not ended")]
+    /// A cross-shard transaction holds a lock on a key and was not resolved in time.
+    #[error("a key in shard {shard} is locked by a transaction that is still in progress")]
     Locked {
-        /// Which.
+        /// The affected shard.
         shard: ShardId,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     } => Unavailable, "LOCKED", NotApplied, Here;
 
-    /// The transaction was given up, since another one waited for it or its coordinator was gone. It is not applied under this
-    /// sequence any more.
-    #[error("the transaction was given up for another one: send it again under a new sequence")]
+    /// The transaction was aborted because another transaction was waiting for it or its coordinator failed. It will
+    /// never be applied under this sequence.
+    #[error("the transaction was aborted in favour of another transaction: retry with a new sequence")]
     Yielded {
-        /// When it was tried first, for `header.began` of the next try: older ones go first.
+        /// The timestamp of the first attempt. Pass it as `header.began` when retrying, because older transactions have
+        /// priority.
         began: u64,
     } => Aborted, "YIELDED", NotApplied, Anew;
 
-    /// A shard's commits are so far ahead of the clock of the node that was asked that its time must not spread to other shards.
-    #[error("the timestamps of shard {shard} are further ahead than clocks may differ: no transaction over several shards until then")]
+    /// A shard's commit timestamps are so far ahead of this node's clock that they must not propagate to other shards.
+    #[error("the timestamps of shard {shard} are ahead by more than the maximum clock offset: cross-shard \
+     transactions are unavailable until the clocks catch up")]
     ClockAhead {
-        /// Which.
+        /// The affected shard.
         shard: ShardId,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     } => Unavailable, "CLOCK_AHEAD", NotApplied, Here;
 
-    /// A queue or budget is full.
-    #[error("{queue} is full: wait and send again")]
+    /// A queue or budget is full, or a tenant exceeded a quota (see [`ServiceError::quota_exceeded`]).
+    #[error("{}", overloaded_message(queue))]
     Overloaded {
-        /// Which one.
+        /// The exhausted resource, as a noun phrase.
         queue: String,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     } => ResourceExhausted, "OVERLOADED", NotApplied, Here;
 
-    /// The node takes no writes.
+    /// The node rejects writes.
     #[error("the node is read-only: {why}")]
     ReadOnly {
-        /// What is wrong with its disk.
+        /// The problem with the node's disk.
         why: String,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     } => ResourceExhausted, "READ_ONLY", NotApplied, Elsewhere;
 
-    /// The timestamp of a snapshot read is outside of what is kept.
+    /// The timestamp of a snapshot read is outside the retained history.
     #[error("snapshot timestamp {asked} is not readable: {why}")]
     SnapshotUnavailable {
-        /// As asked.
+        /// The requested timestamp.
         asked: u64,
-        /// Collected already, in the future, or a keyspace without retention.
+        /// The cause: the timestamp is compacted or in the future, or the keyspace has no retention.
         why: String,
     } => OutOfRange, "SNAPSHOT_UNAVAILABLE", NotApplied, Never;
 
-    /// A watch was to go on where nobody knows any more what came after.
-    #[error("what changed after this position is not known any more: begin a new watch or reset the consumer, then read the keys")]
+    /// A watch cannot resume, because the changes after its position have been compacted.
+    #[error("the changes after this position are compacted or unavailable: start a new watch or reset the consumer, \
+     then read the keys")]
     PositionCollected {
-        /// From when on it is known, as a timestamp.
+        /// The timestamp from which changes are available.
         since: u64,
     } => OutOfRange, "POSITION_COLLECTED", NotApplied, Never;
 
-    /// Something changed since the caller looked.
-    #[error("{what} is at epoch {found}, the request was planned from {planned}: look again")]
+    /// The resource has changed since the caller read it.
+    #[error("{what} is at epoch {found}, but the request expected epoch {planned}: check its current state and retry")]
     Conflict {
-        /// "shard 7", ...
+        /// The resource, such as "shard 7".
         what: String,
-        /// As sent.
+        /// The epoch in the request.
         planned: u64,
-        /// As it is.
+        /// The current epoch.
         found: u64,
     } => Aborted, "CONFLICT", NotApplied, Never;
 
-    /// It would lose quorum or data.
+    /// A safety check failed: the operation would lose quorum or data.
     #[error("refused: {why}{}", force_advice(force))]
     Refused {
-        /// What would be lost.
+        /// The risk that the check found.
         why: String,
-        /// The name that forces it; empty if nothing does.
+        /// The `--force` value that overrides the check; empty if it cannot be overridden.
         force: String,
     } => FailedPrecondition, "REFUSED", NotApplied, Never;
 
-    /// The keyspace is tied to one of another cluster, and takes no writes of this caller.
-    #[error("keyspace {name:?} takes no writes: {why}")]
+    /// The keyspace has a replication link to another cluster and rejects this caller's writes.
+    #[error("keyspace {name:?} does not accept writes: {why}")]
     KeyspaceClosed {
-        /// Its name.
+        /// The keyspace name.
         name: String,
-        /// Which cluster takes them, and what to do.
+        /// Names the cluster that accepts writes, and the remedy.
         why: String,
     } => FailedPrecondition, "KEYSPACE_CLOSED", NotApplied, Never;
 
-    /// The node starts, stops, or is not a member yet.
+    /// The node is starting, is stopping, or has not joined a cluster yet.
     #[error("the node is not ready: {why}")]
     NotReady {
-        /// Which of these.
+        /// The node's current state.
         why: String,
-        /// Least time until sending again may help.
+        /// The minimum delay before a retry.
         retry_after: Duration,
     } => Unavailable, "NOT_READY", NotApplied, Elsewhere;
 
-    /// The caller does not say who it is, or not in a way that holds.
+    /// The caller's credentials are missing or invalid.
     #[error("{why}")]
     Unauthenticated {
-        /// What is missing or wrong, and what to do.
+        /// The problem and its remedy.
         why: String,
     } => Unauthenticated, "UNAUTHENTICATED", NotApplied, Never;
 
-    /// The caller is known, and may not do this.
+    /// The caller is authenticated but lacks a permission. kv-client splits the message at " may not ".
     #[error("{who} may not {what}")]
     PermissionDenied {
-        /// As in `user "ann"`.
+        /// The caller, such as `user "ann"`.
         who: String,
-        /// As in `write this key of keyspace "orders"`.
+        /// The denied operation, such as `write this key of keyspace "orders"`.
         what: String,
     } => PermissionDenied, "PERMISSION_DENIED", NotApplied, Never;
 
-    /// A bug, or damage; the node's log says more.
+    /// A bug or data corruption. The node's log has the details.
     #[error("internal error: {why}")]
     Internal {
-        /// In one line.
+        /// A one-line description.
         why: String,
         /// Whether the write may have been applied.
         outcome: Outcome,
     } => Internal, "INTERNAL", Unknown, Elsewhere;
 }
 
-/// An error with what its node knows of the cause, which travels beside it: reason, outcome and all else are as without.
+/// An error together with the node's diagnosis of its cause. The cause changes only the message, not the reason or
+/// outcome.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{}", with_cause(error, cause))]
 #[non_exhaustive]
 pub struct Explained {
-    /// What failed.
+    /// The error.
     pub error: ServiceError,
-    /// Why, in a sentence, as in "shard 2 has no quorum: nodes 1 and 2 do not answer node 3"; empty if that is not known.
+    /// A sentence such as "shard 2 has no quorum: nodes 1 and 2 do not answer node 3"; empty if the cause is unknown.
     pub cause: String,
 }
 
@@ -401,56 +407,62 @@ impl From<ServiceError> for Explained {
 }
 
 impl ServiceError {
-    /// One field at fault.
+    /// Returns an [`Invalid`](Self::Invalid) error for one field.
     pub fn invalid(field: impl Into<String>, description: impl Into<String>) -> Self {
         Self::Invalid { violations: vec![Violation { field: field.into(), description: description.into() }] }
     }
 
-    /// The same, told with its cause.
+    /// Returns an [`Overloaded`](Self::Overloaded) error for a tenant limit, which is displayed as `message` alone.
+    pub fn quota_exceeded(message: impl fmt::Display, retry_after: Duration) -> Self {
+        Self::Overloaded { queue: format!("{QUOTA_PREFIX}{message})"), retry_after }
+    }
+
+    /// Attaches a cause to this error.
     #[must_use]
     pub fn because(self, cause: impl Into<String>) -> Explained {
         Explained { error: self, cause: cause.into() }
     }
 
-    /// Its reason in [`REASONS`]; empty for [`ServiceError::Foreign`].
+    /// Returns the reason, one of [`REASONS`]; empty for [`ServiceError::Foreign`].
     #[must_use]
     pub fn reason(&self) -> &'static str {
-        self.row().reason
+        self.properties().reason
     }
 
-    /// Its gRPC code.
+    /// Returns the gRPC status code.
     #[must_use]
     pub fn code(&self) -> Code {
-        self.row().code
+        self.properties().code
     }
 
-    /// Where sending the request again may help.
+    /// Returns whether and where to retry.
     #[must_use]
     pub fn retry(&self) -> Retry {
-        self.row().retry
+        self.properties().retry
     }
 
-    /// Whether a write that failed so may have been applied. A status from outside of the contract tells nothing,
-    /// except that an unreachable server or a refused stream never saw the request: the caller knows that better.
+    /// Returns whether a write that failed with this error may have been applied. Always unknown for
+    /// [`ServiceError::Foreign`], although the caller may know that the request was never sent.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
-        self.fields().into_iter().find_map(|(_, field)| field.outcome()).unwrap_or(self.row().outcome)
+        self.fields().into_iter().find_map(|(_, field)| field.outcome()).unwrap_or(self.properties().outcome)
     }
 
-    /// Least time until sending again may help; None if it does not help.
+    /// Returns the minimum delay before a retry, or `None` if retrying does not help.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.fields().into_iter().find_map(|(_, field)| field.retry_after())
     }
 
-    /// Where the request should have gone.
+    /// Returns the correct route, if the request was misrouted.
     #[must_use]
     pub fn route_hint(&self) -> Option<&RouteHint> {
         if let Self::NotLeader { hint } | Self::StaleRoute { hint } = self { Some(hint) } else { None }
     }
 }
 
-/// That a shard has no leader, or had another one, says less than why.
+/// Formats an error with its cause. For a missing or changed leader, the cause is more specific and replaces the
+/// message.
 fn with_cause(error: &ServiceError, cause: &str) -> String {
     if cause.is_empty() {
         error.to_string()
@@ -458,6 +470,17 @@ fn with_cause(error: &ServiceError, cause: &str) -> String {
         cause.to_owned()
     } else {
         format!("{error}; {cause}")
+    }
+}
+
+/// Starts the `queue` field of a quota error; the message and a closing parenthesis follow. The field must remain a noun
+/// phrase, because released Rust clients display it as "{queue} is full".
+const QUOTA_PREFIX: &str = "a quota (";
+
+fn overloaded_message(queue: &str) -> String {
+    match queue.strip_prefix(QUOTA_PREFIX).and_then(|rest| rest.strip_suffix(')')) {
+        Some(message) => message.to_owned(),
+        None => format!("{queue} is full: retry later"),
     }
 }
 
@@ -470,7 +493,7 @@ fn hint_shard(hint: &RouteHint) -> u64 {
 }
 
 fn force_advice(force: &str) -> String {
-    if force.is_empty() { String::new() } else { format!(" (to do it all the same: --force {force})") }
+    if force.is_empty() { String::new() } else { format!(" (to override: --force {force})") }
 }
 
 fn code_name(code: Code) -> &'static str {

@@ -1,7 +1,7 @@
-//! Patterns that keys are chosen by, as in Redis: `*` stands for any bytes, `?` for one, `[abc]`, `[a-z]` and `[^a]` for one of these or
-//! of the others, and a backslash makes the byte after it stand for itself. Pure.
+//! Redis-style glob patterns for keys. `*` matches any bytes, `?` one byte, and `[abc]`, `[a-z]` and `[^a]` one byte of
+//! a class. A backslash escapes the next byte.
 //!
-//! Invariants: every pattern means something; matching takes at most as many steps as the key has bytes times the pattern.
+//! Invariants: every byte string is a valid pattern; matching takes O(key length × pattern length) steps.
 
 /// One part of a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,14 +9,14 @@ enum Part {
     Any,
     One,
     Byte(u8),
-    /// From and to, both inclusive.
+    /// A byte class, as a list of inclusive ranges.
     Class {
         is_negated: bool,
         ranges: Vec<(u8, u8)>,
     },
 }
 
-/// A pattern, ready to be compared with many keys.
+/// A compiled glob pattern.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Glob(Vec<Part>);
 
@@ -34,7 +34,7 @@ impl Part {
 }
 
 impl Glob {
-    /// Reads a pattern.
+    /// Compiles a pattern.
     #[must_use]
     pub fn new(pattern: &[u8]) -> Self {
         let mut parts = Vec::new();
@@ -52,18 +52,20 @@ impl Glob {
         Self(parts)
     }
 
-    /// What every key begins with that it matches.
+    /// Returns the literal prefix that all matching keys share.
     #[must_use]
     pub fn prefix(&self) -> Vec<u8> {
         let literal = self.0.iter().map_while(|part| if let Part::Byte(byte) = part { Some(*byte) } else { None });
         literal.collect()
     }
 
-    /// Whether a key is as the pattern has it, from its first byte to its last.
+    /// Returns whether the whole key matches the pattern.
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {
-        let (mut part, mut at) = (0, 0);
-        // After the last `*`: the part to go on with, and how far that reached. One further is tried if the rest does not fit.
+        let mut part = 0;
+        let mut at = 0;
+        // The backtracking point: the part after the last `*`, and the key offset that the `*` has consumed. On a
+        // mismatch, the `*` consumes one more byte.
         let mut last_any = None;
         while let Some(byte) = key.get(at) {
             match self.0.get(part) {
@@ -83,7 +85,7 @@ impl Glob {
     }
 }
 
-/// What follows an opening bracket; one that is never closed holds the rest.
+/// Parses a class after its opening bracket. An unclosed class extends to the end of the pattern.
 fn class(bytes: &mut impl Iterator<Item = u8>) -> Part {
     let mut listed: Vec<(u8, bool)> = Vec::new();
     while let Some(byte) = bytes.next() {

@@ -1,6 +1,6 @@
-//! Ids as newtypes, so that two of them cannot be swapped.
+//! Newtypes for the ids of shards, nodes, leases and other entities, so that the compiler catches mix-ups.
 //!
-//! Not here: how ids are allotted (kv-node, catalog).
+//! Not here: id allocation (kv-node, catalog).
 
 use std::fmt;
 use std::str::FromStr;
@@ -32,7 +32,7 @@ id!(
     ShardId(u64)
 );
 id!(
-    /// One kv-node process and its data folder. Never reused; 0 is no node.
+    /// One kv-node process and its data directory. Never reused; 0 is no node.
     NodeId(u64)
 );
 id!(
@@ -49,12 +49,13 @@ id!(
     Epoch(u64)
 );
 id!(
-    /// The storage area a replica's data lies under; unique within a node's data folder, never reused there.
+    /// The key prefix under which a replica's rows are stored. Unique within a node's data directory and never reused
+    /// there.
     ExtentId(u64)
 );
 id!(
-    /// What a replica notes of its past: its clients' sessions and which keys changed when. Allotted like extents, from which it
-    /// differs once a shard was split, since its halves share their data and not their past.
+    /// A replica's journal, which holds its client sessions and its record of key changes. Allocated like an
+    /// [`ExtentId`]. The two differ after a split, because both halves share an extent but not a journal.
     JournalId(u64)
 );
 id!(
@@ -66,17 +67,18 @@ id!(
     Sequence(u64)
 );
 
-/// What keeps other keys for as long as its holder renews it; the holder draws it at random. 0 is no lease. People see 16 hexadecimal digits.
+/// A lease, which keeps its attached keys alive while its holder renews it. The holder chooses the id at random; 0
+/// means no lease. Displayed as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode)]
 pub struct LeaseId(pub u64);
 
 /// The shard that holds the catalog.
 pub const SYSTEM_SHARD: ShardId = ShardId(1);
-/// What the keys of all leases begin with.
+/// The key prefix of leases.
 pub const LEASE_PREFIX: &str = "lease:";
-/// What the keys of all locks begin with; the name of the lock follows.
+/// The key prefix of locks. The lock's name follows.
 pub const LOCK_PREFIX: &str = "lock:{";
-/// What the keys of all consumer groups begin with; the name of the group follows.
+/// The key prefix of consumer groups. The group's name follows.
 pub const CONSUMER_PREFIX: &str = "consumer:{";
 /// The hexadecimal digits of a lease's id.
 const LEASE_DIGITS: usize = 16;
@@ -84,7 +86,8 @@ const LEASE_DIGITS: usize = 16;
 pub const SYSTEM_KEYSPACE: KeyspaceId = KeyspaceId(1);
 
 impl LeaseId {
-    /// The key that is there for as long as the lease lives, in the keyspace of the keys that it keeps.
+    /// Returns the key that represents the lease, in the same keyspace as its attached keys. It exists while the lease
+    /// is alive.
     #[must_use]
     pub fn key(self) -> Bytes {
         format!("{LEASE_PREFIX}{self}").into()
@@ -117,18 +120,18 @@ impl FromStr for LeaseId {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let id = u64::from_str_radix(text.trim(), 16).ok().filter(|id| *id != 0);
-        id.map(Self).ok_or_else(|| "a lease is named by up to 16 hexadecimal digits".to_owned())
+        id.map(Self).ok_or_else(|| "a lease id must be a nonzero number of up to 16 hexadecimal digits".to_owned())
     }
 }
 
 impl ClientId {
-    /// From its 16 wire bytes (big endian); None for any other length.
+    /// Decodes 16 big-endian bytes. Returns `None` for any other length.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(|bytes| Self(u128::from_be_bytes(bytes)))
     }
 
-    /// Its 16 wire bytes, big endian.
+    /// Encodes the id as 16 big-endian bytes.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()

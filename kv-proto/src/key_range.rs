@@ -1,6 +1,6 @@
-//! `[start, end)` over encoded keys.
+//! Half-open key ranges `[start, end)`, such as the range of encoded keys that a shard owns.
 //!
-//! Invariants: `start < end`, or `end` is empty, which has no upper bound.
+//! Invariants: `start < end`, or `end` is empty, which means no upper bound.
 
 use std::fmt;
 
@@ -14,26 +14,27 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// None if the range would be empty.
+    /// Creates a range. Returns `None` if it would be empty.
     #[must_use]
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Option<Self> {
-        let (start, end) = (start.into(), end.into());
+        let start = start.into();
+        let end = end.into();
         (end.is_empty() || start < end).then_some(Self { start, end })
     }
 
-    /// Every key.
+    /// Returns the range of all keys.
     #[must_use]
     pub fn all() -> Self {
         Self { start: Bytes::new(), end: Bytes::new() }
     }
 
-    /// First key, inclusive.
+    /// Returns the inclusive lower bound.
     #[must_use]
     pub fn start(&self) -> &Bytes {
         &self.start
     }
 
-    /// Exclusive; empty has no upper bound.
+    /// Returns the exclusive upper bound, which is empty if there is none.
     #[must_use]
     pub fn end(&self) -> &Bytes {
         &self.end
@@ -45,7 +46,7 @@ impl KeyRange {
         self.start <= key && (self.end.is_empty() || key < self.end)
     }
 
-    /// What both ranges hold; None if nothing.
+    /// Returns the overlap of two ranges, or `None` if they are disjoint.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let start = Bytes::clone((&self.start).max(&other.start));

@@ -1,4 +1,4 @@
-//! From a user's key to the encoded key that shards are cut by, and back.
+//! Converts between user keys and encoded keys, the form in which keys are ordered and partitioned into shards.
 //!
 //! Encoded key = keyspace id (4 bytes, big endian), then in a hash keyspace the slot (2 bytes, big endian), then the
 //! user's key as it is. Byte order of encoded keys is (keyspace, slot, key) order.
@@ -14,7 +14,7 @@ use crate::slot::{SLOTS, Slot, Slots, through_tag};
 const KEYSPACE_BYTES: usize = 4;
 const SLOT_BYTES: usize = 2;
 
-/// Encoded keys of one slot begin with the same so many bytes, and no others do.
+/// The length of the prefix that identifies the keyspace and slot of an encoded key.
 pub const SLOT_PREFIX_BYTES: usize = KEYSPACE_BYTES + SLOT_BYTES;
 
 /// How a keyspace lays out its keys.
@@ -26,13 +26,13 @@ pub enum Layout {
     Range,
 }
 
-/// The encoded key of a user's key.
+/// Encodes a user key.
 #[must_use]
 pub fn encode(keyspace: KeyspaceId, layout: Layout, key: &[u8]) -> Bytes {
     encode_at(keyspace, slot(layout, key), key)
 }
 
-/// The encoded keys of many user's keys, as slices of one allocation.
+/// Encodes many user keys into slices of one allocation.
 #[must_use]
 pub fn encode_all<'k>(
     keyspace: KeyspaceId,
@@ -48,7 +48,7 @@ pub fn encode_all<'k>(
     keys.map(encode).collect()
 }
 
-/// The encoded key with the slot given; for bounds of a scan, where the key alone does not tell it.
+/// Encodes a key with an explicit slot. Used for scan bounds, whose slot does not follow from the key.
 #[must_use]
 pub fn encode_at(keyspace: KeyspaceId, slot: Option<Slot>, key: &[u8]) -> Bytes {
     let mut encoded = BytesMut::with_capacity(KEYSPACE_BYTES + SLOT_BYTES + key.len());
@@ -71,7 +71,7 @@ fn put(out: &mut BytesMut, keyspace: KeyspaceId, slot: Option<Slot>, key: &[u8])
     out.put_slice(key);
 }
 
-/// The user's key inside an encoded key; None if it is too short to be one of this layout.
+/// Returns the user key within an encoded key, or `None` if the input is too short for this layout.
 #[must_use]
 pub fn decode(layout: Layout, encoded: &Bytes) -> Option<Bytes> {
     let header = match layout {
@@ -104,8 +104,8 @@ pub fn slots_range(keyspace: KeyspaceId, slots: Slots) -> KeyRange {
     KeyRange::new(encode_at(keyspace, Some(slots.first()), b""), end).expect("a slot sorts before the next one")
 }
 
-/// The encoded range of all user keys from `start` on and before `end`, which if empty is none; None if there is no such key, or if they
-/// lie in more than one slot.
+/// Encodes the user key range `[start, end)`, where an empty `end` means no upper bound. Returns `None` if the range is
+/// empty or spans several slots.
 #[must_use]
 pub fn range(keyspace: KeyspaceId, layout: Layout, start: &[u8], end: &[u8]) -> Option<KeyRange> {
     let slot = slot(layout, start);
@@ -119,7 +119,7 @@ pub fn range(keyspace: KeyspaceId, layout: Layout, start: &[u8], end: &[u8]) -> 
     KeyRange::new(encode_at(keyspace, slot, start), end)
 }
 
-/// Cuts a hash keyspace into `shards` ranges of nearly equal slot counts. `shards` is between 1 and [`SLOTS`].
+/// Splits a hash keyspace into `shards` ranges of nearly equal slot counts. `shards` is between 1 and [`SLOTS`].
 #[must_use]
 pub fn split_by_slots(keyspace: KeyspaceId, shards: u16) -> Vec<KeyRange> {
     assert!((1..=SLOTS).contains(&shards), "a hash keyspace has between 1 and {SLOTS} shards");
@@ -131,7 +131,7 @@ pub fn split_by_slots(keyspace: KeyspaceId, shards: u16) -> Vec<KeyRange> {
     split_at(&keyspace_range(keyspace), starts)
 }
 
-/// Cuts a range keyspace at the given user keys, which must be ascending, distinct and not empty; None otherwise.
+/// Splits a range keyspace at the given user keys, which must be ascending, distinct and not empty; None otherwise.
 #[must_use]
 pub fn split_by_keys(keyspace: KeyspaceId, keys: &[Bytes]) -> Option<Vec<KeyRange>> {
     let ascending = keys.iter().zip(keys.iter().skip(1)).all(|(left, right)| left < right);

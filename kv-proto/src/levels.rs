@@ -1,49 +1,50 @@
-//! Feature levels: what the nodes of a cluster may use together while they run different builds.
+//! Feature levels: the cluster version that gates new formats, so that different builds can coexist in a rolling
+//! upgrade.
 //!
-//! A cluster is at one level, which its catalog names. A build knows all levels up to its own, and uses nothing that is newer
-//! than the cluster's: neither in the log, nor in the catalog, nor in what it stores or sends. So a node can go back to
-//! the build before until the level was raised.
+//! The catalog records the cluster's level. A build supports all levels up to its own, and uses no feature above the
+//! cluster's level in the log, in the catalog, on disk or on the wire. A node can therefore be downgraded until the
+//! level is raised.
 //!
-//! Invariants: a level only ever rises, and only once every member has noted it for good; whoever joins a cluster knows its level;
-//! what a level brought never changes.
+//! Invariants: the level only increases, and only after every member has recorded the new level durably; a joining node
+//! must support the cluster's level; the meaning of a level never changes.
 //!
-//! Not here: who raises it (kv-node, controller); how a node keeps it (kv-raft, data engine).
+//! Not here: raising the level (kv-node, controller); storing it (kv-raft, data engine).
 
-/// Of a cluster whose catalog names none, and of builds that know of none: 0.1.0 as of commit 583d185.
+/// The level of a catalog that records none, and of builds that predate levels: 0.1.0 as of commit 583d185.
 pub const FIRST: u32 = 1;
 
-/// The newest that this build knows.
+/// The highest level that this build supports.
 pub const NEWEST: u32 = 12;
 
-/// Up to here a cluster rises by itself: builds that know no levels do not open a data folder that this build has used, so
-/// no node could go back to one anyway.
+/// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
+/// build has used, so no downgrade is lost.
 pub const BY_ITSELF: u32 = 2;
 
-/// Snapshots hold their summary as fields, to which later levels may add, and the places of changes in the log.
+/// Raft snapshots have an extensible summary, and include the log positions of changes.
 pub const SNAPSHOT_FIELDS: u32 = 2;
 
-/// Keys may cease to exist by themselves.
+/// Keys may have a TTL.
 pub const EXPIRY: u32 = 3;
 
 /// Transactions may span shards.
 pub const TRANSACTIONS: u32 = 4;
 
-/// The catalog holds users and roles, and whether callers must say who they are.
+/// The catalog holds users, roles, and whether authentication is required.
 pub const ACCESS: u32 = 5;
 
-/// Shards may be cut in two.
+/// Shards may be split.
 pub const SPLITS: u32 = 6;
 
-/// Keys may live as long as a lease.
+/// Keys may be attached to leases.
 pub const LEASES: u32 = 7;
 
-/// The catalog holds schedules of backups, and keyspaces that follow those of another cluster; snapshots can be prolonged.
+/// The catalog holds backup schedules and replication links, and pinned snapshots can be extended.
 pub const SCHEDULES: u32 = 8;
 
 /// The catalog holds settings for all nodes.
 pub const SETTINGS: u32 = 9;
 
-/// Nodes evaluate the commands of Redis for each other.
+/// Nodes execute Redis commands for each other.
 pub const REDIS: u32 = 10;
 
 /// A lease records the user that owns it, and commands may require that owner.
@@ -55,7 +56,8 @@ pub const LINEAGE: u32 = 11;
 /// A merge carries the recent changes of the keys into the journal of the shard that takes them over.
 pub const MERGED_JOURNALS: u32 = 12;
 
-/// The level in force, and the one on its way that nodes note before it is, which is the same if there is none; from what a catalog says.
+/// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
+/// progress.
 #[must_use]
 pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
     let level = level.max(FIRST);

@@ -1,6 +1,6 @@
-//! The vocabulary every crate shares: the wire schema, ids, key encodings, limits and the one error contract.
+//! Definitions shared by nodes and clients: the gRPC schema, ids, key encodings, limits and the error contract.
 //!
-//! Invariants: this crate does no I/O; what it encodes it decodes, or refuses with a typed error.
+//! Invariants: this crate does no I/O; every encoding round-trips, and invalid input yields a typed error.
 //!
 //! Not here: how a log entry is encoded (kv-raft), how a client retries (kv-client).
 

@@ -1,6 +1,6 @@
-//! What every kind of write operation has.
+//! Accessors shared by the put, delete and expire operations of a batch.
 //!
-//! Not here: what an operation must be (kv-node, validate), what it does (kv-raft, command).
+//! Not here: validating operations (kv-node, validate); applying them (kv-raft, command).
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::pb::v1::write_operation::Operation;
 static NO_KEY: Bytes = Bytes::new();
 
 impl WriteOperation {
-    /// The key it writes, as the user names it; empty if it says nothing to do.
+    /// Returns the user key, which is empty if no operation is set.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match &self.operation {
@@ -21,7 +21,7 @@ impl WriteOperation {
         }
     }
 
-    /// Bytes of its key and value.
+    /// Returns the size of the key and value in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match &self.operation {

@@ -1,39 +1,40 @@
-//! How far each part of a range of keys was followed.
+//! The resume position of a watch. Shards advance independently, so instead of a single revision, a watch has one
+//! timestamp for each part of its key range.
 //!
-//! Invariants: parts do not overlap, and stand in the order of their keys.
+//! Invariants: the parts are disjoint and sorted by key.
 //!
-//! Not here: what a place is (kv-raft, tail).
+//! Not here: how changes are assigned their positions (kv-raft, data engine).
 
 use crate::key_range::KeyRange;
 use crate::pb::v1::WatchPosition;
 use crate::timestamp::Timestamp;
 
-/// See the module.
+/// Maps disjoint key ranges to the position up to which their changes have been delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Positions(Vec<(KeyRange, Timestamp)>);
 
 impl Positions {
-    /// Parts with their places, in the order of their keys.
+    /// Returns the ranges and their positions in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&KeyRange, Timestamp)> {
-        self.0.iter().map(|(range, place)| (range, *place))
+        self.0.iter().map(|(range, timestamp)| (range, *timestamp))
     }
 
-    /// Whether nothing was followed.
+    /// Returns whether no range has a position.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// These keys were followed up to this place, whatever was known of them.
-    pub fn reach(&mut self, range: &KeyRange, place: Timestamp) {
+    /// Sets the position of `range`, replacing any earlier positions of its keys.
+    pub fn reach(&mut self, range: &KeyRange, timestamp: Timestamp) {
         // Both shortcuts keep a position of thousands of shards from taking quadratic time.
         if self.0.last().is_none_or(|(last, _)| !last.end().is_empty() && last.end() <= range.start()) {
-            self.0.push((range.clone(), place));
+            self.0.push((range.clone(), timestamp));
             return;
         }
         let index = self.0.partition_point(|(own, _)| own.start() < range.start());
         if let Some((_, own)) = self.0.get_mut(index).filter(|(own, _)| own == range) {
-            *own = place;
+            *own = timestamp;
             return;
         }
         let mut parts = Vec::with_capacity(self.0.len() + 2);
@@ -45,32 +46,32 @@ impl Positions {
             let rest = first.into_iter().chain(last).filter_map(|rest| rest.intersection(&own));
             parts.extend(rest.map(|rest| (rest, before)));
         }
-        parts.push((range.clone(), place));
+        parts.push((range.clone(), timestamp));
         parts.sort_by(|(one, _), (other, _)| one.start().cmp(other.start()));
         self.0 = parts;
     }
 
-    /// As messages have them.
+    /// Converts to the protobuf form.
     #[must_use]
     pub fn to_pb(&self) -> Vec<WatchPosition> {
-        self.iter().map(|(range, place)| position(range, place)).collect()
+        self.iter().map(|(range, timestamp)| position(range, timestamp)).collect()
     }
 
-    /// None if one of them is no range.
+    /// Converts from the protobuf form. Returns `None` if a range is invalid.
     #[must_use]
-    pub fn from_pb(told: &[WatchPosition]) -> Option<Self> {
+    pub fn from_pb(parts: &[WatchPosition]) -> Option<Self> {
         let mut positions = Self::default();
-        for own in told {
+        for own in parts {
             positions.reach(&KeyRange::new(own.start.clone(), own.end.clone())?, Timestamp(own.place));
         }
         Some(positions)
     }
 }
 
-/// One part as messages have it.
+/// Returns the protobuf form of one range and its position.
 #[must_use]
-pub fn position(range: &KeyRange, place: Timestamp) -> WatchPosition {
-    WatchPosition { start: range.start().clone(), end: range.end().clone(), place: place.0 }
+pub fn position(range: &KeyRange, timestamp: Timestamp) -> WatchPosition {
+    WatchPosition { start: range.start().clone(), end: range.end().clone(), place: timestamp.0 }
 }
 
 #[cfg(test)]
@@ -97,7 +98,7 @@ mod tests {
                 positions.reach(&range, Timestamp(place));
                 for (key, own) in (1u8..=10).zip(&mut expected) {
                     if range.contains(&[key]) {
-                        *own = place;
+                        *own = timestamp;
                     }
                 }
                 prop_assert_eq!(&places(&positions), &expected);

@@ -1,10 +1,12 @@
-//! Turns the rows of a backup or an export file into writes that replace each Redis value atomically. Pure.
+//! Turns the rows of a backup or export file into writes that replace each Redis value atomically. Does no I/O.
 //!
-//! The pages of a value are written under a new id, where no head leads to them. Once all of them have arrived, one conditional batch
-//! publishes the head. So the copy shares no row with a live value, with a renamed one, or with one that the sweep is deleting.
+//! A large Redis collection is stored as a head row, pages, and an owner row that names its key (see `redis_rows`). The
+//! pages are first staged under a new id, which no head refers to. Once all have arrived, one conditional batch
+//! publishes the head. The copy therefore shares no row with a live or renamed value, or with one that the garbage
+//! collector (the sweep) is deleting.
 //!
-//! Invariants: rows may arrive in any order; no head is published without its owner row and all its pages; no page is written before an
-//! owner row by which the sweep finds it.
+//! Invariants: rows may arrive in any order; no head is published without its owner row and all its pages; no page is
+//! written before an owner row by which the sweep can find it.
 //!
 //! Not here: sending the writes (kv-backup); the tests, which need the commands (kv-values, `sweep/model`).
 
@@ -60,7 +62,7 @@ pub fn garbage_row(id: ValueId) -> Row {
     Row::new(id.key(Sort::Garbage, None), Bytes::new())
 }
 
-/// What to write for some rows of the source.
+/// The writes that result from a group of source rows.
 #[derive(Debug, Default)]
 pub struct Writes {
     /// Owner rows and pages. They are written first, and in this order within each slot.
@@ -78,7 +80,7 @@ pub struct Publication {
     pub id: ValueId,
     /// The position of the head in the source.
     pub position: u64,
-    /// Keys of rows, and whether each must exist. They fail if the sweep has given the staged pages up.
+    /// Row keys, and whether each must exist. The conditions fail if the sweep has reclaimed the staged pages.
     pub conditions: [(Bytes, bool); 2],
     /// The rows to write.
     pub rows: Vec<Row>,
@@ -93,7 +95,7 @@ pub struct Incomplete {
     pub key: Bytes,
 }
 
-/// What remains at the end of the source.
+/// The values that are still unpublished at the end of the source.
 #[derive(Debug, Default)]
 pub struct Remainder {
     /// In the order of the source.

@@ -1,8 +1,9 @@
-//! The rows in which a Redis database is stored, as far as both nodes and tools must know them.
+//! How a Redis database is stored as ordinary key-value rows: the part of the layout that nodes and tools share.
 //!
-//! A database is a hash keyspace. The head of a key is the row of that key, so other clients find strings where they expect them. A large
-//! collection also has pages and an owner row. Their keys begin with the byte 255, which no text has, then a letter, then a hash tag
-//! that selects their slot. `docs/disk-layout.md` has the table.
+//! A database is a hash keyspace. Each Redis key has a head row under the same key, so that other clients can read
+//! strings directly. A large collection also has pages, and an owner row that names its Redis key. The keys of those
+//! internal rows start with the byte 255, which never occurs in UTF-8, then a letter, then a hash tag that selects
+//! their slot. See `docs/disk-layout.md`.
 //!
 //! Not here: the elements of a value and the commands on them (kv-values); copying values (`redis_copy`).
 
@@ -15,7 +16,7 @@ use bytes::{BufMut as _, Bytes};
 pub use self::links::{Coverage, Link, PagedHead};
 use crate::slot::{SLOTS, Slot};
 
-/// Databases that SELECT takes.
+/// The number of databases that SELECT accepts.
 pub const DATABASES: u32 = 16;
 
 /// The start of a head whose next byte is its type.
@@ -26,10 +27,10 @@ pub const HEADS_END: &[u8] = &[RESERVED, Sort::Head as u8 + 1];
 
 const RESERVED: u8 = 0xff;
 
-/// Bytes of 255, the sort and the tag.
+/// The length of an internal key's prefix: the byte 255, the row kind and the hash tag.
 const PREFIX_BYTES: usize = 6;
 
-/// For each slot two bytes that hash to it. CRC16 maps pairs of bytes one to one, so there are four.
+/// A two-byte hash tag for each slot. CRC16 is a bijection on byte pairs, so each slot has four candidates.
 static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     let mut tags = vec![[0; 2]; SLOTS.into()];
     for tag in (0..=u16::MAX).map(u16::to_be_bytes).filter(|tag| !tag.contains(&b'}')) {

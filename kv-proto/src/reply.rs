@@ -1,10 +1,10 @@
-//! What all responses on a pipelined stream have in common.
+//! Access to the header of any response on a `Pipeline` stream.
 
 use crate::pb::v1::ResponseHeader;
 use crate::pb::v1::pipeline_reply::Response;
 
 impl Response {
-    /// Its header; a failure has none.
+    /// Returns the response header, or `None` for a failure.
     #[inline]
     #[must_use]
     pub fn header(&self) -> Option<&ResponseHeader> {

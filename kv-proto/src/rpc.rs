@@ -1,10 +1,10 @@
-//! Which call a request belongs to, for code that makes any of them in one way.
+//! Maps each request type to its gRPC method and response type, for code that is generic over RPCs.
 
-/// The request of a call of the schema.
+/// The request message of an RPC.
 pub trait Rpc: prost::Message + Clone + 'static {
-    /// As in `/kv.v1.KvService/Get`.
+    /// The method path, such as `/kv.v1.KvService/Get`.
     const PATH: &str;
-    /// What it is answered with.
+    /// The response message.
     type Response: prost::Message + Default + 'static;
 }
 

@@ -1,7 +1,7 @@
-//! Which slot a key of a hash keyspace belongs to: CRC16-XMODEM modulo 16384 with hash tags, as in the Redis Cluster
-//! specification, so that clients of either protocol agree.
+//! Maps keys to hash slots: CRC16-XMODEM modulo 16384 with hash tags, as in the Redis Cluster specification, so that
+//! gRPC and Redis clients agree.
 //!
-//! Not here: which shard holds a slot (a route or the catalog knows).
+//! Not here: which shard owns a slot (routes and the catalog).
 
 use std::fmt;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use crc::{CRC_16_XMODEM, Crc};
 
 use crate::pb::v1::SlotRange;
 
-/// Slots of every hash keyspace.
+/// The number of slots in a hash keyspace.
 pub const SLOTS: u16 = 16_384;
 
 const CRC16: Crc<u16, crc::Table<16>> = Crc::<u16, crc::Table<16>>::new(&CRC_16_XMODEM);
@@ -26,20 +26,20 @@ impl Slot {
         Self(CRC16.checksum(hash_tag(key)) % SLOTS)
     }
 
-    /// None at or above [`SLOTS`].
+    /// Returns the slot with this number, or `None` if it is not below [`SLOTS`].
     #[must_use]
     pub fn new(slot: u16) -> Option<Self> {
         (slot < SLOTS).then_some(Self(slot))
     }
 
-    /// Its number.
+    /// Returns the slot number.
     #[must_use]
     pub fn get(self) -> u16 {
         self.0
     }
 }
 
-/// Slots that follow each other.
+/// A contiguous, non-empty range of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slots {
     first: Slot,
@@ -47,7 +47,7 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// One of so many parts of all slots, which are nearly equal and counted from 0; None if there is none of this number.
+    /// Divides all slots into `of` nearly equal ranges and returns the one with index `part`, if it exists.
     #[must_use]
     pub fn part(part: u16, of: u16) -> Option<Self> {
         if part >= of {
@@ -58,21 +58,22 @@ impl Slots {
         Self::from_pb(SlotRange { first: start(part), last: start(part + 1).checked_sub(1)? })
     }
 
-    /// None if there are no such slots.
+    /// Converts from the protobuf form. Returns `None` if the range is empty or out of bounds.
     #[must_use]
     pub fn from_pb(SlotRange { first, last }: SlotRange) -> Option<Self> {
         let slot = |slot: u32| u16::try_from(slot).ok().and_then(Slot::new);
-        let (first, last) = (slot(first)?, slot(last)?);
+        let first = slot(first)?;
+        let last = slot(last)?;
         (first <= last).then_some(Self { first, last })
     }
 
-    /// As messages have them.
+    /// Converts to the protobuf form.
     #[must_use]
     pub fn to_pb(self) -> SlotRange {
         SlotRange { first: self.first.get().into(), last: self.last.get().into() }
     }
 
-    /// The first of them.
+    /// Returns the first slot.
     #[must_use]
     pub fn first(self) -> Slot {
         self.first
@@ -84,7 +85,7 @@ impl Slots {
         Slot::new(self.last.get() + 1)
     }
 
-    /// Whether a user key belongs to one of them.
+    /// Returns whether a user key hashes into this range.
     #[must_use]
     pub fn hold(self, key: &[u8]) -> bool {
         (self.first..=self.last).contains(&Slot::of(key))
@@ -97,7 +98,7 @@ impl fmt::Display for Slot {
     }
 }
 
-/// What a key begins with up to the end of its hash tag; None if it has none. All keys that begin so lie in one slot.
+/// Returns the key's prefix up to the end of its hash tag, if it has one. All keys with that prefix share a slot.
 #[must_use]
 pub fn through_tag(key: &[u8]) -> Option<&[u8]> {
     key.get(..=tag(key)?.end)
@@ -108,7 +109,7 @@ fn hash_tag(key: &[u8]) -> &[u8] {
     tag(key).and_then(|tag| key.get(tag)).unwrap_or(key)
 }
 
-/// Where the key has its hash tag: between the first `{` and the next `}`, if that is not empty.
+/// Locates the hash tag: the bytes between the first `{` and the next `}`, if there are any.
 fn tag(key: &[u8]) -> Option<Range<usize>> {
     let start = key.iter().position(|byte| *byte == b'{')? + 1;
     let length = key.get(start..)?.iter().position(|byte| *byte == b'}')?;

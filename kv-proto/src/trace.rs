@@ -1,15 +1,15 @@
-//! The W3C header `traceparent`, and the id that it gives a request.
+//! Parses the W3C `traceparent` header, whose trace id also serves as the request id.
 
 use crate::pb::v1::TraceContext;
 
 impl TraceContext {
-    /// Of a trace that begins here, with an id drawn at random.
+    /// Starts a new trace. `id` should be random.
     #[must_use]
     pub fn new(id: u128, sampled: bool) -> Self {
         Self { trace_high: (id >> 64) as u64, trace_low: id as u64, span_id: 0, sampled }
     }
 
-    /// Reads `00-TRACE-SPAN-FLAGS`; None for what the standard has receivers ignore.
+    /// Parses `00-TRACE-SPAN-FLAGS`. Returns `None` for headers that the standard requires receivers to ignore.
     #[must_use]
     pub fn from_traceparent(text: &str) -> Option<Self> {
         let mut parts = text.trim().split('-');
@@ -17,7 +17,10 @@ impl TraceContext {
             let part = parts.next().filter(|part| part.len() == digits && !part.starts_with('+'))?;
             u128::from_str_radix(part, 16).ok()
         };
-        let (version, id, span, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
+        let version = next(2)?;
+        let id = next(32)?;
+        let span = next(16)?;
+        let flags = next(2)?;
         let is_valid = version != 0xff && id != 0 && span != 0 && (version > 0 || parts.next().is_none());
         is_valid.then(|| Self { span_id: span as u64, ..Self::new(id, flags & 1 == 1) })
     }
@@ -28,7 +31,7 @@ impl TraceContext {
         u128::from(self.trace_high) << 64 | u128::from(self.trace_low)
     }
 
-    /// The same as `kvctl explain` takes it.
+    /// Returns the trace id in the format that `kvctl explain` accepts.
     #[must_use]
     pub fn request_id(&self) -> String {
         format!("{:032x}", self.id())

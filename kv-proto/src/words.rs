@@ -1,8 +1,8 @@
-//! Lists and time limits in sentences, alike in errors, reports and commands.
+//! Formats lists and timeouts consistently for errors, reports and command output.
 
 use std::time::Duration;
 
-/// `1`, `1 and 2`, `1, 2 and 3`; `none` if there are none.
+/// Formats a list as `1`, `1 and 2` or `1, 2 and 3`; `none` if it is empty.
 #[must_use]
 pub fn list<T: ToString>(items: &[T]) -> String {
     let words: Vec<String> = items.iter().map(ToString::to_string).collect();
@@ -13,7 +13,7 @@ pub fn list<T: ToString>(items: &[T]) -> String {
     }
 }
 
-/// `node 7`, `nodes 2 and 4`; `no node` if there are none.
+/// Formats node ids as `node 7` or `nodes 2 and 4`; `no node` if there are none.
 #[must_use]
 pub fn nodes<T: ToString>(ids: &[T]) -> String {
     match ids {
@@ -23,7 +23,8 @@ pub fn nodes<T: ToString>(ids: &[T]) -> String {
     }
 }
 
-/// `3s`, `1.5s`, `300ms`: as people write a limit. What is left of one for a part of the work is never round, but nearly so.
+/// Formats a timeout as `3s`, `1.5s` or `300ms`. Rounds it, because the time left for one step is slightly less than
+/// the timeout that the user set.
 #[must_use]
 pub fn limit(limit: Duration) -> String {
     let nanos = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);

@@ -167,7 +167,7 @@ fn what_is_left_out_of_an_error_is_said_to_be() {
     let ServiceError::Invalid { violations } = told else { panic!("it is a list: {told:?}") };
     let (last, before) = violations.split_last().expect("some are listed");
     assert_eq!(before, &all[..before.len()]);
-    assert_eq!(last.description, format!("is empty (and {} more faults)", all.len() - violations.len()));
+    assert_eq!(last.description, format!("is empty (and {} more violations)", all.len() - violations.len()));
 
     let name = "漢".repeat(1000);
     let status = Status::from(ServiceError::KeyspaceNotFound { name });
@@ -216,6 +216,21 @@ fn only_a_write_that_may_be_in_the_log_has_an_unknown_outcome() {
     let unknown: Vec<&str> =
         examples(&fill).iter().filter(|error| error.outcome() == Outcome::Unknown).map(ServiceError::reason).collect();
     assert_eq!(unknown, ["OUTCOME_UNKNOWN", "SESSION_STALE", ""]);
+}
+
+#[test]
+fn a_quota_error_keeps_its_whole_message_on_the_wire() {
+    let message = "tenant \"acme\" exceeded its storage quota: delete keys (or raise it)";
+    let retry_after = Duration::from_secs(1);
+    let status = through_headers(&ServiceError::quota_exceeded(message, retry_after));
+    assert_eq!(status.message(), message);
+
+    let received = ServiceError::from_status(&status);
+    assert_eq!(received.to_string(), message);
+    assert_eq!(received, ServiceError::Overloaded { queue: format!("a quota ({message})"), retry_after });
+
+    let full = ServiceError::Overloaded { queue: "the queue (of reads)".to_owned(), retry_after };
+    assert_eq!(full.to_string(), "the queue (of reads) is full: retry later");
 }
 
 proptest! {

@@ -1,4 +1,4 @@
-//! Connections to others.
+//! Opens outgoing gRPC connections, with optional TLS and keepalive pings.
 
 use std::time::Duration;
 
@@ -6,34 +6,34 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::tls::connector::Connector;
 
-/// What is idle and sends no pings is found dead by the system, after some of these.
+/// The TCP keepalive time, which lets the kernel detect a dead connection that is idle and sends no pings.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// How a connection is made and kept.
+/// Options of an outgoing connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Settings<'a> {
-    /// Longest time for making it; the system's own limit if there is none.
+    /// The connect timeout. `None` uses the operating system's.
     pub within: Option<Duration>,
-    /// Pings of HTTP/2; none without.
+    /// HTTP/2 keepalive pings. `None` disables them.
     pub pings: Option<Pings>,
-    /// What the other end is told of the program, before what the transport says of itself.
+    /// Prepended to the transport's own user agent.
     pub user_agent: &'a str,
-    /// What secures the connection; in the clear without, and while it was told nothing.
+    /// The TLS connector. The connection is plaintext if this is `None` or not configured yet.
     pub tls: Option<&'a Connector>,
 }
 
-/// Pings that find a dead connection.
+/// HTTP/2 keepalive settings, to detect dead connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Pings {
-    /// Between two.
+    /// The interval between pings.
     pub every: Duration,
-    /// Without an answer for so long the connection is closed.
+    /// The connection is closed if a ping is not acknowledged within this time.
     pub timeout: Duration,
-    /// Whether to ping also while nothing is asked.
+    /// Whether to ping while no request is in flight.
     pub while_idle: bool,
 }
 
-/// Why there is no connection: the innermost cause, which is what a person can act upon.
+/// A failure to connect. Holds only the root cause, which is the part that a user can act on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DialError(String);
@@ -41,7 +41,7 @@ pub struct DialError(String);
 /// Connects to HOST:PORT, or to a URL.
 ///
 /// # Errors
-/// If nobody accepts there in time.
+/// Fails if the address is invalid or the connection is not established in time.
 pub async fn dial(address: &str, settings: Settings<'_>) -> Result<Channel, DialError> {
     let url = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
     let endpoint = Endpoint::from_shared(url).map_err(|_| DialError("not an address".to_owned()))?;
@@ -82,11 +82,13 @@ mod secured {
     use crate::tls::connector::{Connector, HandshakeError};
 
     pub(super) async fn connect(endpoint: &Endpoint, tls: &Connector) -> Result<Channel, tonic::transport::Error> {
-        let (mut sockets, tls) = (HttpConnector::new(), tls.clone());
+        let mut sockets = HttpConnector::new();
+        let tls = tls.clone();
         sockets.set_nodelay(true);
         sockets.set_keepalive(Some(TCP_KEEPALIVE));
         let connector = tower::service_fn(move |uri: Uri| {
-            let (sockets, tls) = (sockets.clone(), tls.clone());
+            let sockets = sockets.clone();
+            let tls = tls.clone();
             async move {
                 let host = uri.host().unwrap_or_default().to_owned();
                 let stream = sockets.oneshot(uri).await.map_err(io::Error::other)?;
@@ -96,7 +98,7 @@ mod secured {
         endpoint.connect_with_connector(connector).await
     }
 
-    /// Whether nothing but the lack of TLS at the other end kept us apart.
+    /// Returns whether the connection failed only because the server does not support TLS.
     pub(super) fn speaks_no_tls(error: &tonic::transport::Error) -> bool {
         let causes = std::iter::successors(error.source(), |error: &&(dyn Error + 'static)| (**error).source());
         let mut handshakes = causes.filter_map(|error| error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
@@ -115,7 +117,7 @@ async fn connect(endpoint: &Endpoint, _: Option<&Connector>) -> Result<Channel, 
     endpoint.connect_with_connector(connector).await
 }
 
-/// What the network says, without the layers around it: "connection refused".
+/// Returns the root cause of an error, such as "connection refused".
 fn innermost(error: &dyn std::error::Error) -> DialError {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -1,6 +1,6 @@
-//! Sockets: the one place that dials, and the one that listens; and TLS over them. In the simulation (`cfg(kv_sim)`) they are simulated.
+//! TCP connections, listeners and TLS for nodes and clients. Under `cfg(kv_sim)`, the sockets are simulated.
 //!
-//! Not here: what is said over a connection; how many there may be (kv-node, connections); when to try again (kv-client, kv-raft).
+//! Not here: application protocols; connection limits (kv-node, connections); reconnecting (kv-client, kv-raft).
 
 pub mod names;
 pub mod dial;

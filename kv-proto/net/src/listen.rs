@@ -1,4 +1,4 @@
-//! Ports.
+//! Binds TCP listeners, which are simulated under `cfg(kv_sim)`.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ pub use tokio::net::{TcpListener, TcpStream};
 #[cfg(kv_sim)]
 pub use turmoil::net::{TcpListener, TcpStream};
 
-/// Why a port cannot be listened on.
+/// A failure to listen on an address.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}: {}", why(source))]
 pub struct BindError {
@@ -15,23 +15,24 @@ pub struct BindError {
     source: std::io::Error,
 }
 
-/// The usual cause in words: it also meets whoever starts a node that runs.
+/// Describes a bind error. The usual cause is starting a node that is already running.
 fn why(error: &std::io::Error) -> String {
     if error.kind() == std::io::ErrorKind::AddrInUse {
-        return "address in use: another process listens there, perhaps this node, started before".to_owned();
+        return "address in use: another process is listening there; check whether this node is already running"
+            .to_owned();
     }
     error.to_string()
 }
 
-/// Takes a port.
+/// Listens on `address`.
 ///
 /// # Errors
-/// If it is taken, or not for this user.
+/// Fails if the address is in use or the user lacks permission to bind it.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     TcpListener::bind(address).await.map_err(|source| BindError { address, source })
 }
 
-/// A second handle of a port; of both, only one accepts at a time.
+/// Duplicates a listener. Only one of the two handles should accept at a time.
 ///
 /// # Errors
 /// If the system has no file descriptor left.

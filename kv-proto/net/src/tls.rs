@@ -1,10 +1,10 @@
-//! TLS for clients and between nodes, with certificates that a cluster makes itself or that its operator brings.
+//! TLS for clients and mutual TLS between nodes, with certificates issued by the cluster or supplied by the operator.
 //!
-//! A cluster has a secret. From it each node derives the same certificate authority and issues itself a certificate, so there is
-//! nothing to hand out and nothing that expires while nodes run. Whoever trusts the authority's [`Fingerprint`] needs no
-//! name of a node to be sure of it.
+//! Each node derives the same certificate authority (CA) from the cluster secret and issues its own certificate, so
+//! operators need not distribute or renew certificates. A client that pins the CA's [`Fingerprint`] can authenticate a
+//! node without checking its host name.
 //!
-//! Not here: who may do what (kv-node, access).
+//! Not here: authorization (kv-node, access).
 
 pub mod acceptor;
 #[cfg_attr(kv_sim, allow(dead_code, reason = "the simulated network is not secured"))]
@@ -22,15 +22,15 @@ use std::sync::Arc;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// What protects a connection.
-pub type TlsStream<T> = tokio_rustls::TlsStream<ahead::Ahead<T>>;
+/// A TLS stream with read-ahead buffering.
+pub type TlsStream<T> = tokio_rustls::TlsStream<ahead::ReadAhead<T>>;
 
-/// What an end shows of itself.
+/// A certificate chain and its private key.
 #[derive(Debug)]
 pub struct Certified {
-    /// Its certificate, and those up to the authority.
+    /// The leaf certificate, followed by its issuers up to the CA.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Its private key.
+    /// The private key of the leaf certificate.
     pub key: PrivateKeyDer<'static>,
 }
 
@@ -40,16 +40,16 @@ impl Clone for Certified {
     }
 }
 
-/// Under what name nodes, and clients that know the cluster's authority, ask for a node. It is no host.
+/// The server name (SNI) sent by nodes and by clients that pin the cluster's CA. It is not a real host.
 const NODE: &str = "node.kv.internal";
 
-/// What follows the handshake.
+/// The ALPN protocol id for gRPC.
 const HTTP2: &[u8] = b"h2";
 
-/// The same, of scrapers and probes.
+/// The ALPN protocol id for metrics scrapers and health probes.
 const HTTP1: &[u8] = b"http/1.1";
 
-/// As much as one HTTP/2 frame to a node carries, and what follows while it is encrypted.
+/// The send buffer size in bytes: one HTTP/2 frame to a node, plus the data that follows while it is being encrypted.
 const SEND_BUFFER: usize = 256 << 10;
 
 fn provider() -> Arc<CryptoProvider> {

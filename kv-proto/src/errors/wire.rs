@@ -1,15 +1,17 @@
-//! The form of an error on the wire: `google.rpc.Status`, in the headers of a response or inside of a stream.
+//! Encodes errors as `google.rpc.Status`, either in response headers or as a message within a stream.
 //!
 //! Invariants:
-//! - every status carries exactly one `ErrorInfo` whose reason is in [`REASONS`](super::REASONS), domain [`DOMAIN`];
-//! - a `RetryInfo` if and only if sending again may help, and then it is the least time to wait;
-//! - a `RouteHint` where the request reached a node or shard that does not serve it;
-//! - metadata "outcome" says whether the write may have been applied, "cause" why it failed if the node knows more;
-//! - `from_status(to_status(e)) == e` for all that is not cut, and a status of no known reason becomes
+//! - every status has exactly one `ErrorInfo`, with a reason from [`REASONS`](super::REASONS) and the domain
+//!   [`DOMAIN`];
+//! - it has a `RetryInfo`, holding the minimum delay, if and only if a retry may help;
+//! - it has a `RouteHint` if the request reached a node or shard that does not serve it;
+//! - the metadata "outcome" states whether the write may have been applied, and "cause" holds the node's diagnosis, if
+//!   any;
+//! - errors round-trip unless they are truncated, and a status with an unknown reason becomes
 //!   [`ServiceError::Foreign`];
-//! - headers of an error stay below [`HEADERS_BYTES_MAX`], whatever it has to say: what is left out is said to be.
+//! - an error's headers always stay below [`HEADERS_BYTES_MAX`], and truncated text is marked as such.
 //!
-//! Not here: what the errors mean (errors).
+//! Not here: the meaning of each error (errors).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -28,30 +30,30 @@ use crate::pb::v1::{Failure, RouteHint};
 /// The domain of every reason.
 pub const DOMAIN: &str = "kv.v1";
 
-/// Among the metadata: what became of the write.
+/// The metadata key of the write's [`Outcome`].
 const OUTCOME: &str = "outcome";
 
 /// Full name of the detail that carries a route.
 const ROUTE_HINT: &str = "kv.v1.RouteHint";
 
-/// The headers of a response that every gRPC client takes. Clients built on the C core (Python, Ruby, PHP, C++) refuse
-/// more at random, and all from twice as much on.
+/// The response header size that every gRPC client accepts. Clients built on the C core (Python, Ruby, PHP, C++) reject
+/// larger headers at random, and always from twice this size.
 pub const HEADERS_BYTES_MAX: usize = 8 << 10;
 
-/// Of a message. It is sent twice: by itself, where a character may take three bytes for each of its own, and among the
-/// details.
+/// The limit for the message. It is sent twice: percent-encoded in its own header, which can triple its size, and in
+/// the details.
 const MESSAGE_BYTES_MAX: usize = 768;
 
-/// Of a name or reason among the details.
+/// The limit for each string in the details.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// Of all faults of a request together, and of a hint in headers.
+/// The limit for all field violations together, and for a route hint in headers.
 const DETAIL_BYTES_MAX: usize = 2 << 10;
 
-/// Around one fault in the list.
+/// The protobuf framing of one field violation.
 const TAG_BYTES: usize = 4;
 
-/// Tags and lengths, how many faults were left out, and what every response has among its headers.
+/// An allowance for tags, lengths, the count of omitted violations, and the standard response headers.
 const OVERHEAD_BYTES: usize = 512;
 
 /// The details are sent as base64.
@@ -60,27 +62,27 @@ const _: () = assert!(
         < HEADERS_BYTES_MAX
 );
 
-/// A field of an error on its way out: text among the metadata, or a detail of its own.
+/// Encodes an error field, either as metadata text or as a separate detail.
 pub(super) trait Field {
     fn text(&self) -> Option<String> {
         None
     }
-    /// What became of the write.
+    /// Returns the write's outcome, if this field holds it.
     fn outcome(&self) -> Option<Outcome> {
         None
     }
-    /// Least time until sending again may help.
+    /// Returns the minimum retry delay, if this field implies one.
     fn retry_after(&self) -> Option<Duration> {
         None
     }
 }
 
-/// The same on its way in; None if it did not come.
+/// Decodes an error field. `read` returns `None` if the field is missing.
 pub(super) trait ReadField: Sized {
     fn read(details: &Details<'_>, name: &str) -> Option<Self>;
 }
 
-/// What came with a status.
+/// The details of a received status.
 pub(super) struct Details<'a> {
     rpc: &'a pb::Status,
     info: &'a pb::ErrorInfo,
@@ -138,7 +140,7 @@ impl ReadField for Duration {
     }
 }
 
-/// Whoever is told where to go may go there at once.
+/// A redirected client may retry immediately.
 impl Field for Box<RouteHint> {
     fn retry_after(&self) -> Option<Duration> {
         Some(Duration::ZERO)
@@ -161,7 +163,7 @@ impl ReadField for Vec<Violation> {
 }
 
 impl ServiceError {
-    /// The same for a reply inside a stream.
+    /// Encodes the error for a reply within a stream.
     #[must_use]
     pub fn to_failure(&self) -> Failure {
         failure(self, "")
@@ -179,7 +181,8 @@ impl ServiceError {
         Explained::from_status(status).error
     }
 
-    /// Whether it is no answer of a node, but what a client makes of a connection that broke.
+    /// Returns whether the client's transport produced this error for a broken connection, rather than a node sending
+    /// it.
     #[must_use]
     pub fn is_broken_connection(&self) -> bool {
         let breaks = [Code::Unknown, Code::Unavailable, Code::Internal, Code::Cancelled];
@@ -188,7 +191,7 @@ impl ServiceError {
 }
 
 impl Explained {
-    /// The same for a reply inside a stream.
+    /// Encodes the error and its cause for a reply within a stream.
     #[must_use]
     pub fn to_failure(&self) -> Failure {
         failure(&self.error, &self.cause)
@@ -198,7 +201,7 @@ impl Explained {
     #[must_use]
     pub fn from_failure(failure: Failure) -> Self {
         let rpc = pb::Status { code: failure.code, message: failure.message, details: failure.details };
-        known(&rpc)
+        from_rpc(&rpc)
             .unwrap_or_else(|| ServiceError::Foreign { code: Code::from_i32(rpc.code), message: rpc.message }.into())
     }
 
@@ -206,7 +209,7 @@ impl Explained {
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
         let foreign = || ServiceError::Foreign { code: status.code(), message: status.message().to_owned() }.into();
-        pb::Status::decode(status.details()).ok().and_then(|rpc| known(&rpc)).unwrap_or_else(foreign)
+        pb::Status::decode(status.details()).ok().and_then(|rpc| from_rpc(&rpc)).unwrap_or_else(foreign)
     }
 }
 
@@ -235,9 +238,9 @@ fn failure(error: &ServiceError, cause: &str) -> Failure {
 
 fn to_rpc(error: &ServiceError, cause: &str) -> pb::Status {
     let message = if let ServiceError::Foreign { message, .. } = error {
-        cut(message, MESSAGE_BYTES_MAX).into_owned()
+        truncate(message, MESSAGE_BYTES_MAX).into_owned()
     } else {
-        cut(&super::with_cause(error, cause), MESSAGE_BYTES_MAX).into_owned()
+        truncate(&super::with_cause(error, cause), MESSAGE_BYTES_MAX).into_owned()
     };
     let mut rpc = pb::Status { code: error.code().into(), message, details: vec![] };
     if let ServiceError::Foreign { .. } = error {
@@ -246,7 +249,7 @@ fn to_rpc(error: &ServiceError, cause: &str) -> pb::Status {
     let fields = error.fields().into_iter().filter_map(|(name, field)| Some((name, field.text()?)));
     let texts = fields.chain((!cause.is_empty()).then(|| ("cause", cause.to_owned())));
     let mut metadata: HashMap<String, String> =
-        texts.map(|(key, value)| (key.to_owned(), cut(&value, TEXT_BYTES_MAX).into_owned())).collect();
+        texts.map(|(key, value)| (key.to_owned(), truncate(&value, TEXT_BYTES_MAX).into_owned())).collect();
     metadata.insert(OUTCOME.to_owned(), error.outcome().to_string());
     let info = pb::ErrorInfo { reason: error.reason().to_owned(), domain: DOMAIN.to_owned(), metadata };
     rpc.details.push(any("google.rpc.ErrorInfo", &info));
@@ -257,20 +260,20 @@ fn to_rpc(error: &ServiceError, cause: &str) -> pb::Status {
     if let ServiceError::Invalid { violations } = error {
         rpc.details.push(any("google.rpc.BadRequest", &pb::BadRequest { field_violations: listed(violations) }));
     }
-    // The last one: headers may not have room for it.
+    // The hint comes last, so that it can be replaced if it does not fit into headers.
     if let Some(hint) = error.route_hint() {
         rpc.details.push(any(ROUTE_HINT, hint));
     }
     rpc
 }
 
-/// The error a status of ours stands for; None if its details are not of this contract.
-fn known(rpc: &pb::Status) -> Option<Explained> {
+/// Decodes a status. Returns `None` if its details do not follow this contract.
+fn from_rpc(rpc: &pb::Status) -> Option<Explained> {
     let info: pb::ErrorInfo = detail(rpc, "google.rpc.ErrorInfo")?;
     if info.domain != DOMAIN {
         return None;
     }
-    let error = ServiceError::told(&info.reason, &Details { rpc, info: &info })?;
+    let error = ServiceError::from_details(&info.reason, &Details { rpc, info: &info })?;
     Some(error.because(info.metadata.get("cause").cloned().unwrap_or_default()))
 }
 
@@ -283,21 +286,22 @@ fn detail<M: prost::Message + Default>(rpc: &pb::Status, name: &str) -> Option<M
     rpc.details.iter().find(is_named).and_then(|any| M::decode(any.value.as_slice()).ok())
 }
 
-/// The faults as far as there is room for them; the last one says how many more there are.
+/// Encodes as many violations as fit. The last one states how many were omitted.
 fn listed(violations: &[Violation]) -> Vec<pb::bad_request::FieldViolation> {
-    let mut room = DETAIL_BYTES_MAX;
+    let mut capacity = DETAIL_BYTES_MAX;
     let mut listed: Vec<pb::bad_request::FieldViolation> = Vec::new();
     for Violation { field, description } in violations {
-        let (field, description) = (cut(field, TEXT_BYTES_MAX).into_owned(), cut(description, TEXT_BYTES_MAX));
+        let field = truncate(field, TEXT_BYTES_MAX).into_owned();
+        let description = truncate(description, TEXT_BYTES_MAX);
         let violation =
             pb::bad_request::FieldViolation { field, description: description.into_owned(), ..Default::default() };
-        let Some(left) = room.checked_sub(violation.encoded_len() + TAG_BYTES) else { break };
-        room = left;
+        let Some(left) = capacity.checked_sub(violation.encoded_len() + TAG_BYTES) else { break };
+        capacity = left;
         listed.push(violation);
     }
     let more = violations.len() - listed.len();
     if let Some(last) = listed.last_mut().filter(|_| more > 0) {
-        last.description.push_str(&format!(" (and {more} more faults)"));
+        last.description.push_str(&format!(" (and {more} more violations)"));
     }
     listed
 }
@@ -306,19 +310,19 @@ fn violation_from_rpc(violation: pb::bad_request::FieldViolation) -> Violation {
     Violation { field: violation.field, description: violation.description }
 }
 
-/// What headers have room for: the shard without the others, or, if its keys are that long, nothing.
+/// Shrinks a hint to fit into headers: keeps only its `shard`, or nothing if that shard's bounds are too long.
 fn shortened(hint: &RouteHint) -> RouteHint {
     let alone = RouteHint { shard: hint.shard.clone(), current: vec![] };
     if alone.encoded_len() > DETAIL_BYTES_MAX { RouteHint::default() } else { alone }
 }
 
-/// The text, or its beginning and how long it was.
-fn cut(text: &str, most: usize) -> Cow<'_, str> {
-    if text.len() <= most {
+/// Truncates `text` to `bytes_max`, including a note with its original length.
+fn truncate(text: &str, bytes_max: usize) -> Cow<'_, str> {
+    if text.len() <= bytes_max {
         return text.into();
     }
     let note = format!("… ({} bytes in all)", text.len());
-    let mut end = most.saturating_sub(note.len());
+    let mut end = bytes_max.saturating_sub(note.len());
     while !text.is_char_boundary(end) {
         end -= 1;
     }

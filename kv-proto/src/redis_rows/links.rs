@@ -1,7 +1,8 @@
-//! The links from a head to its pages and between pages, read without decoding any element.
+//! Reads the structure of a large Redis collection, a tree of pages below a head row, without decoding its elements.
+//! Backup and import tools use it to check that they have all pages of a value.
 //!
-//! A link names a page and the stamp that the page must have. A value is complete if every link that is reachable from its head leads to
-//! such a page.
+//! A link holds a page number and the version stamp that the page must have. A value is complete if every link that is
+//! reachable from its head leads to such a page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,7 +95,7 @@ fn read_node(input: &mut &[u8], links: &mut Vec<Link>) -> Option<()> {
     Some(())
 }
 
-/// What a page says about other pages.
+/// A page's stamp and its links to child pages.
 #[derive(Debug)]
 struct Page {
     stamp: u64,

@@ -1,6 +1,6 @@
-//! The end of a connection that listens: what it shows, and who the other end proves to be.
+//! The server side of TLS: selects the certificate to present, and identifies the peer by its client certificate.
 //!
-//! Not here: whether the other end must prove anything (kv-node, access).
+//! Not here: whether a client must authenticate (kv-node, access).
 
 use std::fmt;
 use std::io;
@@ -13,27 +13,27 @@ use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::ahead::Ahead;
+use super::ahead::ReadAhead;
 use super::authority::Proven;
 use super::connector::{SetupError, Trust, VERSION_1, is_version_1};
 use super::fingerprint::Fingerprint;
 use super::trust::ClusterTrust;
 use super::{Certified, HTTP1, HTTP2, NODE, SEND_BUFFER, TlsStream, pem, provider};
 
-/// What TLS begins with.
+/// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 0x16;
 
-/// Whether a connection that begins with this byte speaks TLS.
+/// Returns whether a connection that starts with this byte uses TLS.
 #[must_use]
 pub fn is_tls(first: u8) -> bool {
     first == HANDSHAKE
 }
 
 impl Certified {
-    /// From files: a certificate with those up to its authority, and its key, in a format that [`pem`] reads.
+    /// Parses a certificate chain and its private key, in any format that [`pem`] supports.
     ///
     /// # Errors
-    /// If one of them is missing, or they do not belong together.
+    /// Fails if either is missing or unreadable, or if the key does not match the certificate.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, SetupError> {
         let chain = pem::certificates(chain);
         let chain = chain.map_err(|error| SetupError(format!("the certificate cannot be read: {error}")))?;
@@ -47,7 +47,7 @@ impl Certified {
         Ok(certified)
     }
 
-    /// Until when the certificate is valid, in milliseconds since 1970; None if it does not say.
+    /// Returns the certificate's expiry time in Unix milliseconds, or `None` if it cannot be parsed.
     #[must_use]
     pub fn expires_ms(&self) -> Option<u64> {
         let (_, certificate) = x509_parser::parse_x509_certificate(self.chain.first()?).ok()?;
@@ -69,28 +69,28 @@ impl Certified {
     }
 }
 
-/// Secures what is accepted, once it was told how.
+/// Performs the TLS handshake on incoming connections. The default value rejects all handshakes until it is configured.
 #[derive(Default)]
 pub struct Acceptor {
-    parts: ArcSwapOption<Parts>,
-    /// Whether only those that secure their connection may do more than ask how the node is.
+    parts: ArcSwapOption<AcceptorConfig>,
+    /// Whether TLS is required for everything except health checks.
     is_closed: AtomicBool,
-    /// Rises when somebody who was let in before may not be let in any more.
+    /// Increases whenever a change may invalidate established connections.
     version: AtomicU64,
 }
 
-struct Parts {
+struct AcceptorConfig {
     config: Arc<ServerConfig>,
     trust: Arc<ClusterTrust>,
 }
 
-/// Whom an end believes: those with a certificate of the cluster's authorities, and clients of these others.
-type Believed = (Vec<Fingerprint>, Option<Arc<RootCertStore>>);
+/// The fingerprints of the cluster's CAs, and optional external CAs for client certificates.
+type TrustedCas = (Vec<Fingerprint>, Option<Arc<RootCertStore>>);
 
-/// The authorities in a file, as PEM.
+/// Parses the CA certificates in a PEM file.
 ///
 /// # Errors
-/// If it holds none.
+/// Fails if the file contains no valid certificate.
 pub fn authorities_of(pem: &[u8]) -> Result<Arc<RootCertStore>, SetupError> {
     if let Trust::Roots(roots) = Trust::roots(pem)? {
         Ok(roots)
@@ -99,75 +99,75 @@ pub fn authorities_of(pem: &[u8]) -> Result<Arc<RootCertStore>, SetupError> {
     }
 }
 
-/// What an end shows: to nodes, and to clients that ask for another name.
+/// Selects the server certificate by SNI: one for [`NODE`], and one for all other names.
 #[derive(Debug)]
-struct Shown {
+struct CertificateResolver {
     nodes: Arc<CertifiedKey>,
     clients: Arc<CertifiedKey>,
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(if hello.server_name() == Some(NODE) { &self.nodes } else { &self.clients }))
     }
 }
 
 impl Acceptor {
-    /// Shows nodes its own certificate, and clients that do not know the cluster's authority another one if there is one; believes
-    /// whoever shows one of these authorities.
+    /// Creates an acceptor that presents `own` to nodes, and `for_clients`, if given, to clients that do not pin the
+    /// cluster's CA. It accepts client certificates issued by the `trusted` CAs.
     ///
     /// # Errors
-    /// If a certificate and its key do not belong together.
-    pub fn new(own: Certified, for_clients: Option<Certified>, believed: Believed) -> Result<Self, SetupError> {
+    /// Fails if a key does not match its certificate.
+    pub fn new(own: Certified, for_clients: Option<Certified>, trusted: TrustedCas) -> Result<Self, SetupError> {
         let acceptor = Self::default();
-        acceptor.renew(own, for_clients, believed)?;
+        acceptor.renew(own, for_clients, trusted)?;
         Ok(acceptor)
     }
 
-    /// Shows and believes this from now on.
+    /// Replaces the certificates and the trusted CAs.
     ///
     /// # Errors
-    /// As for a new one; what was before stays.
-    pub fn renew(&self, own: Certified, for_clients: Option<Certified>, believed: Believed) -> Result<(), SetupError> {
-        let new = Arc::new(parts(own, for_clients, believed)?);
+    /// Fails like [`Acceptor::new`], and then keeps the previous configuration.
+    pub fn renew(&self, own: Certified, for_clients: Option<Certified>, trusted: TrustedCas) -> Result<(), SetupError> {
+        let new = Arc::new(parts(own, for_clients, trusted)?);
         let before = self.parts.swap(Some(Arc::clone(&new)));
-        if before.is_some_and(|before| !new.trust.believes_all_of(&before.trust)) {
+        if before.is_some_and(|before| !new.trust.trusts_all_of(&before.trust)) {
             self.version.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Whether only those that secure their connection may do more than ask how the node is.
+    /// Sets whether TLS is required for everything except health checks.
     pub fn set_closed(&self, is_closed: bool) {
         if self.is_closed.swap(is_closed, Ordering::Relaxed) != is_closed && is_closed {
             self.version.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// As it was last set.
+    /// Returns whether TLS is required for everything except health checks.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Other than before: [`Acceptor::goes_on`] may say something else of connections that there are.
+    /// Returns a counter that changes when established connections must be rechecked with [`Acceptor::goes_on`].
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Relaxed)
     }
 
-    /// Whether a connection goes on that was let in before: one that is not secured, or one whose other end proved this.
+    /// Returns whether an established connection is still allowed, given whether it uses TLS and the peer's identity.
     #[must_use]
     pub fn goes_on(&self, is_secured: bool, proven: Option<&Proven>) -> bool {
         let authority = proven.and_then(|proven| proven.authority);
-        let is_believed = |authority| self.parts.load().as_ref().is_some_and(|parts| parts.trust.believes(authority));
-        (is_secured || !self.is_closed()) && authority.is_none_or(is_believed)
+        let is_trusted = |authority| self.parts.load().as_ref().is_some_and(|parts| parts.trust.trusts(authority));
+        (is_secured || !self.is_closed()) && authority.is_none_or(is_trusted)
     }
 
-    /// Secures a stream, and tells who the other end proved to be.
+    /// Performs the handshake. Returns the stream, and the peer's identity if it presented a certificate.
     ///
     /// # Errors
-    /// If it does not speak TLS, or shows what is not believed.
+    /// Fails if the peer does not use TLS or presents an untrusted certificate.
     pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Option<Proven>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -175,7 +175,7 @@ impl Acceptor {
         let parts = self.parts.load_full().ok_or(io::ErrorKind::Unsupported)?;
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&parts.config));
         let secured = acceptor
-            .accept_with(Ahead::new(stream), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)))
+            .accept_with(ReadAhead::new(stream), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)))
             .await?;
         let proven = secured.get_ref().1.peer_certificates().and_then(|chain| parts.trust.proven(chain));
         Ok((TlsStream::Server(secured), proven))
@@ -188,7 +188,11 @@ impl fmt::Debug for Acceptor {
     }
 }
 
-fn parts(own: Certified, for_clients: Option<Certified>, (authorities, others): Believed) -> Result<Parts, SetupError> {
+fn parts(
+    own: Certified,
+    for_clients: Option<Certified>,
+    (authorities, others): TrustedCas,
+) -> Result<AcceptorConfig, SetupError> {
     let nodes = own.loaded()?;
     let clients = for_clients.map_or_else(|| Ok(Arc::clone(&nodes)), Certified::loaded)?;
     let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
@@ -201,9 +205,9 @@ fn parts(own: Certified, for_clients: Option<Certified>, (authorities, others): 
     let trust = Arc::new(trust);
     let mut config = config
         .with_client_cert_verifier(Arc::<ClusterTrust>::clone(&trust))
-        .with_cert_resolver(Arc::new(Shown { nodes, clients }));
+        .with_cert_resolver(Arc::new(CertificateResolver { nodes, clients }));
     config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
-    Ok(Parts { config: Arc::new(config), trust })
+    Ok(AcceptorConfig { config: Arc::new(config), trust })
 }
 
 #[cfg(test)]
@@ -269,7 +273,7 @@ mod tests {
         assert_eq!(meet(&acceptor, &connector(&same, Some(operator.clone())), "a").await, Ok(Some(Holder::Operator)));
         assert_eq!(meet(&acceptor, &connector(&same, None), "a").await, Ok(None));
         let stranger = meet(&acceptor, &connector(&other, None), "a").await;
-        assert_eq!(stranger, Err("it is not trusted: its certificate is of another authority".to_owned()));
+        assert_eq!(stranger, Err("it is not trusted: its certificate is signed by an unknown CA".to_owned()));
         assert!(meet(&acceptor, &connector(&ours, Some(node(&other, &[]))), "a").await.is_err());
         // An operator's certificate is none of a node.
         let posing = Acceptor::new(operator, None, (vec![ours.fingerprint()], None)).unwrap();
@@ -280,11 +284,11 @@ mod tests {
     fn who_was_let_in_goes_on_until_the_authority_is_gone_or_the_cluster_is_closed() {
         let (old, new) = (authority(), authority());
         let of = |authority: &Authority| Proven { holder: Holder::Node, authority: Some(authority.fingerprint()) };
-        let believed = |authorities: &[&Authority]| (authorities.iter().map(|one| one.fingerprint()).collect(), None);
-        let acceptor = Acceptor::new(node(&old, &[]), None, believed(&[&old])).unwrap();
-        acceptor.renew(node(&new, &[]), None, believed(&[&new, &old])).unwrap();
+        let trusted = |authorities: &[&Authority]| (authorities.iter().map(|one| one.fingerprint()).collect(), None);
+        let acceptor = Acceptor::new(node(&old, &[]), None, trusted(&[&old])).unwrap();
+        acceptor.renew(node(&new, &[]), None, trusted(&[&new, &old])).unwrap();
         assert_eq!((acceptor.version(), acceptor.goes_on(true, Some(&of(&old)))), (0, true));
-        acceptor.renew(node(&new, &[]), None, believed(&[&new])).unwrap();
+        acceptor.renew(node(&new, &[]), None, trusted(&[&new])).unwrap();
         assert_eq!((acceptor.version(), acceptor.goes_on(true, Some(&of(&old)))), (1, false));
         assert!(
             acceptor.goes_on(true, Some(&of(&new))) && acceptor.goes_on(true, None) && acceptor.goes_on(false, None)
@@ -301,7 +305,7 @@ mod tests {
         let acceptor = Acceptor::new(expired.clone(), None, (vec![ours.fingerprint()], None)).unwrap();
         let client = Connector::new(Trust::Cluster(vec![ours.fingerprint()]), None).unwrap();
         let refused = meet(&acceptor, &client, "a").await.unwrap_err();
-        assert_eq!(refused, "it is not trusted: its certificate has expired, or the clock here is ahead");
+        assert_eq!(refused, "it is not trusted: its certificate has expired, or the local clock is ahead");
         let peer = Connector::new(Trust::Peers(vec![ours.fingerprint()]), Some(expired)).unwrap();
         assert_eq!(meet(&acceptor, &peer, "a").await, Ok(Some(Holder::Node)));
     }
@@ -317,7 +321,7 @@ mod tests {
             assert_eq!(meet(&acceptor, &by_file(&ours), name).await, Ok(None), "{name}");
         }
         let elsewhere = meet(&acceptor, &by_file(&ours), "node2.example").await.unwrap_err();
-        assert_eq!(elsewhere, "it is not trusted: its certificate is for other names than the one dialled");
+        assert_eq!(elsewhere, "it is not trusted: its certificate does not match the host name");
         // What the operator brought is for clients; nodes, and clients that know the cluster, see the cluster's.
         acceptor.renew(own, Some(node(&public, &["kv.example"])), (vec![ours.fingerprint()], None)).unwrap();
         assert_eq!(meet(&acceptor, &by_file(&public), "kv.example").await, Ok(None));

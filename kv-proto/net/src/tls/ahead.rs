@@ -1,6 +1,7 @@
-//! Reads ahead of TLS, which by itself takes 4 KiB at a time: a busy connection costs a system call for each 64 KiB instead.
+//! A read-ahead buffer below TLS. rustls reads 4 KiB at a time; with this buffer, a busy connection needs only one
+//! system call per 64 KiB.
 //!
-//! Invariants: a connection of which little comes holds no memory for it.
+//! Invariants: a connection with little traffic holds no buffer memory.
 
 use std::io;
 use std::pin::Pin;
@@ -10,57 +11,57 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-/// Read at once while much comes.
+/// The read size of a busy connection, in bytes.
 const CHUNK: usize = 64 << 10;
 
-/// A stream that is read ahead.
+/// A stream that buffers reads while it is busy.
 #[derive(Debug)]
-pub struct Ahead<S> {
+pub struct ReadAhead<S> {
     stream: S,
-    held: BytesMut,
-    /// The last read took all that it had room for.
+    buffer: BytesMut,
+    /// Whether the last read filled the caller's buffer.
     is_busy: bool,
 }
 
-impl<S> Ahead<S> {
+impl<S> ReadAhead<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, held: BytesMut::new(), is_busy: false }
+        Self { stream, buffer: BytesMut::new(), is_busy: false }
     }
 
-    /// What it reads from.
+    /// Returns the underlying stream.
     pub fn get_ref(&self) -> &S {
         &self.stream
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Ahead<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, held, is_busy } = &mut *self;
-        if held.is_empty() {
+        let Self { stream, buffer, is_busy } = &mut *self;
+        if buffer.is_empty() {
             if !*is_busy {
                 ready!(Pin::new(stream).poll_read(cx, out))?;
                 *is_busy = out.remaining() == 0;
                 return Poll::Ready(Ok(()));
             }
-            held.reserve(CHUNK);
-            let read = poll_read_buf(Pin::new(stream), cx, held);
+            buffer.reserve(CHUNK);
+            let read = poll_read_buf(Pin::new(stream), cx, buffer);
             *is_busy = matches!(read, Poll::Ready(Ok(bytes)) if bytes > out.remaining());
-            if held.is_empty() {
-                *held = BytesMut::new();
+            if buffer.is_empty() {
+                *buffer = BytesMut::new();
                 return read.map_ok(drop);
             }
         }
-        let bytes = held.len().min(out.remaining());
-        out.put_slice(held.get(..bytes).unwrap_or_default());
-        held.advance(bytes);
-        if held.is_empty() && !*is_busy {
-            *held = BytesMut::new();
+        let bytes = buffer.len().min(out.remaining());
+        out.put_slice(buffer.get(..bytes).unwrap_or_default());
+        buffer.advance(bytes);
+        if buffer.is_empty() && !*is_busy {
+            *buffer = BytesMut::new();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Ahead<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAhead<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
@@ -95,19 +96,19 @@ mod tests {
     #[tokio::test]
     async fn what_is_read_ahead_comes_whole_and_leaves_no_memory_behind() {
         let (mut near, far) = duplex(1 << 20);
-        let mut ahead = Ahead::new(far);
+        let mut ahead = ReadAhead::new(far);
         let sent: Vec<u8> = (0..300_000_u32).map(|number| number.to_le_bytes()[0] ^ number.to_le_bytes()[1]).collect();
         near.write_all(&sent).await.unwrap();
         let (mut read, mut chunk, mut most) = (Vec::new(), [0; 4096], 0);
         while read.len() < sent.len() {
             let bytes = ahead.read(&mut chunk).await.unwrap();
             read.extend_from_slice(&chunk[..bytes]);
-            most = most.max(ahead.held.capacity());
+            most = most.max(ahead.buffer.capacity());
         }
         assert!(read == sent && most >= CHUNK / 2);
         near.write_all(b"little").await.unwrap();
         assert_eq!(ahead.read(&mut chunk).await.unwrap(), 6);
-        assert_eq!(ahead.held.capacity(), 0);
+        assert_eq!(ahead.buffer.capacity(), 0);
         drop(near);
         assert_eq!(ahead.read(&mut chunk).await.unwrap(), 0);
     }

@@ -1,8 +1,8 @@
-//! The certificate authority of a cluster, which everyone who knows the secret derives, and the certificates it issues.
+//! The cluster's certificate authority (CA), derived deterministically from the cluster secret.
 //!
-//! Invariants: the key of the authority is written nowhere; a certificate says who holds it: a node or an operator.
+//! Invariants: the CA's private key is never stored; each certificate identifies its holder as a node or an operator.
 //!
-//! Not here: whom to believe (trust).
+//! Not here: certificate verification (trust).
 
 use std::time::{Duration, SystemTime};
 
@@ -18,25 +18,25 @@ use super::fingerprint::Fingerprint;
 use super::secret::ClusterSecret;
 use super::{Certified, NODE, pem};
 
-/// Before now, for clients whose clocks are behind.
-const EARLIER: Duration = Duration::from_secs(24 * 3600);
+/// How far certificates are backdated, for clients whose clocks are behind.
+const BACKDATE: Duration = Duration::from_secs(24 * 3600);
 
-/// Who holds a certificate of the cluster's authority.
+/// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// A node; also of a name, for clients that go by it.
+    /// A node. Its certificate may also list host names, for clients that verify them.
     Node,
-    /// Whoever knows the secret, and so may do everything.
+    /// A holder of the cluster secret, who has full access.
     Operator,
-    /// Somebody whom another authority knows by this name.
+    /// A client with this common name, certified by an external CA.
     Named(String),
 }
 
 impl Holder {
-    /// Those that the cluster's own authority knows.
+    /// The holders that the cluster's own CA certifies.
     pub(super) const OWN: [Self; 2] = [Self::Node, Self::Operator];
 
-    /// How a certificate says it.
+    /// Returns the subject alternative name (a URI) that identifies this kind of holder.
     pub(super) fn uri(&self) -> &'static str {
         match self {
             Self::Node => "kv:node",
@@ -46,25 +46,25 @@ impl Holder {
     }
 }
 
-/// What the other end of a secured connection proved.
+/// The identity that a peer proved with its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proven {
-    /// Who it is.
+    /// The certificate's subject.
     pub holder: Holder,
-    /// By a certificate of this authority of the cluster; none: of another one.
+    /// The cluster CA that issued the certificate, or `None` for an external CA.
     pub authority: Option<Fingerprint>,
 }
 
-/// Issues certificates.
+/// The cluster's CA, which issues node and operator certificates.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
     fingerprint: Fingerprint,
 }
 
-/// Why no certificate was made.
+/// A failure to issue a certificate.
 #[derive(Debug, thiserror::Error)]
-#[error("a certificate cannot be made: {0}")]
+#[error("cannot issue a certificate: {0}")]
 pub struct IssueError(String);
 
 impl IssueError {
@@ -74,12 +74,12 @@ impl IssueError {
 }
 
 impl Authority {
-    /// Of the cluster with this secret.
+    /// Derives the CA from the cluster secret.
     ///
     /// # Errors
-    /// If the system has no random bytes.
+    /// Fails if the system's random number generator fails.
     pub fn of(secret: &ClusterSecret) -> Result<Self, IssueError> {
-        // One in four billions is no key of the curve.
+        // About one derived value in four billion is not a valid P-256 key.
         let mut keys = (0_u32..).map(|round| {
             PrivateKey::from_private_key(&ECDH_P256, &secret.derive(&format!("certificate authority {round}")))
         });
@@ -87,7 +87,7 @@ impl Authority {
         let key: Pkcs8V1Der<'_> = key.as_der().map_err(IssueError::because)?;
         let key = KeyPair::try_from(key.as_ref()).map_err(IssueError::because)?;
         let mut params = CertificateParams::default();
-        // An authority of another secret has another name, or clients that trust both could not tell them apart.
+        // Each CA needs a distinct name, so that a client that trusts several can distinguish them.
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key.public_key_raw());
         let mark: String = digest.as_ref().iter().take(4).map(|byte| format!("{byte:02x}")).collect();
         params.distinguished_name.push(DnType::CommonName, format!("kv cluster {mark}"));
@@ -98,22 +98,23 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), certificate, fingerprint })
     }
 
-    /// What others know it by.
+    /// Returns the fingerprint by which clients pin this CA.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// Its own certificate, for clients that take one as a file.
+    /// Returns the CA certificate as PEM, for clients that need a CA file.
     #[must_use]
     pub fn pem(&self) -> String {
         pem::encode(&self.certificate)
     }
 
-    /// A certificate with a key of its own, for so long. A node's names are those by which clients reach it that trust no fingerprint.
+    /// Issues a certificate with a new key and the lifetime `valid`. `names` are a node's host names, for clients that
+    /// do not pin the fingerprint.
     ///
     /// # Errors
-    /// If a name is none, or the system has no random bytes.
+    /// Fails if a name is invalid or the system's random number generator fails.
     pub fn issue(&self, holder: Holder, names: &[String], valid: Duration) -> Result<Certified, IssueError> {
         let node = (holder == Holder::Node).then(|| NODE.to_owned());
         let names: Vec<String> = names.iter().cloned().chain(node).collect();
@@ -128,7 +129,7 @@ impl Authority {
             Holder::Operator | Holder::Named(_) => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
         let now = SystemTime::now();
-        params.not_before = (now - EARLIER).into();
+        params.not_before = (now - BACKDATE).into();
         params.not_after = (now + valid).into();
         let key = KeyPair::generate().map_err(IssueError::because)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(IssueError::because)?;

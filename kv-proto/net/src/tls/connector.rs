@@ -1,6 +1,6 @@
-//! The end of a connection that dials: whom it believes, and what it shows of itself.
+//! The client side of TLS: verifies the server, and optionally presents a client certificate.
 //!
-//! Not here: the socket below (dial).
+//! Not here: the TCP connection (dial).
 
 use std::fmt;
 use std::io;
@@ -13,61 +13,61 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier, client::WantsClientCert};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::ahead::Ahead;
+use super::ahead::ReadAhead;
 use super::fingerprint::{self, Fingerprint, NoFingerprint};
 use super::roots::RootsVerifier;
 use super::trust::ClusterTrust;
 use super::{Certified, HTTP2, NODE, SEND_BUFFER, TlsStream, provider};
 
-/// Whom a client believes.
+/// The servers that a client trusts.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// Nodes with a certificate of one of these authorities, under whatever name they are reached.
+    /// Nodes with a certificate from one of these CAs, regardless of host name.
     Cluster(Vec<Fingerprint>),
-    /// The same, whatever their certificates' dates and this machine's clock say.
+    /// Like [`Trust::Cluster`], but ignores the certificate's validity period, and therefore the local clock.
     Peers(Vec<Fingerprint>),
-    /// A server whose certificate is for the name that was dialled, and is one of these or was issued by one of them.
+    /// A server whose certificate matches the host name, and is one of these certificates or was issued by one.
     Roots(Arc<RootCertStore>),
 }
 
-/// What is wrong with how TLS was set up here.
+/// An invalid local TLS configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SetupError(pub(super) String);
 
-/// Secures what is dialled, once it was told how; clones share what they were last told.
+/// Performs the TLS handshake on outgoing connections, once configured. Clones share their configuration.
 #[derive(Clone, Default)]
 pub struct Connector {
-    parts: Arc<ArcSwapOption<Parts>>,
-    /// Whether an end that speaks no TLS is spoken to without.
+    parts: Arc<ArcSwapOption<ConnectorConfig>>,
+    /// Whether to fall back to plaintext if the server does not support TLS.
     may_be_plain: Arc<AtomicBool>,
 }
 
-struct Parts {
+struct ConnectorConfig {
     config: Arc<ClientConfig>,
-    /// Asked for in place of the host that was dialled.
+    /// The server name (SNI) to send instead of the host name.
     name: Option<ServerName<'static>>,
 }
 
-/// Why a connection was not secured.
+/// A failed TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The other end hung up, or said something else.
+    /// The server closed the connection or responded in another protocol.
     #[error("it does not speak TLS")]
     NotTls,
-    /// It is not who it should be.
+    /// The server's certificate was rejected. kvctl matches the start of this message.
     #[error("it is not trusted: {0}")]
     Untrusted(String),
-    /// Anything else.
-    #[error("no TLS with it: {0}")]
+    /// Any other failure.
+    #[error("TLS handshake failed: {0}")]
     Other(String),
 }
 
 impl Trust {
-    /// From a file with the certificates of CAs, or with a server's own, as PEM or DER.
+    /// Parses a PEM or DER file that contains CA certificates or a server's own certificate.
     ///
     /// # Errors
-    /// If it holds none, or something else.
+    /// Fails if the file contains no certificate, or an invalid one.
     pub fn roots(pem: &[u8]) -> Result<Self, SetupError> {
         let mut roots = RootCertStore::empty();
         let certificates = super::pem::certificates(pem);
@@ -83,7 +83,7 @@ impl Trust {
     }
 }
 
-/// Fingerprints of a cluster's authorities with commas between them, or certificates of any authorities as PEM.
+/// Parses comma-separated fingerprints of cluster CAs, or CA certificates in PEM format.
 impl FromStr for Trust {
     type Err = SetupError;
 
@@ -97,31 +97,32 @@ impl FromStr for Trust {
 }
 
 impl Connector {
-    /// Believes these, and shows this certificate where one is asked for.
+    /// Creates a connector that verifies servers by `trust`, and presents `identity` when asked for a client
+    /// certificate.
     ///
     /// # Errors
-    /// If certificate and key do not belong together.
-    pub fn new(trust: Trust, shows: Option<Certified>) -> Result<Self, SetupError> {
+    /// Fails if the key does not match the certificate.
+    pub fn new(trust: Trust, identity: Option<Certified>) -> Result<Self, SetupError> {
         let connector = Self::default();
-        connector.renew(trust, shows)?;
+        connector.renew(trust, identity)?;
         Ok(connector)
     }
 
-    /// Believes and shows this from now on, in all clones.
+    /// Replaces the trusted CAs and the client certificate in all clones.
     ///
     /// # Errors
-    /// As for a new one; what was before stays.
-    pub fn renew(&self, trust: Trust, shows: Option<Certified>) -> Result<(), SetupError> {
-        self.parts.store(Some(Arc::new(Parts::new(trust, shows)?)));
+    /// Fails like [`Connector::new`], and then keeps the previous configuration.
+    pub fn renew(&self, trust: Trust, identity: Option<Certified>) -> Result<(), SetupError> {
+        self.parts.store(Some(Arc::new(ConnectorConfig::new(trust, identity)?)));
         Ok(())
     }
 
-    /// Whether an end that speaks no TLS is spoken to without, as while a cluster begins to use it.
+    /// Allows falling back to plaintext if a server does not support TLS, as needed while a cluster migrates to TLS.
     pub fn set_may_be_plain(&self, may_be_plain: bool) {
         self.may_be_plain.store(may_be_plain, Ordering::Relaxed);
     }
 
-    /// Whether it secures anything.
+    /// Returns whether TLS is configured.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.parts.load().is_some()
@@ -131,12 +132,12 @@ impl Connector {
         self.may_be_plain.load(Ordering::Relaxed)
     }
 
-    /// Secures a stream to a host.
+    /// Performs the handshake with `host` over `stream`.
     pub(crate) async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, io::Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let unset = || refused(HandshakeError::Other("nothing says whom to trust".to_owned()));
+        let unset = || refused(HandshakeError::Other("no trusted CA is configured".to_owned()));
         let parts = self.parts.load_full().ok_or_else(unset)?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = match &parts.name {
@@ -145,7 +146,7 @@ impl Connector {
         };
         let connector = tokio_rustls::TlsConnector::from(Arc::clone(&parts.config));
         let secured = connector
-            .connect_with(name, Ahead::new(stream), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)));
+            .connect_with(name, ReadAhead::new(stream), |connection| connection.set_buffer_limit(Some(SEND_BUFFER)));
         secured.await.map(TlsStream::Client).map_err(|error| refused(read(&error)))
     }
 }
@@ -156,13 +157,13 @@ impl fmt::Debug for Connector {
     }
 }
 
-impl Parts {
-    fn new(trust: Trust, shows: Option<Certified>) -> Result<Self, SetupError> {
+impl ConnectorConfig {
+    fn new(trust: Trust, identity: Option<Certified>) -> Result<Self, SetupError> {
         let name = matches!(trust, Trust::Cluster(_) | Trust::Peers(_)).then(|| ServerName::try_from(NODE));
         let name = name.transpose().map_err(|error| SetupError(error.to_string()))?;
         let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let config = believing(config.map_err(|error| SetupError(error.to_string()))?, trust);
-        let mut config = match shows {
+        let config = with_verifier(config.map_err(|error| SetupError(error.to_string()))?, trust);
+        let mut config = match identity {
             None => config.with_no_client_auth(),
             Some(Certified { chain, key }) => {
                 config.with_client_auth_cert(chain, key).map_err(|error| SetupError(error.to_string()))?
@@ -173,11 +174,12 @@ impl Parts {
     }
 }
 
-fn believing(
+fn with_verifier(
     config: ConfigBuilder<ClientConfig, WantsVerifier>,
     trust: Trust,
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    let cluster = |authorities, dates_count| Arc::new(ClusterTrust::new(authorities, dates_count));
+    let cluster =
+        |authorities, checks_validity_period| Arc::new(ClusterTrust::new(authorities, checks_validity_period));
     match trust {
         Trust::Roots(roots) => config.dangerous().with_custom_certificate_verifier(Arc::new(RootsVerifier::new(roots))),
         Trust::Cluster(authorities) => config.dangerous().with_custom_certificate_verifier(cluster(authorities, true)),
@@ -189,7 +191,7 @@ fn refused(why: HandshakeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// What went wrong, in words for people.
+/// Converts a handshake failure into an error with a readable message.
 fn read(error: &io::Error) -> HandshakeError {
     use rustls::Error;
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) else {
@@ -200,12 +202,12 @@ fn read(error: &io::Error) -> HandshakeError {
         return HandshakeError::NotTls;
     }
     let Error::InvalidCertificate(why) = cause else { return HandshakeError::Other(cause.to_string()) };
-    let told = KNOWN.iter().find(|(is_it, _)| is_it(why)).map(|(_, words)| (*words).to_owned());
-    HandshakeError::Untrusted(told.unwrap_or_else(|| why.to_string()))
+    let message = DIAGNOSES.iter().find(|(is_it, _)| is_it(why)).map(|(_, words)| (*words).to_owned());
+    HandshakeError::Untrusted(message.unwrap_or_else(|| why.to_string()))
 }
 
 /// Part of the text of every error for a certificate that no trusted CA has signed.
-pub const UNKNOWN_CA: &str = "its certificate is of another authority";
+pub const UNKNOWN_CA: &str = "its certificate is signed by an unknown CA";
 
 pub(super) const VERSION_1: &str =
     "the certificate is X.509 version 1, which is not supported: issue it again with a subjectAltName extension";
@@ -220,9 +222,9 @@ fn webpki_error(why: &CertificateError) -> Option<&webpki::Error> {
     other.0.downcast_ref()
 }
 
-/// What is most often wrong with a certificate, in words for people.
-type Known = (fn(&CertificateError) -> bool, &'static str);
-const KNOWN: [Known; 6] = [
+/// A test for a common certificate error, and the message for that error.
+type CertificateDiagnosis = (fn(&CertificateError) -> bool, &'static str);
+const DIAGNOSES: [CertificateDiagnosis; 6] = [
     // The signature is bad if another CA has the name of a trusted one.
     (|why| matches!(why, CertificateError::UnknownIssuer | CertificateError::BadSignature), UNKNOWN_CA),
     // A self-signed certificate that is not among the trusted ones.
@@ -230,14 +232,14 @@ const KNOWN: [Known; 6] = [
     (is_version_1, VERSION_1),
     (
         |why| matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. }),
-        "its certificate has expired, or the clock here is ahead",
+        "its certificate has expired, or the local clock is ahead",
     ),
     (
         |why| matches!(why, CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. }),
-        "its certificate is not valid yet: the clock here is behind",
+        "its certificate is not valid yet: the local clock is behind",
     ),
     (
         |why| matches!(why, CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }),
-        "its certificate is for other names than the one dialled",
+        "its certificate does not match the host name",
     ),
 ];

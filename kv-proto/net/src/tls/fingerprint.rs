@@ -1,24 +1,24 @@
-//! What tells one certificate authority from all others: the SHA-256 of its public key.
+//! CA fingerprints: the SHA-256 hash of a CA's public key, which clients can pin instead of using a CA file.
 
 use std::fmt;
 use std::str::FromStr;
 
 use rustls::pki_types::CertificateDer;
 
-/// What one begins with.
+/// The prefix of a fingerprint's text form.
 pub(super) const PREFIX: &str = "sha256:";
 
-/// Of an authority's public key. It is no secret.
+/// The SHA-256 hash of a CA's public key. It is not secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Fingerprint([u8; 32]);
 
-/// A text is no fingerprint.
+/// A failure to parse a fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no fingerprint, which is sha256: and 64 hexadecimal digits")]
+#[error("not a valid fingerprint: expected sha256: followed by 64 hexadecimal digits")]
 pub struct NoFingerprint;
 
 impl Fingerprint {
-    /// Of the key in a certificate; None if it is none.
+    /// Returns the fingerprint of a certificate's public key, or `None` if the certificate is malformed.
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let anchor = webpki::anchor_from_trusted_cert(certificate).ok()?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &anchor.subject_public_key_info);

@@ -152,7 +152,7 @@ fn refuse_archive(file: &[u8]) -> Result<(), PemError> {
     if file.starts_with(&[0xfe, 0xed, 0xfe, 0xed]) { Err(PemError::JavaKeystore) } else { Ok(()) }
 }
 
-/// What follows the tag and the length of an ASN.1 sequence.
+/// Returns the bytes after the tag and length of an ASN.1 sequence.
 fn sequence_content(bytes: &[u8]) -> Option<&[u8]> {
     let [0x30, length, rest @ ..] = bytes else { return None };
     rest.get(usize::from(length.saturating_sub(0x80))..)

@@ -1,8 +1,8 @@
-//! The secret of a cluster, and the file that holds it.
+//! The cluster secret: its generation, its file format, and key derivation from it (HKDF).
 //!
-//! Invariants: two nodes with the same secret derive the same keys; no message and no log shows a secret.
+//! Invariants: nodes with the same secret derive the same keys; a secret never appears in an error or a log.
 //!
-//! Not here: what the keys are for (authority).
+//! Not here: the CA that is derived from the secret (authority).
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use aws_lc_rs::rand::SecureRandom as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-/// What a secret begins with, so that one is known wherever it turns up.
+/// The prefix that makes a secret recognizable wherever it appears.
 const PREFIX: &str = "kvsecret-";
 
 const BYTES: usize = 32;
@@ -20,40 +20,42 @@ const BYTES: usize = 32;
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterSecret([u8; BYTES]);
 
-/// Why a text is no secret.
+/// A failure to parse or generate a cluster secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
-    /// Nothing but blanks and comments.
-    #[error("it holds no secret; `kvctl cluster-secret` makes one")]
+    /// The file contains only whitespace and comments.
+    #[error("it contains no cluster secret; generate one with `kvctl cluster-secret`")]
     Empty,
-    /// A line that is none.
+    /// A line is not a valid secret.
     #[error(
-        "line {line} is no secret of a cluster, which is kvsecret- and 43 letters and digits; `kvctl cluster-secret` makes one"
+        "line {line} is not a cluster secret (kvsecret- followed by 43 characters); generate one with `kvctl \
+         cluster-secret`"
     )]
     Malformed {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// The system has no random bytes.
-    #[error("the system gives no random bytes")]
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed")]
     NoRandomness,
 }
 
 impl ClusterSecret {
-    /// A new one.
+    /// Generates a random secret.
     ///
     /// # Errors
-    /// If the system gives no random bytes.
+    /// Fails if the system's random number generator fails.
     pub fn generate() -> Result<Self, SecretError> {
         let mut bytes = [0; BYTES];
         aws_lc_rs::rand::SystemRandom::new().fill(&mut bytes).map_err(|_| SecretError::NoRandomness)?;
         Ok(Self(bytes))
     }
 
-    /// The secrets of a file, one on a line: the first is the cluster's, the others are still believed while it is replaced.
+    /// Parses a file with one secret per line. The first is the current secret; the others remain trusted during a
+    /// rotation.
     ///
     /// # Errors
-    /// Which line is none, or that there is none.
+    /// Fails if a line is malformed or the file contains no secret.
     pub fn parse_all(text: &str) -> Result<Vec<Self>, SecretError> {
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).enumerate();
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -67,13 +69,13 @@ impl ClusterSecret {
         Some(Self(bytes.try_into().ok()?))
     }
 
-    /// As files hold it.
+    /// Returns the secret in its file format.
     #[must_use]
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.0))
     }
 
-    /// A key for one purpose, which tells nothing of the secret or of keys for others.
+    /// Derives a key for `purpose`. The key reveals nothing about the secret or about keys for other purposes.
     #[must_use]
     pub fn derive(&self, purpose: &str) -> [u8; BYTES] {
         let mut key = [0; BYTES];

@@ -1,8 +1,8 @@
-//! Whether a certificate is of a cluster: its chain must end with an authority that is known by its fingerprint.
+//! Verifies that a certificate was issued by one of the cluster's CAs, which are pinned by fingerprint.
 //!
-//! Invariants: the name of a host does not count, for such an authority issues certificates to nodes and operators alone.
+//! Invariants: host names are not checked, because these CAs issue certificates only to nodes and operators.
 //!
-//! Not here: certificates of other authorities, which rustls checks by itself.
+//! Not here: certificates from external CAs, which rustls verifies.
 
 use std::sync::Arc;
 
@@ -17,37 +17,42 @@ use super::authority::{Holder, Proven};
 use super::fingerprint::Fingerprint;
 use super::provider;
 
-/// Believes whoever has a certificate of one of these authorities.
+/// A verifier that accepts certificates issued by the cluster's CAs.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterTrust {
     authorities: Vec<Fingerprint>,
-    /// Nodes go on with each other whatever their clocks say.
-    dates_count: bool,
-    /// Believed as well, of clients.
+    /// False between nodes, so that a wrong clock cannot disconnect them.
+    checks_validity_period: bool,
+    /// Verifies client certificates from external CAs.
     others: Option<Arc<dyn ClientCertVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClusterTrust {
-    pub(super) fn new(authorities: Vec<Fingerprint>, dates_count: bool) -> Self {
-        Self { authorities, dates_count, others: None, algorithms: provider().signature_verification_algorithms }
+    pub(super) fn new(authorities: Vec<Fingerprint>, checks_validity_period: bool) -> Self {
+        Self {
+            authorities,
+            checks_validity_period,
+            others: None,
+            algorithms: provider().signature_verification_algorithms,
+        }
     }
 
-    /// The same, and clients with certificates of other authorities.
+    /// Also accepts the client certificates that `others` accepts.
     pub(super) fn with_clients_of(mut self, others: Arc<dyn ClientCertVerifier>) -> Self {
         self.others = Some(others);
         self
     }
 
-    pub(super) fn believes(&self, authority: Fingerprint) -> bool {
+    pub(super) fn trusts(&self, authority: Fingerprint) -> bool {
         self.authorities.contains(&authority)
     }
 
-    pub(super) fn believes_all_of(&self, other: &Self) -> bool {
-        other.authorities.iter().all(|authority| self.believes(*authority))
+    pub(super) fn trusts_all_of(&self, other: &Self) -> bool {
+        other.authorities.iter().all(|authority| self.trusts(*authority))
     }
 
-    /// What a certificate proves that was checked.
+    /// Returns the identity in a certificate chain that has already been verified.
     pub(super) fn proven(&self, chain: &[CertificateDer<'_>]) -> Option<Proven> {
         let (first, others) = chain.split_first()?;
         let Some(authority) = self.authority_in(others) else {
@@ -61,7 +66,7 @@ impl ClusterTrust {
         Some(Proven { holder, authority: Fingerprint::of(authority) })
     }
 
-    /// A certificate of one of the cluster's authorities among these.
+    /// Finds the certificate of a cluster CA in `others`.
     fn authority_in<'c, 'd>(&self, others: &'c [CertificateDer<'d>]) -> Option<&'c CertificateDer<'d>> {
         let is_known = |fingerprint| self.authorities.contains(&fingerprint);
         others.iter().find(|other| Fingerprint::of(other).is_some_and(is_known))
@@ -85,7 +90,7 @@ impl ClusterTrust {
             Err(
                 WebPkiError::CertExpired { not_after: time, .. }
                 | WebPkiError::CertNotValidYet { not_before: time, .. },
-            ) if !self.dates_count => at(time),
+            ) if !self.checks_validity_period => at(time),
             checked => checked,
         };
         checked.map_err(|error| {
