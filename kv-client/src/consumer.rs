@@ -149,10 +149,10 @@ impl ConsumerRequest {
             ready: DeliveryQueue::default(),
             left: left.clone(),
         });
-        let place = member.join().await?;
+        let membership = member.join().await?;
         let (tasks, pool) = (TaskTracker::new(), &member.scope.core.pool);
         let (share, own) = watch::channel(PartAssignment::default());
-        pool.spawn(tasks.track_future(member.clone().stay(place, share)));
+        pool.spawn(tasks.track_future(member.clone().stay(membership, share)));
         for part in 0..member.definition.parts {
             pool.spawn(tasks.track_future(Part::new(&member, part, own.clone()).run()));
         }

@@ -86,3 +86,8 @@ pub use crate::requests::{
 pub use crate::routes::{ReplicaRoute, Routes, ShardRoute};
 pub use crate::service_error::ServiceError;
 pub use crate::trace::Trace;
+
+/// Compiles the README's examples as documentation tests.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -4,7 +4,7 @@
 
 use tokio::sync::oneshot;
 
-use super::place::Checkpoint;
+use super::checkpoint::Checkpoint;
 use crate::Timestamp;
 use crate::error::{Error, Result};
 use crate::lease::Validity;

@@ -45,7 +45,7 @@ pub(super) struct Member {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PartAssignment {
     /// The member's index in join order.
-    place: usize,
+    index: usize,
     /// The number of members, or 0 if this member is not in the group.
     members: usize,
 }
@@ -54,7 +54,7 @@ impl PartAssignment {
     /// Returns whether the part is assigned to this member. Assignments are contiguous, because sequentially numbered
     /// keys tend to hash to every second part.
     pub(super) fn has(self, part: u16, of: u16) -> bool {
-        self.members > 0 && usize::from(part) * self.members / usize::from(of.max(1)) == self.place
+        self.members > 0 && usize::from(part) * self.members / usize::from(of.max(1)) == self.index
     }
 }
 
@@ -78,10 +78,10 @@ impl Member {
     }
 
     /// Publishes the member's assignment until it leaves. Rejoins if its lease expires.
-    pub(super) async fn stay(self: Arc<Self>, mut place: Lock, share: watch::Sender<PartAssignment>) {
+    pub(super) async fn stay(self: Arc<Self>, mut membership: Lock, share: watch::Sender<PartAssignment>) {
         let stay = async {
             loop {
-                if let Err(error) = self.share(&place, &share).await {
+                if let Err(error) = self.share(&membership, &share).await {
                     // The next read of the claims covers any missed changes.
                     if !error.is_position_collected() {
                         self.report(None, error);
@@ -91,7 +91,7 @@ impl Member {
                 }
                 share.send_replace(PartAssignment::default());
                 match self.join().await {
-                    Ok(again) => place = again,
+                    Ok(again) => membership = again,
                     Err(error) => {
                         self.report(None, error);
                         sleep(RETRY_BACKOFF).await;
@@ -101,18 +101,18 @@ impl Member {
         };
         self.left.run_until_cancelled(stay).await;
         // If the release fails, the membership expires with its lease.
-        let _ = place.release().await;
+        let _ = membership.release().await;
     }
 
     /// Updates the assignment until this member's claim is gone.
-    async fn share(&self, place: &Lock, share: &watch::Sender<PartAssignment>) -> Result<()> {
+    async fn share(&self, membership: &Lock, share: &watch::Sender<PartAssignment>) -> Result<()> {
         let lock = self.lock(self.keys.members());
         // Watch before reading, so that no change is missed.
         let mut changes = Watch::new(&self.scope).prefix(lock.prefix()).keys_only().await?;
         loop {
             let members = lock.claims().await?;
-            let Some(own) = members.iter().position(|member| member.token == place.token()) else { return Ok(()) };
-            let now = PartAssignment { place: own, members: members.len() };
+            let Some(own) = members.iter().position(|member| member.token == membership.token()) else { return Ok(()) };
+            let now = PartAssignment { index: own, members: members.len() };
             share.send_if_modified(|before| std::mem::replace(before, now) != now);
             changes.try_next().await?;
         }
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn each_part_is_one_members_and_all_have_as_many() {
         for members in 1..12 {
-            let shares: Vec<PartAssignment> = (0..members).map(|place| PartAssignment { place, members }).collect();
+            let shares: Vec<PartAssignment> = (0..members).map(|index| PartAssignment { index, members }).collect();
             let counts: Vec<usize> =
                 shares.iter().map(|share| (0..8).filter(|part| share.has(*part, 8)).count()).collect();
             assert!((0..8).all(|part| shares.iter().filter(|share| share.has(part, 8)).count() == 1));

@@ -14,10 +14,10 @@ use futures::{FutureExt as _, TryStreamExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::checkpoint::Checkpoint;
 use super::delivery::Delivery;
 use super::keys::is_consumer_state;
 use super::member::{Member, PartAssignment, RETRY_BACKOFF, watch_part};
-use super::place::Checkpoint;
 use crate::error::{Error, Result};
 use crate::lock::Lock;
 use crate::requests::{Batch, Commit, Event, WatchPosition, WatchStream};
@@ -80,8 +80,8 @@ impl Part {
         };
         // Rewriting the position changes its version, which fences off the previous reader.
         let position = found.position.clone();
-        let Some(mut place) = found.write(lock.guard(Batch::new(scope)), position).await? else { return Ok(()) };
-        let mut changes = watch_part(scope, definition, self.number)?.after(place.position.clone()).await?;
+        let Some(mut checkpoint) = found.write(lock.guard(Batch::new(scope)), position).await? else { return Ok(()) };
+        let mut changes = watch_part(scope, definition, self.number)?.after(checkpoint.position.clone()).await?;
         let mut written_at = Instant::now();
         loop {
             let next = tokio::select! {
@@ -90,9 +90,9 @@ impl Part {
                 () = sleep_until(written_at + IDLE_CHECKPOINT_INTERVAL) => {
                     written_at = Instant::now();
                     let position = changes.position();
-                    if position != place.position {
-                        let Some(next) = place.write(Batch::new(scope), position).await? else { return Ok(()) };
-                        place = next;
+                    if position != checkpoint.position {
+                        let Some(next) = checkpoint.write(Batch::new(scope), position).await? else { return Ok(()) };
+                        checkpoint = next;
                     }
                     continue;
                 }
@@ -101,8 +101,10 @@ impl Part {
             let Some(commit) = next else { return Ok(()) };
             let events = self.gather(commit, &mut changes);
             if !events.is_empty() {
-                let Some(next) = self.deliver(lock, events, (place, changes.position())).await? else { return Ok(()) };
-                (place, written_at) = (next, Instant::now());
+                let Some(next) = self.deliver(lock, events, (checkpoint, changes.position())).await? else {
+                    return Ok(());
+                };
+                (checkpoint, written_at) = (next, Instant::now());
             }
         }
     }

@@ -12,9 +12,9 @@ use kv_proto::timestamp::Timestamp;
 use tokio::time::{Instant, timeout};
 
 use super::ConsumerRequest;
+use super::checkpoint::position;
 use super::keys::{self, Definition, Keys, is_consumer_state};
 use super::member::watch_part;
-use super::place::position;
 use crate::data::Entry;
 use crate::error::{Error, Result};
 use crate::lock::{LockClaim, read_claims};
