@@ -31,7 +31,7 @@ impl Sample {
 #[derive(Clone, Debug, Default)]
 struct Family {
     kind: String,
-    has_help: bool,
+    help: Option<String>,
     samples: Vec<Sample>,
 }
 
@@ -67,6 +67,22 @@ impl Exposition {
         Some(self.families.get(family)?.kind.as_str())
     }
 
+    /// Returns one Markdown table row per family, with its sample name, type, labels and help text.
+    pub fn table_rows(&self) -> impl Iterator<Item = (String, String)> {
+        self.families.iter().map(|(name, Family { kind, help, samples })| {
+            let name = match kind.as_str() {
+                "counter" => format!("`{name}_total`"),
+                "info" => format!("`{name}_info`"),
+                _ => format!("`{name}`"),
+            };
+            let labels = samples.iter().flat_map(|sample| sample.labels.keys()).filter(|label| *label != "le");
+            let labels: BTreeSet<String> = labels.map(|label| format!("`{label}`")).collect();
+            let labels = Vec::from_iter(labels).join(", ");
+            let row = format!("| {name} | {kind} | {labels} | {} |\n", help.as_deref().unwrap_or_default());
+            (name, row)
+        })
+    }
+
     /// The samples of this name.
     pub fn samples(&self, name: &str) -> impl Iterator<Item = &Sample> {
         self.families.values().flat_map(|family| &family.samples).filter(move |sample| sample.name == name)
@@ -94,7 +110,7 @@ impl Exposition {
             ensure!(family.samples.is_empty(), "what is said of a family comes before its samples");
             match word {
                 "TYPE" => ensure!(std::mem::replace(&mut family.kind, said.to_owned()).is_empty(), "a second TYPE"),
-                "HELP" => ensure!(!std::mem::replace(&mut family.has_help, true), "a second HELP"),
+                "HELP" => ensure!(family.help.replace(said.to_owned()).is_none(), "a second HELP"),
                 "UNIT" => ensure!(name.ends_with(&format!("_{said}")), "{said} is not the end of {name}"),
                 other => bail!("{other} means nothing"),
             }
@@ -119,7 +135,7 @@ impl Exposition {
 
 impl Family {
     fn check(&self, name: &str) -> Result<()> {
-        ensure!(!self.kind.is_empty() && self.has_help, "it has no TYPE or no HELP");
+        ensure!(!self.kind.is_empty() && self.help.is_some(), "it has no TYPE or no HELP");
         let mut seen = BTreeSet::new();
         for sample in &self.samples {
             ensure!(seen.insert((&sample.name, &sample.labels)), "{sample:?} comes twice");

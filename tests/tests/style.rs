@@ -15,9 +15,6 @@ use kv_tests::files::files_below;
 /// Lines of code in one file, without comments, blank lines and tests: around 400. More is a second noun in the file.
 const PRODUCTION_LINES_MAX: usize = 430;
 
-/// Violations of the import order that are tolerated until they are removed.
-const KNOWN_IMPORTS: &str = "tests/tests/style/known_backward_imports.txt";
-
 /// Workspace members below this directory are frozen programs of released versions, so no rule applies to them.
 const FROZEN: &str = "tests/compat";
 
@@ -54,7 +51,8 @@ fn no_file_outgrows_its_noun() -> Result<()> {
 #[test]
 fn a_module_imports_only_modules_declared_after_it() -> Result<()> {
     let found = Survey::of(&workspace())?.backward_imports;
-    compare_with_known(&found, &read(&workspace().join(KNOWN_IMPORTS))?)
+    ensure!(found.is_empty(), "imports of modules that are declared earlier: {found:#?}");
+    Ok(())
 }
 
 #[test]
@@ -174,14 +172,6 @@ fn members_come_from_the_manifest_without_frozen_programs() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_new_violation_fails_and_so_does_an_obsolete_exception() {
-    let found = BTreeSet::from(["a.rs imports b".to_owned()]);
-    assert!(compare_with_known(&found, "# a comment\n\na.rs imports b\n").is_ok());
-    assert!(compare_with_known(&found, "").is_err());
-    assert!(compare_with_known(&found, "a.rs imports b\na.rs imports c\n").is_err());
-}
-
 /// Surveys a workspace of one member with these files in its `src`. The workspace's path contains `tests/..`.
 fn survey_of(files: &[(&str, &str)]) -> Result<Survey> {
     let folder = tempfile::tempdir()?;
@@ -200,18 +190,6 @@ fn survey_of(files: &[(&str, &str)]) -> Result<Survey> {
 fn assert_imports(survey: &Survey, expected: &[&str]) {
     assert_eq!(survey.missed, BTreeSet::new());
     assert_eq!(survey.backward_imports, expected.iter().map(|import| format!("member/src/{import}")).collect());
-}
-
-/// Fails unless the violations found are exactly the lines of `known`.
-fn compare_with_known(found: &BTreeSet<String>, known: &str) -> Result<()> {
-    let known: BTreeSet<String> =
-        known.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect();
-    let new = found.difference(&known).map(|import| format!("{import}, which is declared before it"));
-    let obsolete =
-        known.difference(found).map(|import| format!("no longer true, remove it from {KNOWN_IMPORTS}: {import}"));
-    let problems: Vec<String> = new.chain(obsolete).collect();
-    ensure!(problems.is_empty(), "import order:\n{}", problems.join("\n"));
-    Ok(())
 }
 
 /// The result of following the module trees of all workspace members. Paths are relative to the workspace.
