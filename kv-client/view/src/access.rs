@@ -1,4 +1,4 @@
-//! Users, roles, keys of programs, tenants.
+//! JSON documents and text for access control: users, roles, grants, API keys, tenants and audit log checks.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use kv_proto::pb::access::v1::{
 use crate::document::document;
 use crate::text;
 
-/// Names of keyspaces by their ids.
+/// Keyspace names by keyspace ID.
 pub type Names = BTreeMap<u32, String>;
 
 const VERBS: [(&str, Verb); 5] = [
@@ -21,13 +21,15 @@ const VERBS: [(&str, Verb); 5] = [
     ("manage", Verb::Manage),
 ];
 
-/// Reads `VERBS[:KEYSPACE[:PREFIX]]`.
+/// Parses a grant of the form `VERBS[:KEYSPACE[:PREFIX]]`.
 pub fn parse_grant(text: &str) -> Result<NamedGrant, String> {
     let mut parts = text.splitn(3, ':');
     let verbs = parts.next().unwrap_or_default().split(',').map(|word| {
         let known = VERBS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word.trim()));
         known.map(|(_, verb)| i32::from(*verb)).ok_or_else(|| {
-            format!("{word:?} is none of read, write, observe, operate, manage; a grant is VERBS[:KEYSPACE[:PREFIX]]")
+            format!(
+                "{word:?} is not one of read, write, observe, operate, manage; a grant is VERBS[:KEYSPACE[:PREFIX]]"
+            )
         })
     });
     Ok(NamedGrant {
@@ -37,12 +39,12 @@ pub fn parse_grant(text: &str) -> Result<NamedGrant, String> {
     })
 }
 
-/// What a grant allows.
+/// Returns the names of the verbs that a grant allows.
 pub fn verbs(grant: &Grant) -> Vec<&'static str> {
     VERBS.iter().filter(|(_, verb)| grant.verbs.contains(&i32::from(*verb))).map(|(name, _)| *name).collect()
 }
 
-/// Where it does, if not everywhere.
+/// Returns the name of the grant's keyspace, or `#ID` if the name is unknown.
 pub fn keyspace(grant: &Grant, names: &Names) -> String {
     names.get(&grant.keyspace_id).cloned().unwrap_or_else(|| format!("#{}", grant.keyspace_id))
 }
@@ -52,7 +54,7 @@ pub fn granted_names(caller: &GetCallerResponse) -> Names {
     caller.keyspaces.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect()
 }
 
-/// A grant in words.
+/// Describes a grant, for example `read, write in orders`.
 pub fn describe(grant: &Grant, names: &Names) -> String {
     let verbs = verbs(grant).join(", ");
     let keys =
@@ -64,7 +66,7 @@ pub fn describe(grant: &Grant, names: &Names) -> String {
     }
 }
 
-/// As the mode is written.
+/// Returns the name of a security mode in JSON documents.
 pub fn mode_name(mode: SecurityMode) -> &'static str {
     match mode {
         SecurityMode::Unspecified | SecurityMode::Open => "open",
@@ -74,15 +76,15 @@ pub fn mode_name(mode: SecurityMode) -> &'static str {
 }
 
 document! {
-    /// Who the caller is to the cluster.
+    /// The caller's identity and permissions.
     CallerView(found: &GetCallerResponse, names: &Names) {
-        /// user, operator or anyone.
+        /// The kind of caller: user, operator or anyone.
         kind: String = found.kind.clone(),
         name: String = found.name.clone(),
         roles: Vec<String> = found.roles.clone(),
         expires_ms: u64 = found.expires_ms,
         grants: Vec<GrantView> = found.grants.iter().map(|grant| GrantView::of(grant, names)).collect(),
-        /// open, started or required.
+        /// The cluster's security mode: open, started or required.
         security: &'static str = mode_name(found.mode()),
     }
 
@@ -100,15 +102,15 @@ document! {
         grants: Vec<GrantView> = role.grants.iter().map(|grant| GrantView::of(grant, names)).collect(),
     }
 
-    /// What a role allows.
+    /// A permission that a role grants.
     GrantView(grant: &Grant, names: &Names) {
         verbs: Vec<&'static str> = verbs(grant),
-        /// Null: all.
+        /// The keyspace, or null for all keyspaces.
         keyspace: Option<String> = (grant.keyspace_id != 0).then(|| keyspace(grant, names)),
         prefix: String = text::show(&grant.prefix),
     }
 
-    /// A key of a program, without its secret part.
+    /// An API key, without its secret.
     ApiKeyView(user: &User, key: &Key) {
         user: String = user.name.clone(),
         id: String = key.key_id.clone(),
@@ -117,7 +119,7 @@ document! {
         expires_ms: u64 = key.expires_ms,
     }
 
-    /// A group of keyspaces with limits.
+    /// A tenant: a group of keyspaces with shared quotas.
     TenantView(listing: &TenantListing) where tenant = listing.tenant.clone().unwrap_or_default(); {
         name: String = tenant.name.clone(),
         sealed: bool = tenant.is_sealed,
@@ -129,13 +131,13 @@ document! {
         connections: QuotaView = QuotaView::of(tenant.connections, listing.used_connections),
     }
 
-    /// A limit, 0 for none, and what is used.
+    /// A quota and its usage. A limit of 0 means unlimited.
     QuotaView(limit: u64, used: u64) {
         limit: u64 = limit,
         used: u64 = used,
     }
 
-    /// Where the keys of a tenant were destroyed.
+    /// The nodes that have and have not confirmed destroying a tenant's encryption keys.
     ErasureView(name: &str, erased: &EraseTenantResponse) {
         tenant: String = name.to_owned(),
         r#final: bool = erased.unreached_node_ids.is_empty(),
@@ -143,7 +145,7 @@ document! {
         missing_nodes: Vec<u64> = erased.unreached_node_ids.clone(),
     }
 
-    /// Whether a node's audit log is as it was written.
+    /// The result of verifying the integrity of a node's audit log.
     AuditView(node: &NodeAudit) {
         node: u64 = node.node_id,
         lines: u64 = node.lines,

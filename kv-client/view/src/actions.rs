@@ -1,4 +1,4 @@
-//! Long actions on shards.
+//! JSON documents for actions: multi-step changes of a shard, such as a split or a replica move.
 
 use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState};
 
@@ -6,7 +6,7 @@ use crate::document::document;
 use crate::shards::{Cut, Kinds};
 use crate::text::{binary, utf8};
 
-/// In words.
+/// Returns the name of an action's kind.
 pub fn kind_name(kind: ActionKind) -> &'static str {
     match kind {
         ActionKind::AddLearner => "add learner",
@@ -20,7 +20,7 @@ pub fn kind_name(kind: ActionKind) -> &'static str {
     }
 }
 
-/// In one word.
+/// Returns the name of an action's state.
 pub fn state_name(state: ActionState) -> &'static str {
     match state {
         ActionState::Running => "running",
@@ -53,7 +53,7 @@ document! {
         ended_ms: u64 = action.ended_ms,
         forced: Vec<String> = action.forced.clone(),
         planned_epoch: u64 = action.planned_epoch,
-        /// Why the cluster began it; empty if a person did.
+        /// Why the cluster started the action; empty if an operator did.
         reason: String = action.reason.clone(),
     }.optional {
         merged_shard: u64 = (action.kind() == ActionKind::Merge).then_some(action.merged_shard_id),

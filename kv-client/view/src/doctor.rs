@@ -1,13 +1,14 @@
-//! What is wrong with a cluster and which command helps: a pure function from facts to findings.
+//! The diagnosis behind `kvctl doctor` and the console: a pure function from observed facts to findings, each with
+//! commands that help.
 //!
 //! Invariants:
-//! - no I/O, no clock: the same facts always give the same findings in the same order;
-//! - every finding names a command that helps;
-//! - a cause is named once: replicas on a dead node are part of the node's finding, shards and nodes that suffer from the
-//!   same are one finding;
-//! - no command is named that would make it worse: nodes that a quorum needs are never to be removed.
+//! - no I/O and no clock: the same facts always produce the same findings in the same order;
+//! - every finding suggests a command;
+//! - each cause is reported once: replicas on a dead node belong to that node's finding, and shards or nodes with a
+//!   common cause share one finding;
+//! - no suggestion makes things worse: doctor never suggests removing a node that a quorum needs.
 //!
-//! Not here: how facts are gathered and findings printed (kvctl, checkup; kv-web, summary).
+//! Not here: gathering facts and printing findings (kvctl, kv-web).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,81 +37,82 @@ mod tenants;
 mod tests;
 mod timestamps;
 
-/// Why an endpoint did not answer that took too long.
+/// The error of an [`Endpoint`] that timed out.
 pub const NO_ANSWER_IN_TIME: &str = "no answer in time";
 
-/// Where only the reader knows the address.
-const PLACE: &str = "HOST:PORT";
+/// Stands for an address that the operator must fill in.
+const ADDRESS_PLACEHOLDER: &str = "HOST:PORT";
 
-/// Members that a new node is told of: any one will do.
-const SEEDS: usize = 5;
-/// An action that runs longer than this is worth a look; moving a large shard takes minutes.
+/// The most member addresses in a suggested `--join`. One reachable member is enough.
+const JOIN_ADDRESSES_MAX: usize = 5;
+/// An action is reported once it has run this long. Moving a large shard takes minutes.
 const ACTION_SLOW_MS: u64 = 10 * 60 * 1000;
 
-/// What was seen of a cluster at one time.
+/// The observations of a cluster from which [`diagnose`] works.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// The endpoints asked.
+    /// The endpoints that were queried.
     pub endpoints: Vec<Endpoint>,
-    /// As the catalog and the nodes themselves say.
+    /// Each node's catalog record and reported status.
     pub nodes: Vec<NodeListing>,
-    /// As the catalog says.
+    /// The keyspaces in the catalog.
     pub keyspaces: Vec<Keyspace>,
-    /// As the catalog and the nodes that hold them say.
+    /// Each shard's descriptor and the status of its replicas.
     pub shards: Vec<ShardListing>,
-    /// The same a moment earlier, to tell a replica that catches up from one that stands still; may be empty.
+    /// A slightly earlier sample of `shards`, to distinguish a replica that is catching up from a stalled one. May be
+    /// empty.
     pub earlier: Vec<ShardListing>,
-    /// What the cluster did not answer, and why.
+    /// The errors of the requests that failed while these facts were gathered.
     pub unanswered: Vec<String>,
-    /// Running and ended.
+    /// Running and finished actions.
     pub actions: Vec<Action>,
-    /// None of a cluster that does not spread its load by itself.
+    /// The balancer's state; `None` if the cluster has no automatic balancing.
     pub balance: Option<GetBalanceResponse>,
-    /// Of backups that the cluster makes by itself.
+    /// The backup schedules.
     pub schedules: Vec<BackupSchedule>,
     /// Tenants that have used up their space quota. Nodes of earlier builds report none.
     pub full_tenants: Vec<FullTenant>,
-    /// Keyspaces that follow those of another cluster, if there are any, or why they cannot be read.
+    /// The standby keyspaces if there are any, or the error from reading their state.
     pub standbys: Option<Result<Vec<Standby>, String>>,
-    /// When, in milliseconds since the epoch.
+    /// The time of the observations, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The numbers by which scripts/cluster knows the nodes that it started, by address.
     pub script_nodes: BTreeMap<String, u32>,
 }
 
-/// A keyspace that follows one of another cluster.
+/// A keyspace that replicates a keyspace of a primary cluster.
 #[derive(Clone, Debug)]
 pub struct Standby {
-    /// Its name.
+    /// The keyspace's name.
     pub name: String,
-    /// Where the other cluster is.
+    /// The address of the primary cluster.
     pub address: String,
-    /// Up to when changes have come; None before any did.
+    /// The time up to which changes have been replicated; `None` before the first ones arrive.
     pub reached_ms: Option<u64>,
 }
 
 /// One address of `--endpoints`.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// As given.
+    /// The address as the user wrote it.
     pub address: String,
-    /// The cluster it belongs to, or why it did not answer.
+    /// The endpoint's cluster, or the error from querying the endpoint.
     pub answer: Result<String, String>,
 }
 
-/// How bad it is.
+/// The severity of a finding, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// Requests fail, or one more failure makes them fail.
     Critical,
-    /// It works, but not as it should.
+    /// The cluster serves requests but needs attention.
     Warning,
-    /// Good to know; not a problem.
+    /// Informational; not a problem.
     Note,
 }
 
 impl Severity {
-    /// In one word.
+    /// Returns the severity's name in lower case.
     pub fn name(self) -> &'static str {
         match self {
             Self::Critical => "critical",
@@ -120,40 +122,40 @@ impl Severity {
     }
 }
 
-/// Something a person should know.
+/// A problem or note for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// How bad.
+    /// The severity.
     pub severity: Severity,
     /// Stable name of the kind of problem, for programs.
     pub problem: &'static str,
-    /// "node 3", "nodes 1 and 2", "shard 7", "shards 2, 3 and 4", "action 2", "cluster".
+    /// The affected object: "node 3", "nodes 1 and 2", "shard 7", "shards 2, 3 and 4", "action 2" or "cluster".
     pub subject: String,
-    /// If it is several nodes: each, as programs know it.
+    /// The IDs of the affected nodes, for findings that can cover several.
     pub nodes: Vec<u64>,
-    /// What is wrong, in one or two sentences.
+    /// A description of the problem in one or two sentences.
     pub what: String,
-    /// What helps, most likely first.
+    /// Suggested remedies, the most likely first.
     pub help: Vec<Help>,
 }
 
 /// A command, and when to use it.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, schemars::JsonSchema)]
 pub struct Help {
-    /// When or why.
+    /// When or why to run the command.
     pub when: String,
-    /// To be pasted into a shell.
+    /// A command to paste into a shell.
     pub command: String,
 }
 
 document! {
-    /// What is wrong, worst first.
+    /// The findings about a cluster, most severe first.
     DiagnosisView(findings: &[Finding]) {
         healthy: bool = !has_problems(findings),
         findings: Vec<FindingView> = findings.iter().flat_map(Finding::views).collect(),
     }
 
-    /// Something a person should know.
+    /// A problem or note for the operator.
     FindingView(finding: &Finding, subject: String) {
         /// critical, warning or note.
         severity: &'static str = finding.severity.name(),
@@ -173,7 +175,7 @@ fn finding(severity: Severity, problem: &'static str, subject: impl Into<String>
 }
 
 impl Finding {
-    /// Programs look for a node by its name, so each has a finding of its own.
+    /// Returns the finding's JSON documents: one per node, because programs look up a node by the subject.
     pub fn views(&self) -> Vec<FindingView> {
         let each = self.nodes.iter().map(|node| format!("node {node}"));
         let subjects: Vec<_> = if self.nodes.is_empty() { vec![self.subject.clone()] } else { each.collect() };
@@ -199,24 +201,24 @@ impl Finding {
     }
 }
 
-/// What is wrong, worst first. An outage comes before other critical findings, even before its cause.
+/// Returns the findings, most severe first. An outage precedes other critical findings, even its cause.
 pub fn diagnose(facts: &Facts) -> Vec<Finding> {
-    let picture = Picture::new(facts);
-    let mut findings = endpoints(&picture);
-    findings.extend(catalog(&picture));
+    let cluster = ClusterState::new(facts);
+    let mut findings = endpoints(&cluster);
+    findings.extend(catalog(&cluster));
     if !facts.nodes.is_empty() {
-        findings.extend(disks::findings(&picture));
-        findings.extend(disks::filling(&picture));
-        findings.extend(nodes::findings(&picture));
-        findings.extend(distance::findings(&picture));
-        findings.extend(security::findings(&picture));
-        findings.extend(shards::findings(&picture));
-        findings.extend(timestamps::findings(&picture));
-        findings.extend(leaders::finding_of(&picture));
-        findings.extend(actions(&picture));
+        findings.extend(disks::findings(&cluster));
+        findings.extend(disks::filling(&cluster));
+        findings.extend(nodes::findings(&cluster));
+        findings.extend(distance::findings(&cluster));
+        findings.extend(security::findings(&cluster));
+        findings.extend(shards::findings(&cluster));
+        findings.extend(timestamps::findings(&cluster));
+        findings.extend(leaders::finding_of(&cluster));
+        findings.extend(actions(&cluster));
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
-        findings.extend(backups::findings(&picture));
-        findings.extend(standbys::findings(&picture));
+        findings.extend(backups::findings(&cluster));
+        findings.extend(standbys::findings(&cluster));
     }
     findings.sort_by_key(|finding| (finding.severity, !finding.is_outage()));
     findings
@@ -227,14 +229,14 @@ pub fn has_problems(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| finding.severity < Severity::Note)
 }
 
-/// Facts with the look-ups that rules need.
-struct Picture<'a> {
+/// The facts, with the indexes that the rules need.
+struct ClusterState<'a> {
     facts: &'a Facts,
     nodes: BTreeMap<u64, (&'a Node, Option<&'a NodeStatus>)>,
     running: Vec<&'a Action>,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> ClusterState<'a> {
     fn new(facts: &'a Facts) -> Self {
         let members = facts.nodes.iter().filter_map(|listing| Some((listing.node.as_ref()?, listing.status.as_ref())));
         let nodes = members
@@ -253,33 +255,36 @@ impl<'a> Picture<'a> {
         self.status(node).is_some()
     }
 
-    /// When and how to start a node's process again.
+    /// Returns the advice and the command for restarting a node.
     fn start(&self, node: u64) -> (&'static str, String) {
-        let (address, http) = self.nodes.get(&node).map_or((PLACE, PLACE), |(node, _)| {
-            (node.address.as_str(), if node.http_address.is_empty() { PLACE } else { node.http_address.as_str() })
+        let (address, http) = self.nodes.get(&node).map_or((ADDRESS_PLACEHOLDER, ADDRESS_PLACEHOLDER), |(node, _)| {
+            (
+                node.address.as_str(),
+                if node.http_address.is_empty() { ADDRESS_PLACEHOLDER } else { node.http_address.as_str() },
+            )
         });
         match self.facts.script_nodes.get(address) {
             Some(number) => ("start it again", format!("scripts/cluster start {number}")),
             None => (
-                "start it again there, with the data folder and flags it had",
-                format!("kv-node --data-dir FOLDER --listen {address} --http-listen {http}"),
+                "restart it on its machine, with the same data directory and flags",
+                format!("kv-node --data-dir DIR --listen {address} --http-listen {http}"),
             ),
         }
     }
 
-    /// How to add a node.
+    /// Returns the command that adds a node.
     fn add_node(&self) -> String {
         if !self.facts.script_nodes.is_empty() {
             return "scripts/cluster add-node".to_owned();
         }
-        self.join(PLACE, PLACE)
+        self.join(ADDRESS_PLACEHOLDER, ADDRESS_PLACEHOLDER)
     }
 
-    /// How to start a new node at these addresses.
+    /// Returns the command that starts a new node at these addresses.
     fn join(&self, address: &str, http: &str) -> String {
         let living = self.nodes.values().filter(|(_, status)| status.is_some()).map(|(node, _)| node.address.as_str());
-        let members: Vec<&str> = living.filter(|member| *member != address).take(SEEDS).collect();
-        format!("kv-node --data-dir EMPTY-FOLDER --listen {address} --http-listen {http} --join {}", members.join(","))
+        let members: Vec<&str> = living.filter(|member| *member != address).take(JOIN_ADDRESSES_MAX).collect();
+        format!("kv-node --data-dir EMPTY-DIR --listen {address} --http-listen {http} --join {}", members.join(","))
     }
 
     fn name(&self, node: u64) -> String {
@@ -306,12 +311,12 @@ impl<'a> Picture<'a> {
         candidates.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Whether the living voters of every shard are a majority without this node, and the living nodes one of all.
+    /// Returns whether every shard keeps its quorum without this node, and a majority of all nodes is reachable.
     fn is_dispensable(&self, node: u64) -> bool {
-        self.most_answer() && self.facts.shards.iter().all(|listing| self.keeps_quorum(listing, node))
+        self.is_majority_reachable() && self.facts.shards.iter().all(|listing| self.keeps_quorum(listing, node))
     }
 
-    /// Whether the living voters of a shard are a majority without this node.
+    /// Returns whether a majority of a shard's voters is reachable without this node.
     fn keeps_quorum(&self, listing: &ShardListing, node: u64) -> bool {
         let voters: Vec<u64> = replicas_of(listing)
             .filter(|replica| replica.role() == ReplicaRole::Voter)
@@ -321,12 +326,12 @@ impl<'a> Picture<'a> {
         !voters.contains(&node) || others * 2 > voters.len()
     }
 
-    /// Whether more than half of the nodes answer.
-    fn most_answer(&self) -> bool {
+    /// Returns whether more than half of the nodes are reachable.
+    fn is_majority_reachable(&self) -> bool {
         self.nodes.values().filter(|(_, status)| status.is_none()).count() * 2 < self.nodes.len()
     }
 
-    /// Whether each of these shards finds a living node that does not hold it yet.
+    /// Returns whether each of these shards has a reachable node that can take another replica.
     fn has_spare_node(&self, shards: &[u64]) -> bool {
         let is_one =
             |listing: &&ShardListing| listing.shard.as_ref().is_some_and(|shard| shards.contains(&shard.shard_id));
@@ -342,32 +347,37 @@ fn replicas_of(listing: &ShardListing) -> impl Iterator<Item = &kv_proto::pb::ad
     listing.shard.iter().flat_map(|shard| &shard.replicas)
 }
 
-fn endpoints(picture: &Picture<'_>) -> Vec<Finding> {
-    let endpoints = &picture.facts.endpoints;
-    let silent: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.answer.is_err()).collect();
-    if !endpoints.is_empty() && silent.len() == endpoints.len() {
-        let reasons: Vec<String> = silent
+fn endpoints(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let endpoints = &cluster.facts.endpoints;
+    let unreachable: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.answer.is_err()).collect();
+    if !endpoints.is_empty() && unreachable.len() == endpoints.len() {
+        let reasons: Vec<String> = unreachable
             .iter()
             .filter_map(|endpoint| Some(format!("{}: {}", endpoint.address, endpoint.answer.as_ref().err()?)))
             .collect();
-        let what = format!("no endpoint serves: {}", reasons.join("; "));
+        let what = format!("no endpoint is serving: {}", reasons.join("; "));
+        // A node that waits for its peers at startup uses these words.
         let waits = reasons.iter().any(|reason| reason.contains("waiting for"));
-        // Processes that are there take connections, however slow they are.
+        // A running process accepts connections however slow it is, so a timeout means that it is running.
         let are_late =
-            silent.iter().all(|endpoint| endpoint.answer.as_ref().is_err_and(|why| why == NO_ANSWER_IN_TIME));
+            unreachable.iter().all(|endpoint| endpoint.answer.as_ref().is_err_and(|why| why == NO_ANSWER_IN_TIME));
         let finding = finding(Severity::Critical, "cluster-unreachable", "cluster", what)
-            .help_if(are_late, "give them longer; if it stays so, they hang", "kvctl --timeout 5s doctor")
             .help_if(
-                !are_late && !picture.facts.script_nodes.is_empty(),
+                are_late,
+                "retry with a longer timeout; if that fails too, the nodes are hung",
+                "kvctl --timeout 5s doctor",
+            )
+            .help_if(
+                !are_late && !cluster.facts.script_nodes.is_empty(),
                 "start the local cluster",
                 "scripts/cluster up",
             )
             .help_if(
                 waits,
-                "a node that waits",
-                "start the nodes that it names; curl http://HOST:HTTP_PORT/readyz says the same",
+                "if a node is waiting for others",
+                "start the nodes that it names; curl http://HOST:HTTP_PORT/readyz also lists them",
             )
-            .help("a cluster elsewhere", "kvctl --endpoints HOST:PORT,... doctor");
+            .help("if the cluster has other addresses", "kvctl --endpoints HOST:PORT,... doctor");
         return vec![finding];
     }
     let clusters: BTreeSet<&String> = endpoints.iter().filter_map(|endpoint| endpoint.answer.as_ref().ok()).collect();
@@ -375,59 +385,62 @@ fn endpoints(picture: &Picture<'_>) -> Vec<Finding> {
     if clusters.len() > 1 {
         let what = format!("the endpoints belong to {} different clusters", clusters.len());
         let advice = "kvctl --endpoints HOST:PORT,... status";
-        findings
-            .push(finding(Severity::Critical, "endpoints-mixed", "cluster", what).help("name those of one", advice));
+        findings.push(
+            finding(Severity::Critical, "endpoints-mixed", "cluster", what)
+                .help("list the endpoints of one cluster only", advice),
+        );
     }
-    let members: BTreeSet<&str> = picture.nodes.values().map(|(node, _)| node.address.as_str()).collect();
-    for endpoint in silent.iter().filter(|endpoint| !members.contains(endpoint.address.as_str())) {
-        let what = format!("endpoint {} does not answer and is no node of this cluster", endpoint.address);
+    let members: BTreeSet<&str> = cluster.nodes.values().map(|(node, _)| node.address.as_str()).collect();
+    for endpoint in unreachable.iter().filter(|endpoint| !members.contains(endpoint.address.as_str())) {
+        let what = format!("endpoint {} does not answer and is not a node of this cluster", endpoint.address);
         let found = finding(Severity::Note, "endpoint-unknown", format!("endpoint {}", endpoint.address), what);
         let addresses = members.iter().copied().collect::<Vec<_>>().join(",");
-        findings.push(found.help("the nodes of this cluster", format!("export KV_ENDPOINTS={addresses}")));
+        findings.push(found.help("use the nodes of this cluster", format!("export KV_ENDPOINTS={addresses}")));
     }
     findings
 }
 
-/// A cluster that answers, but not with what doctor needs; or that has nothing to serve yet.
-fn catalog(picture: &Picture<'_>) -> Option<Finding> {
-    let facts = picture.facts;
+/// Reports a cluster that is reachable but does not return its state, or that has no keyspace for data yet.
+fn catalog(cluster: &ClusterState<'_>) -> Option<Finding> {
+    let facts = cluster.facts;
     if let Some(why) = facts.unanswered.first() {
-        let what = format!("the cluster does not say how it is, so the rest of this is incomplete: {why}");
+        let what = format!("the cluster's state could not be read, so these findings are incomplete: {why}");
         let found = finding(Severity::Critical, "catalog-unreadable", "cluster", what)
             .help("see which nodes answer", "kvctl health")
-            .help("a cluster that has just started needs a moment; look again", "kvctl doctor");
+            .help("if the cluster has just started, check again", "kvctl doctor");
         return Some(found);
     }
     let has_data = facts.keyspaces.iter().any(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
     if has_data || facts.nodes.is_empty() {
         return None;
     }
-    let nodes = human::count(picture.nodes.len(), "node");
+    let nodes = human::count(cluster.nodes.len(), "node");
     let what = format!(
-        "there is no keyspace for data; a new cluster creates one when all its first nodes have joined, and {nodes} have"
+        "there is no keyspace for data; a new cluster creates one when all its initial nodes have joined, and \
+         {nodes} have"
     );
-    let what = if picture.nodes.len() == 1 { what.replacen(" node have", " node has", 1) } else { what };
+    let what = if cluster.nodes.len() == 1 { what.replacen(" node have", " node has", 1) } else { what };
     let found = finding(Severity::Warning, "no-keyspace", "cluster", what)
-        .help("see who has joined", "kvctl node list")
+        .help("see which nodes have joined", "kvctl node list")
         .help("or create one", "kvctl keyspace create NAME");
     Some(found)
 }
 
-fn actions(picture: &Picture<'_>) -> Vec<Finding> {
+fn actions(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for action in &picture.running {
-        let age_ms = picture.facts.now_ms.saturating_sub(action.started_ms);
-        let waits_for = (action.to_node_id != 0 && !picture.is_alive(action.to_node_id)).then_some(action.to_node_id);
+    for action in &cluster.running {
+        let age_ms = cluster.facts.now_ms.saturating_sub(action.started_ms);
+        let waits_for = (action.to_node_id != 0 && !cluster.is_alive(action.to_node_id)).then_some(action.to_node_id);
         let why = match waits_for {
-            Some(node) => format!("waits for {}, which does not answer", picture.name(node)),
+            Some(node) => format!("waits for {}, which does not answer", cluster.name(node)),
             None if age_ms >= ACTION_SLOW_MS => {
-                format!("has been running for {}", human::age(picture.facts.now_ms, action.started_ms))
+                format!("has been running for {}", human::age(cluster.facts.now_ms, action.started_ms))
             }
             None => continue,
         };
         let id = action.action_id;
         let what = format!(
-            "action {id} ({} of shard {}) {why}; it stands at {} % ({})",
+            "action {id} ({} of shard {}) {why}; it is at {} % ({})",
             crate::actions::kind_name(action.kind()),
             action.shard_id,
             action.percent,
@@ -435,7 +448,7 @@ fn actions(picture: &Picture<'_>) -> Vec<Finding> {
         );
         let found = finding(Severity::Warning, "action-stuck", format!("action {id}"), what)
             .help("watch it", format!("kvctl action wait {id}"))
-            .help("give it up", format!("kvctl action cancel {id}"));
+            .help("cancel it", format!("kvctl action cancel {id}"));
         findings.push(found);
     }
     findings

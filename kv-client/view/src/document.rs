@@ -1,9 +1,9 @@
-//! A JSON document is declared once: its fields, their schema, and what they are made from.
+//! The `document!` macro, which declares a JSON document's fields, schema and constructor in one place.
 
 /// Version of the JSON documents.
 pub const FORMAT: u32 = 1;
 
-/// Declares a struct with a function `of` that makes it. Fields below `optional` are left out where they are None.
+/// Declares a serializable struct and its constructor `of`. Fields under `optional` are omitted when they are `None`.
 macro_rules! document {
     ($(
         $(#[$about:meta])* $name:ident($($argument:ident: $from:ty),+) $(where $($local:ident = $made:expr),+;)? {
@@ -14,14 +14,14 @@ macro_rules! document {
     )+) => {$(
         $(#[$about])*
         #[derive(Clone, Debug, PartialEq, serde::Serialize, schemars::JsonSchema)]
-        #[allow(missing_docs, reason = "most names say all, and docs/kvctl.md says the rest")]
+        #[allow(missing_docs, reason = "most field names are self-explanatory, and the manual covers the rest")]
         pub struct $name {
             $($(#[$note])* pub $field: $type,)*
             $($($(#[$remark])* #[serde(skip_serializing_if = "Option::is_none")] pub $optional: Option<$inner>,)+)?
         }
 
         impl $name {
-            /// From what a node answered.
+            /// Builds the document from a node's response.
             #[must_use]
             pub fn of($($argument: $from),+) -> Self {
                 $($(let $local = $made;)+)?

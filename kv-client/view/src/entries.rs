@@ -1,4 +1,4 @@
-//! Keys with their values, and their changes.
+//! JSON documents for keys, values and change events.
 
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1::{KeyChange, KeyValue};
@@ -18,26 +18,26 @@ document! {
     EntryView(entry: &KeyValue, with_value: bool) where value = with_value.then_some(entry.value.as_ref()); {
         #[serde(flatten)]
         key: KeyView = KeyView::of(&entry.key),
-        /// The commit timestamp of its last write: a number of 64 bits.
+        /// The commit timestamp of the key's last write, a 64-bit integer.
         version: String = entry.commit_timestamp.to_string(),
         written_ms: u64 = Timestamp(entry.commit_timestamp).millis(),
     }.optional {
         value: String = value.and_then(utf8),
         value_base64: String = value.and_then(binary),
-        /// For how long it still exists.
+        /// The remaining time to live.
         ttl_ms: u64 = entry.ttl_ms,
-        /// The lease that it lives as long as.
+        /// The lease to which the key is attached.
         lease: String = (entry.lease_id != 0).then(|| LeaseId(entry.lease_id).to_string()),
     }
 
-    /// What became of a key.
+    /// A change of one key.
     ChangeView(change: &KeyChange, with_value: bool, with_previous: bool) {
         /// put or delete.
         change: &'static str = if change.deleted { "delete" } else { "put" },
         #[serde(flatten)]
         entry: EntryView = EntryView::of(&change.entry.clone().unwrap_or_default(), with_value && !change.deleted),
     }.optional {
-        /// Null if it did not exist.
+        /// The entry before the change; null if the key did not exist.
         previous: Option<EntryView> =
             with_previous.then(|| change.previous.as_ref().map(|before| EntryView::of(before, with_value))),
     }

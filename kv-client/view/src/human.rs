@@ -1,6 +1,6 @@
-//! Numbers for people: sizes, durations, counts, rates.
+//! Human-readable formatting of sizes, durations, counts and rates.
 //!
-//! Not here: keys and values (text).
+//! Not here: keys and values (`text`).
 
 use std::time::Duration;
 
@@ -8,20 +8,21 @@ use bytesize::ByteSize;
 pub use kv_proto::timestamp::now_ms;
 pub use kv_proto::words::{list, nodes};
 
-/// What stands where there is nothing to say.
+/// The placeholder for a missing value.
 pub const NOTHING: &str = "-";
 
-/// `14.2 MiB`.
+/// Formats a size: `14.2 MiB`.
 pub fn size(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
 }
 
-/// The same of what lies in files: nodes see 0 while all is in memory, or too little to be estimated.
+/// Formats a size on disk. Shows a placeholder for 0, which nodes report while data is in memory or too small to
+/// estimate.
 pub fn size_on_disk(bytes: u64) -> String {
     if bytes == 0 { NOTHING.to_owned() } else { size(bytes) }
 }
 
-/// The two largest units: `3d 4h`, `12m 5s`, `850ms`.
+/// Formats a duration in its two largest units: `3d 4h`, `12m 5s`, `850ms`.
 pub fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let days = seconds / 86_400;
@@ -48,12 +49,12 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// The same of microseconds.
+/// Formats a duration given in microseconds.
 pub fn micros(micros: u64) -> String {
     duration(Duration::from_micros(micros))
 }
 
-/// What is left of a time, rounded up: all of it a moment after it began.
+/// Formats a remaining time, rounded up so that a TTL that was just set shows in full.
 pub fn left(left: Duration) -> String {
     let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
     let shown: u64 = match ms {
@@ -64,22 +65,22 @@ pub fn left(left: Duration) -> String {
     duration(Duration::from_millis(ms.div_ceil(shown).saturating_mul(shown)))
 }
 
-/// The same for a number of seconds as processes count them.
+/// Formats a duration given in fractional seconds, such as CPU time.
 pub fn seconds(seconds: f64) -> String {
     Duration::try_from_secs_f64(seconds).map_or_else(|_| NOTHING.to_owned(), duration)
 }
 
-/// `1 shard`, `2 shards`.
+/// Formats a count with its noun: `1 shard`, `2 shards`.
 pub fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", grouped(number as u64)) }
 }
 
-/// `1 entry`, `2,000 entries`.
+/// Formats a number of entries: `1 entry`, `2,000 entries`.
 pub fn entries(number: u64) -> String {
     format!("{} {}", grouped(number), if number == 1 { "entry" } else { "entries" })
 }
 
-/// `12,345,678`.
+/// Formats a number with thousands separators: `12,345,678`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
@@ -92,23 +93,23 @@ pub fn grouped(number: u64) -> String {
     out
 }
 
-/// What is left of a measure without its fraction.
+/// Rounds to the nearest non-negative integer.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 pub fn whole(number: f64) -> u64 {
     number.round() as u64
 }
 
-/// So many a second: `12,345`, or `0.3` where little happens.
+/// Formats a rate per second: `12,345`, or `0.3` if it is low.
 pub fn rate(rate: f64) -> String {
     if (0.05..10.0).contains(&rate) { format!("{rate:.1}") } else { grouped(whole(rate)) }
 }
 
-/// `71 %`, of a part of 1.
+/// Formats a fraction of 1 as a percentage: `71 %`.
 pub fn percent(part: f64) -> String {
     format!("{} %", whole(100.0 * part))
 }
 
-/// `shard 7`, `shards 2, 4 and 6`, `shards 2 to 9`; ids ascend.
+/// Formats ascending shard IDs: `shard 7`, `shards 2, 4 and 6`, `shards 2 to 9`.
 pub fn shards(ids: &[u64]) -> String {
     match ids {
         [only] => format!("shard {only}"),
@@ -119,7 +120,7 @@ pub fn shards(ids: &[u64]) -> String {
     }
 }
 
-/// How long ago a moment in milliseconds since the epoch was.
+/// Formats the time since `then_ms`, or a placeholder if that is 0. Both are milliseconds since the Unix epoch.
 pub fn age(now_ms: u64, then_ms: u64) -> String {
     if then_ms == 0 { NOTHING.to_owned() } else { duration(Duration::from_millis(now_ms.saturating_sub(then_ms))) }
 }

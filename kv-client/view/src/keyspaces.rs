@@ -1,11 +1,11 @@
-//! Keyspaces.
+//! The JSON document for a keyspace and its settings.
 
 use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{KeyspaceKind, KeyspaceListing, KeyspaceState, SplitMode};
 
 use crate::document::document;
 
-/// `hash` or `range`.
+/// Returns the name of a keyspace's kind: `hash` or `range`.
 pub fn kind_name(kind: KeyspaceKind) -> &'static str {
     match kind {
         KeyspaceKind::Hash => "hash",
@@ -14,7 +14,7 @@ pub fn kind_name(kind: KeyspaceKind) -> &'static str {
     }
 }
 
-/// In one word.
+/// Returns the name of a keyspace's state.
 pub fn state_word(state: KeyspaceState) -> &'static str {
     match state {
         KeyspaceState::Creating => "creating",

@@ -1,8 +1,9 @@
-//! What is shown of a cluster, alike by kvctl, REST and the console: JSON documents, doctor's findings, numbers and bytes for people.
+//! Presentation code shared by kvctl, the REST API and the web console: JSON documents, doctor's findings, and
+//! formatting of numbers, keys and values.
 //!
-//! Invariants: nothing here asks a cluster; the fields of a document only grow.
+//! Invariants: this crate sends no requests; documents may gain fields but never lose them.
 //!
-//! Not here: terminals (kvctl); HTTP and HTML (kv-web).
+//! Not here: terminal output (kvctl); HTTP and HTML (kv-web).
 
 pub mod doctor;
 pub mod actions;

@@ -1,4 +1,4 @@
-//! What shards and nodes cost, and what the cluster does about it.
+//! JSON documents for the load on shards and nodes, hot keys, and the balancer's plan.
 
 use kv_proto::pb::admin::v1::{BalanceStep, GetBalanceResponse, KeyLoad, NodeLoad, ShardLoad};
 
@@ -6,7 +6,7 @@ use crate::document::document;
 use crate::text::{binary, utf8};
 
 document! {
-    /// What a shard cost its leader in the last minute.
+    /// The load of a shard on its leader during the last minute.
     ShardLoadView(shard: &ShardLoad) where load = shard.load.unwrap_or_default(); {
         shard: u64 = shard.shard_id,
         keyspace: String = shard.keyspace.clone(),
@@ -29,7 +29,7 @@ document! {
         key_base64: String = binary(&load.key),
     }
 
-    /// How the load is spread, and what comes next.
+    /// The load of each node, and the balancer's next steps.
     BalanceView(found: &GetBalanceResponse) {
         paused: bool = found.paused,
         waiting: String = found.waiting.clone(),
@@ -37,7 +37,7 @@ document! {
         steps: Vec<StepView> = found.steps.iter().map(StepView::of).collect(),
     }
 
-    /// How much of a node is used.
+    /// The resource usage of a node.
     NodeLoadView(load: &NodeLoad) {
         node: u64 = load.node_id,
         r#use: f64 = load.r#use,
@@ -49,7 +49,7 @@ document! {
         leaders: u32 = load.leaders,
     }
 
-    /// A step for balance.
+    /// A step that the balancer plans, and its reason.
     StepView(step: &BalanceStep) {
         what: String = step.what.clone(),
         why: String = step.why.clone(),

@@ -1,11 +1,11 @@
-//! Nodes: what the catalog says of them, and what they say of themselves.
+//! JSON documents for nodes: their records in the cluster's metadata (the catalog) and the status that they report.
 
 use kv_proto::pb::admin::v1::{DiskForecast, Node, NodeListing, NodeState, NodeStatus, PeerStatus, ReplicaStatus};
 
 use crate::document::document;
 use crate::human;
 
-/// In one word.
+/// Returns the name of a node's state.
 pub fn state_word(state: NodeState) -> &'static str {
     match state {
         NodeState::Active => "active",
@@ -17,17 +17,17 @@ pub fn state_word(state: NodeState) -> &'static str {
     }
 }
 
-/// How many of them lead and are answered by a majority.
+/// Counts the replicas that are leaders and have a quorum.
 pub fn leaders(replicas: &[ReplicaStatus]) -> usize {
     replicas.iter().filter(|replica| replica.role == "leader" && !replica.no_quorum).count()
 }
 
-/// When a disk is full if it goes on as it did: `full in 30 to 70 days`.
+/// Describes when a disk will be full at its recent growth rate: `full in 30 to 70 days`.
 pub fn forecast(status: &NodeStatus) -> String {
     match status.disk_forecast.map(|forecast| (forecast.days_min, forecast.days_max)) {
         None => "known after a day".to_owned(),
         Some((None, _)) => "not filling".to_owned(),
-        Some((Some(366..), _)) => "room for over a year".to_owned(),
+        Some((Some(366..), _)) => "enough for over a year".to_owned(),
         Some((Some(least), None)) => format!("full in {} or later", human::count(least as usize, "day")),
         Some((Some(least), Some(most))) if least == most => format!("full in {}", human::count(most as usize, "day")),
         Some((Some(least), Some(most))) => format!("full in {least} to {most} days"),
@@ -35,7 +35,7 @@ pub fn forecast(status: &NodeStatus) -> String {
 }
 
 document! {
-    /// A node as the catalog has it.
+    /// A node's record in the catalog.
     NodeRecordView(node: &Node) {
         node: u64 = node.node_id,
         address: String = node.address.clone(),
@@ -47,7 +47,7 @@ document! {
         weight: f64 = f64::from(if node.weight == 0 { 100 } else { node.weight }) / 100.0,
     }
 
-    /// A node, with what it says of itself if it answers.
+    /// A node, with its status if it is reachable.
     NodeView(listing: &NodeListing, with_replicas: bool) where status = listing.status.as_ref(); {
         #[serde(flatten)]
         record: NodeRecordView = NodeRecordView::of(&listing.node.clone().unwrap_or_default()),
@@ -59,7 +59,7 @@ document! {
             status.filter(|_| with_replicas).map(|status| status.replicas.iter().map(HeldView::of).collect()),
     }
 
-    /// What a node says of itself.
+    /// The status that a node reports.
     NodeStatusView(status: &NodeStatus) {
         version: String = status.version.clone(),
         pid: u64 = status.pid,
@@ -82,14 +82,14 @@ document! {
         disk_forecast: ForecastView = status.disk_forecast.map(ForecastView::of),
     }
 
-    /// In how many days a disk takes no more writes if it goes on as it did; null: never.
+    /// The days until a disk refuses writes at its recent growth rate; null means never.
     ForecastView(forecast: DiskForecast) {
         bytes_per_day: i64 = forecast.bytes_per_day,
         days_min: Option<u32> = forecast.days_min,
         days_max: Option<u32> = forecast.days_max,
     }
 
-    /// How a node reaches another one.
+    /// A node's connection to one peer.
     PeerView(peer: &PeerStatus) {
         node: u64 = peer.node_id,
         connected: bool = peer.connected,

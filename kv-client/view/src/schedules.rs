@@ -1,10 +1,10 @@
-//! Backups that the cluster makes by itself.
+//! The JSON document for a backup schedule, and when its next backup is due.
 
 use kv_proto::pb::admin::v1::BackupSchedule;
 
 use crate::document::document;
 
-/// An archive follows within seconds, and reports its progress once a minute.
+/// An archive normally lags by seconds, and reports its progress once a minute.
 const ARCHIVE_LAG_MS_MAX: u64 = 5 * 60 * 1000;
 
 /// Whether a schedule's archive has stopped advancing.
@@ -14,7 +14,8 @@ pub fn is_archive_behind(schedule: &BackupSchedule, now_ms: u64) -> bool {
     schedule.archive && now_ms.saturating_sub(archived_ms.max(schedule.first_ms)) > ARCHIVE_LAG_MS_MAX
 }
 
-/// The first of a schedule's moments after its last good backup began. If it is past, that backup is being made, or fails.
+/// Returns the first scheduled time after the last successful backup began. If it is in the past, that backup is
+/// running or failing.
 pub fn next_backup_ms(schedule: &BackupSchedule) -> u64 {
     let done_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms);
     let every_ms = schedule.every_seconds.saturating_mul(1000).max(1);
@@ -23,7 +24,7 @@ pub fn next_backup_ms(schedule: &BackupSchedule) -> u64 {
 }
 
 document! {
-    /// A schedule of backups, and what became of it.
+    /// A backup schedule and its status.
     ScheduleView(schedule: &BackupSchedule) where state = schedule.state.clone().unwrap_or_default(); {
         name: String = schedule.name.clone(),
         target: String = schedule.target.clone(),

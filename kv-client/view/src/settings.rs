@@ -1,22 +1,22 @@
-//! Settings, and changes of them.
+//! JSON documents for configuration settings and their changes.
 
 use kv_proto::pb::admin::v1::{SettingChange, SettingListing};
 
 use crate::document::document;
 
 document! {
-    /// A setting as the node has it that was asked.
+    /// A setting's value on the node that responded.
     SettingView(setting: &SettingListing) {
         name: String = setting.name.clone(),
         value: String = setting.value.clone(),
         default: String = setting.default_value.clone(),
-        /// Who set it: default, node or cluster.
+        /// The source of the value: default, node or cluster.
         origin: &'static str = match setting {
             SettingListing { is_of_cluster: true, .. } => "cluster",
             SettingListing { value, default_value, .. } if value == default_value => "default",
             SettingListing { .. } => "node",
         },
-        /// Whether it can change while nodes run.
+        /// Whether the setting can change without a restart.
         live: bool = setting.is_live,
         help: String = setting.help.clone(),
     }

@@ -1,4 +1,4 @@
-//! Shards: range, leader, replicas, lag.
+//! JSON documents and text for shards: key range, leader, replicas and replication lag.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ use crate::text::{self, binary, utf8};
 /// Kind of each keyspace by id.
 pub type Kinds = BTreeMap<u32, KeyspaceKind>;
 
-/// Characters of a key in a range.
+/// The most characters shown of a range's bound.
 const KEY_SHOWN: usize = 24;
 
-/// Of these keyspaces, and of the catalog's own.
+/// Returns the kinds of these keyspaces and of the system keyspace.
 pub fn kinds<'a>(keyspaces: impl IntoIterator<Item = &'a Keyspace>) -> Kinds {
     let known = keyspaces.into_iter().map(|keyspace| (keyspace.keyspace_id, keyspace.kind()));
     [(SYSTEM_KEYSPACE.0, KeyspaceKind::Range)].into_iter().chain(known).collect()
@@ -32,17 +32,17 @@ fn layout(shard: &Shard, kinds: &Kinds) -> Layout {
     }
 }
 
-/// Where a shard is cut in two: the new one begins there.
+/// The point at which a shard is split. The new shard begins there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// In a hash keyspace.
+    /// A slot of a hash keyspace.
     Slot(u16),
-    /// In a range keyspace.
+    /// A key of a range keyspace.
     Key(Bytes),
 }
 
 impl Cut {
-    /// From its encoded key; None if that or its keyspace is not known.
+    /// Decodes a split key. Returns `None` if it is invalid or its keyspace is unknown.
     pub fn of(encoded: &Bytes, kinds: &Kinds) -> Option<Self> {
         let keyspace = u32::from_be_bytes(*encoded.first_chunk()?);
         match kinds.get(&keyspace)? {
@@ -65,7 +65,7 @@ fn bound(encoded: &Bytes, keyspace: u32) -> Option<Bytes> {
     keys::decode(Layout::Range, encoded).filter(|key| inside && !key.is_empty())
 }
 
-/// Its keys, in words.
+/// Describes a shard's key range.
 pub fn range(shard: &Shard, kinds: &Kinds) -> String {
     match layout(shard, kinds) {
         Layout::Hash => {
@@ -86,17 +86,17 @@ pub fn range(shard: &Shard, kinds: &Kinds) -> String {
     }
 }
 
-/// The replica that leads, by what the replicas that answered say; of several, the one with the highest term.
+/// Returns the replica that reports being the leader. If several do, the highest term wins.
 pub fn leader_of(listing: &ShardListing) -> Option<&ReplicaStatus> {
     listing.replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
 }
 
-/// Whether a shard has a leader that no majority answers.
+/// Returns whether a shard's leader cannot reach a majority.
 pub fn lacks_quorum(listing: &ShardListing) -> bool {
     leader_of(listing).is_some_and(|leader| leader.no_quorum)
 }
 
-/// What a replica says of itself, if it answers.
+/// Returns a replica's status unless it is down.
 pub fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a ReplicaStatus> {
     listing.replicas.iter().find(|status| status.replica_id == replica.replica_id && status.role != "down")
 }
@@ -112,23 +112,24 @@ pub fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
     }
 }
 
-/// A new leader counts the whole log as lacking until a replica answers it, which says nothing of one that is down.
+/// Returns a follower's lag if it is known. A new leader counts the whole log as lag until the follower first responds.
 fn known_lag(listing: &ShardListing, follower: &ReplicaLag) -> Option<u64> {
     let answers = |status: &ReplicaStatus| status.replica_id == follower.replica_id && status.role != "down";
     (follower.matched_index > 0 || listing.replicas.iter().any(answers)).then_some(follower.lag)
 }
 
-/// Entries that a replica lacks; None of the leader, without one, and if that does not know.
+/// Returns a replica's lag in log entries; `None` for the leader, without a leader, or if the lag is unknown.
 pub fn lag_of(listing: &ShardListing, replica_id: u64) -> Option<u64> {
     known_lag(listing, leader_of(listing)?.followers.iter().find(|follower| follower.replica_id == replica_id)?)
 }
 
-/// Entries the replica that is furthest behind lacks, also one that is down; None without a leader, or if that does not know.
+/// Returns the largest lag in log entries, including replicas that are down; `None` without a leader or if a lag is
+/// unknown.
 pub fn worst_lag(listing: &ShardListing) -> Option<u64> {
     leader_of(listing)?.followers.iter().try_fold(0, |worst, follower| Some(known_lag(listing, follower)?.max(worst)))
 }
 
-/// Whether it serves.
+/// Returns the name of a shard's state. `asleep` means hibernated.
 pub fn state(listing: &ShardListing) -> &'static str {
     match leader_of(listing) {
         Some(leader) if leader.no_quorum => "no quorum",
@@ -145,7 +146,7 @@ fn nodes_of(shard: &Shard, replicas: &[u64]) -> Vec<u64> {
 }
 
 document! {
-    /// A shard. What only its leader knows is null while it has none.
+    /// A shard. Fields that come from the leader are null while there is none.
     ShardView(listing: &ShardListing, kinds: &Kinds)
     where shard = listing.shard.clone().unwrap_or_default(), leader = leader_of(listing); {
         shard: u64 = shard.shard_id,
@@ -156,18 +157,18 @@ document! {
         range: RangeView = RangeView::of(&shard, layout(&shard, kinds)),
         leader_node: Option<u64> = leader.map(|leader| leader.node_id),
         no_quorum: bool = lacks_quorum(listing),
-        /// serving, asleep, creating, no leader or no quorum.
+        /// serving, asleep (hibernated), creating, no leader or no quorum.
         state: &'static str = state(listing),
         term: Option<u64> = leader.map(|leader| leader.term),
         hibernated: bool = leader.is_some_and(|leader| leader.hibernated),
         creating: bool = shard.creating,
-        /// Entries that the replica lacks which is furthest behind.
+        /// The largest lag of any replica, in log entries.
         lag: Option<u64> = leader.map(|leader| leader.followers.iter().map(|lag| lag.lag).max().unwrap_or(0)),
         data_bytes: Option<u64> = leader.map(|leader| leader.data_bytes),
         replicas: Vec<ReplicaView> = shard.replicas.iter().map(|replica| ReplicaView::of(listing, replica)).collect(),
     }
 
-    /// Slots in a hash keyspace; keys in a range keyspace, where an empty one is no bound.
+    /// A shard's slots in a hash keyspace, or its bounds in a range keyspace. An empty bound means unbounded.
     RangeView(shard: &Shard, layout: Layout)
     where
         slots = (layout == Layout::Hash).then(|| slots(shard)),
@@ -181,7 +182,7 @@ document! {
         end_base64: String = key(&shard.end).as_deref().and_then(binary),
     }
 
-    /// A replica of a shard. What it says of itself is null while it is down.
+    /// A replica of a shard. Fields that the replica reports are null while it is down.
     ReplicaView(listing: &ShardListing, replica: &Replica) where status = status_of(listing, replica); {
         node: u64 = replica.node_id,
         replica: u64 = replica.replica_id,
@@ -201,11 +202,11 @@ document! {
             .map(|lag| lag.lag),
         hibernated: Option<bool> = status.map(|status| status.hibernated),
         quarantined: Option<bool> = status.map(|status| status.quarantined),
-        /// The index at which its content was compared last.
+        /// The log index of the replica's last consistency check.
         checked: Option<u64> = status.map(|status| status.checked_index),
     }
 
-    /// What a comparison of a shard's replicas found.
+    /// The result of a consistency check of a shard's replicas.
     CheckView(shard: &Shard, found: &CheckShardResponse) {
         shard: u64 = shard.shard_id,
         index: u64 = found.index,

@@ -1,12 +1,13 @@
-//! Keys and values as text: for people without harm, for programs without loss.
+//! Renders keys and values as text: safely for terminals, and losslessly for JSON.
 //!
-//! Invariants: [`show`] never yields a character that a terminal acts upon, and two different byte strings never look alike.
+//! Invariants: [`show`] never returns a control character, and never renders two different byte strings alike.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-/// Text as it is where that is harmless and clear; otherwise quoted with escapes; `hex:...` where it is not UTF-8.
+/// Renders bytes unchanged if that is safe and unambiguous, otherwise quoted with escapes, or as `hex:...` if they are
+/// not UTF-8.
 pub fn show(bytes: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return format!("hex:{}", hex::encode(bytes));
@@ -20,7 +21,7 @@ pub fn show(bytes: &[u8]) -> String {
     if plain { text.to_owned() } else { quoted(text) }
 }
 
-/// Cut to a number of characters for a table cell, with a mark where something is missing.
+/// Truncates text to `longest` characters for a table cell, ending with an ellipsis if it was longer.
 pub fn shorten(text: &str, longest: usize) -> String {
     if text.chars().count() <= longest {
         return text.to_owned();
@@ -28,7 +29,7 @@ pub fn shorten(text: &str, longest: usize) -> String {
     text.chars().take(longest.saturating_sub(1)).chain(['…']).collect()
 }
 
-/// Whether the text can go to a terminal as it is, line breaks and tabs included.
+/// Returns whether text is safe to print to a terminal. Line breaks and tabs are allowed.
 pub fn is_harmless_text(text: &str) -> bool {
     text.chars().all(|character| matches!(character, '\n' | '\t') || is_harmless(character))
 }
@@ -59,12 +60,12 @@ pub fn put_json(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
-/// The bytes, if they are text.
+/// Returns the bytes as a string if they are UTF-8.
 pub fn utf8(bytes: &[u8]) -> Option<String> {
     std::str::from_utf8(bytes).ok().map(str::to_owned)
 }
 
-/// The bytes in base64, if they are not text.
+/// Returns the bytes in base64 if they are not UTF-8.
 pub fn binary(bytes: &[u8]) -> Option<String> {
     std::str::from_utf8(bytes).is_err().then(|| STANDARD.encode(bytes))
 }

@@ -1,20 +1,20 @@
-//! The rules about backups that the cluster makes by itself.
+//! Doctor rules for backup schedules that fail, are overdue or name a deleted keyspace.
 
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{BackupSchedule, Keyspace};
 
-use super::{Finding, Picture, Severity, finding};
+use super::{ClusterState, Finding, Severity, finding};
 use crate::human;
 use crate::schedules::is_archive_behind;
 
-pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
-    let facts = picture.facts;
+pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let facts = cluster.facts;
     let found = facts.schedules.iter().filter_map(|schedule| {
         let what = wrong(schedule, facts.now_ms).or_else(|| names_deleted(schedule, &facts.keyspaces))?;
         let subject = format!("schedule {}", schedule.name);
         let found = finding(Severity::Warning, "backups-late", subject, what);
-        Some(found.help("see all schedules, and what each says", "kvctl backup schedule list"))
+        Some(found.help("see the status of all schedules", "kvctl backup schedule list"))
     });
     found.collect()
 }
@@ -29,16 +29,16 @@ fn names_deleted(schedule: &BackupSchedule, keyspaces: &[Keyspace]) -> Option<St
     ))
 }
 
-/// What is wrong with a schedule; a backup that is merely on its way is not.
+/// Returns the problem of a schedule. A backup that is still running is not a problem.
 fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
     let state = schedule.state.clone().unwrap_or_default();
     let every_ms = schedule.every_seconds.saturating_mul(1000);
     let last = match state.done_ms {
-        0 => "there is none yet".to_owned(),
-        done => format!("the last good one began {} ago", human::age(now_ms, done)),
+        0 => "none has succeeded yet".to_owned(),
+        done => format!("the last successful one began {} ago", human::age(now_ms, done)),
     };
     if !state.failure.is_empty() {
-        return Some(format!("the backups of schedule {} fail, {last}: {}", schedule.name, state.failure));
+        return Some(format!("the backups of schedule {} are failing, and {last}: {}", schedule.name, state.failure));
     }
     if now_ms.saturating_sub(state.done_ms.max(schedule.first_ms)) > every_ms.saturating_mul(2) {
         let every = human::duration(Duration::from_secs(schedule.every_seconds));
@@ -48,7 +48,7 @@ fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
         return None;
     }
     if !state.archive_failure.is_empty() {
-        return Some(format!("schedule {} archives nothing now: {}", schedule.name, state.archive_failure));
+        return Some(format!("schedule {} cannot archive changes: {}", schedule.name, state.archive_failure));
     }
     let since = state.archived_ms.max(schedule.first_ms);
     let behind = || format!("schedule {} has archived no change for {}", schedule.name, human::age(now_ms, since));
@@ -89,12 +89,12 @@ mod tests {
         };
         assert_eq!(wrong(100, state(0, 0)), "");
         assert_eq!(wrong(1999, state(10, 1800)), "");
-        assert!(wrong(2100, state(10, 2000)).contains("every 16m 40s, and the last good one began"));
-        assert!(wrong(2100, state(0, 2000)).contains("there is none yet"));
+        assert!(wrong(2100, state(10, 2000)).contains("every 16m 40s, and the last successful one began"));
+        assert!(wrong(2100, state(0, 2000)).contains("none has succeeded yet"));
         assert!(wrong(1500, state(1000, 1000)).contains("has archived no change for"));
         let failed = BackupState { failure: "no such bucket".into(), ..state(1000, 1400) };
         assert!(wrong(1500, failed).ends_with("ago: no such bucket"));
         let failed = BackupState { archive_failure: "no such bucket".into(), ..state(1000, 1400) };
-        assert!(wrong(1500, failed).contains("archives nothing now"));
+        assert!(wrong(1500, failed).contains("cannot archive changes"));
     }
 }

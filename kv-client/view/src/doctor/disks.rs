@@ -1,25 +1,26 @@
-//! The rule about disks without room. Nodes that share a disk are one finding.
+//! Doctor rules for disks that are full or filling up. Nodes that share a disk share one finding.
 //!
-//! Not here: other rules about nodes that answer (nodes).
+//! Not here: other rules for reachable nodes (`nodes`).
 
 use kv_proto::pb::admin::v1::NodeStatus;
 
-use super::{Finding, Picture, Severity, finding};
+use super::{ClusterState, Finding, Severity, finding};
 use crate::human;
 
-/// Times what a node needs free to take writes: with less than this it is about to refuse them.
-const NEAR: u64 = 2;
+/// Doctor warns when free space is below this multiple of the minimum that a node needs to accept writes.
+const LOW_SPACE_FACTOR: u64 = 2;
 
-/// A disk with less than a tenth free is worth a hint; the node itself goes by what it needs.
+/// A disk with less than a tenth free gets a note. The node itself acts only on its configured minimum.
 const USED_FRACTION: u64 = 10;
 
-/// Nodes on one disk are asked at almost the same time: what they see free differs by less than this part of the disk.
+/// Nodes are queried at almost the same time, so on a shared disk their free space differs by at most a hundredth of
+/// its size.
 const SAME_FRACTION: u64 = 100;
 
-/// Time to order a disk or a machine.
+/// How early a filling disk is reported: enough time to order a disk or a machine.
 const DAYS_AHEAD: u32 = 14;
 
-/// How short of room a node is.
+/// How low a node's disk space is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shortage {
     Refuses,
@@ -33,7 +34,7 @@ impl Shortage {
         let total = status.disk_total_bytes;
         if status.read_only {
             Some(Self::Refuses)
-        } else if total > 0 && free < status.disk_free_min_bytes.saturating_mul(NEAR) {
+        } else if total > 0 && free < status.disk_free_min_bytes.saturating_mul(LOW_SPACE_FACTOR) {
             Some(Self::Near)
         } else {
             (total > 0 && free < total / USED_FRACTION).then_some(Self::MostlyUsed)
@@ -41,46 +42,46 @@ impl Shortage {
     }
 }
 
-/// Nodes with the same shortage of one disk.
-struct Short<'a> {
+/// Nodes that share a disk and have the same shortage.
+struct LowDisk<'a> {
     shortage: Shortage,
     host: &'a str,
     status: &'a NodeStatus,
     ids: Vec<u64>,
-    folders: Vec<&'a str>,
+    directories: Vec<&'a str>,
 }
 
-pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
-    let mut all: Vec<Short<'_>> = Vec::new();
-    for (&id, &(node, status)) in &picture.nodes {
+pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let mut all: Vec<LowDisk<'_>> = Vec::new();
+    for (&id, &(node, status)) in &cluster.nodes {
         let Some(status) = status else { continue };
         let Some(shortage) = Shortage::of(status) else { continue };
         let host = node.address.rsplit_once(':').map_or("", |(host, _)| host);
-        let is_same = |short: &&mut Short<'_>| {
-            (short.shortage, short.host) == (shortage, host) && is_one_disk(short.status, status)
+        let is_same = |disk: &&mut LowDisk<'_>| {
+            (disk.shortage, disk.host) == (shortage, host) && is_one_disk(disk.status, status)
         };
         match all.iter_mut().find(is_same) {
-            Some(short) => {
-                short.ids.push(id);
-                short.folders.push(&status.data_dir);
+            Some(disk) => {
+                disk.ids.push(id);
+                disk.directories.push(&status.data_dir);
             }
-            None => all.push(Short { shortage, host, status, ids: vec![id], folders: vec![&status.data_dir] }),
+            None => all.push(LowDisk { shortage, host, status, ids: vec![id], directories: vec![&status.data_dir] }),
         }
     }
-    all.iter().map(|short| finding_of(picture, short)).collect()
+    all.iter().map(|disk| finding_of(cluster, disk)).collect()
 }
 
-/// Disks that have room today, and will not for long.
-pub(super) fn filling(picture: &Picture<'_>) -> Vec<Finding> {
-    let found = picture.nodes.iter().filter_map(|(&id, &(_, status))| {
+/// Reports disks that are forecast to be full soon.
+pub(super) fn filling(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let found = cluster.nodes.iter().filter_map(|(&id, &(_, status))| {
         let status = status.filter(|status| !status.read_only)?;
         let forecast =
             status.disk_forecast.filter(|forecast| forecast.days_min.is_some_and(|days| days <= DAYS_AHEAD))?;
         let daily = human::size(forecast.bytes_per_day.unsigned_abs());
         let when = crate::nodes::forecast(status);
-        let what = format!("the disk of {} fills by {daily} a day, and is {when}", picture.name(id));
+        let what = format!("the disk of {} fills by {daily} a day, and is {when}", cluster.name(id));
         let found = finding(Severity::Warning, "disk-filling", "", what).of_nodes(&[id]);
-        Some(found.help("see what is large", "kvctl shard list").help("add a node", picture.add_node()))
+        Some(found.help("find the largest shards", "kvctl shard list").help("add a node", cluster.add_node()))
     });
     found.collect()
 }
@@ -90,34 +91,37 @@ fn is_one_disk(one: &NodeStatus, other: &NodeStatus) -> bool {
     total == other.disk_total_bytes && one.disk_free_bytes.abs_diff(other.disk_free_bytes) <= total / SAME_FRACTION
 }
 
-fn finding_of(picture: &Picture<'_>, Short { shortage, status, ids, folders, .. }: &Short<'_>) -> Finding {
+fn finding_of(cluster: &ClusterState<'_>, LowDisk { shortage, status, ids, directories, .. }: &LowDisk<'_>) -> Finding {
     let is_alone = ids.len() == 1;
-    let folder = if status.data_dir.is_empty() { "its data folder" } else { &status.data_dir };
-    let place = if is_alone { format!(" in {folder}") } else { String::new() };
-    // 0 of a node that sets no limit, or does not tell: then nothing says that it is about to act.
+    let directory = if status.data_dir.is_empty() { "its data directory" } else { &status.data_dir };
+    let location = if is_alone { format!(" in {directory}") } else { String::new() };
+    // The minimum is 0 if the node has none or does not report it. Nothing then suggests that it will refuse writes.
     let needed = match status.disk_free_min_bytes {
         0 => String::new(),
         needed => format!("; writes need {}", human::size(needed)),
     };
     let free = human::size(status.disk_free_bytes);
     let total = human::size(status.disk_total_bytes);
-    let space = format!("{free} of {total} free{place}{needed}");
-    let names = picture.names(ids);
-    // Disks of one size that are as full may still be several.
-    let look = format!("df -h {}", if folders.contains(&"") { ".".to_owned() } else { folders.join(" ") });
+    let space = format!("{free} of {total} free{location}{needed}");
+    let names = cluster.names(ids);
+    // List every directory: disks of equal size and usage may still be different disks.
+    let df_command =
+        format!("df -h {}", if directories.contains(&"") { ".".to_owned() } else { directories.join(" ") });
     let found = match shortage {
         Shortage::Refuses => {
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };
             finding(Severity::Critical, "disk-full", "", format!("{names} {refuse} disk is full: {space}"))
-                .help("free space on its machine; writes go on by themselves", look)
+                .help("free disk space on its machine; writes resume automatically", df_command)
         }
         Shortage::Near => {
             let what = format!("{names} will soon refuse writes for lack of disk space: {space}");
-            finding(Severity::Warning, "disk-low", "", what).help("free space on its machine", look)
+            finding(Severity::Warning, "disk-low", "", what).help("free space on its machine", df_command)
         }
         Shortage::MostlyUsed => {
             let what = format!("the disk of {names} is mostly used: {space}");
-            return finding(Severity::Note, "disk-low", "", what).of_nodes(ids).help("see what uses it", look);
+            return finding(Severity::Note, "disk-low", "", what)
+                .of_nodes(ids)
+                .help("check the disk usage", df_command);
         }
     };
     let found = found.of_nodes(ids);

@@ -1,32 +1,33 @@
-//! The rules about where leaders are: spread by a cluster that was told not to, or unevenly where nothing but their number counts.
+//! Doctor rules for leader placement: balancing is paused, or a cluster without load-based balancing has uneven leader
+//! counts.
 //!
-//! Not here: shards without a leader (shards).
+//! Not here: shards without a leader (`shards`).
 
 use std::collections::BTreeMap;
 
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole, ShardListing};
 
-use super::{Finding, Picture, Severity, finding, leader_of};
+use super::{ClusterState, Finding, Severity, finding, leader_of};
 use crate::human;
 
-/// Leaders above or below an even share that are worth a move.
+/// A node is reported if it has this many leaders more or fewer than an even share.
 const UNEVEN_MIN: usize = 2;
 
-/// Seconds. The cluster moves one leader after the other once all is calm; a node that runs for less gets its share yet.
-const SETTLED_AFTER: u64 = 600;
+/// The cluster transfers leaders one at a time once it is stable, so a node with less uptime may still get its share.
+const SETTLED_UPTIME_SECONDS: u64 = 600;
 
-/// Where leaders sit, if that is worth a word and nothing explains it.
-pub(super) fn finding_of(picture: &Picture<'_>) -> Option<Finding> {
-    if let Some(balance) = &picture.facts.balance {
-        // It goes by load, weights and zones, and sees to it by itself.
-        let what = "balancing is paused: new nodes are given nothing, and no shard is split or merged by itself";
+/// Reports paused balancing, or an uneven spread of leaders that has no explanation.
+pub(super) fn finding_of(cluster: &ClusterState<'_>) -> Option<Finding> {
+    if let Some(balance) = &cluster.facts.balance {
+        // The balancer places leaders by load, weights and zones, so uneven counts are expected.
+        let what = "balancing is paused: new nodes get no replicas, and shards are not split or merged automatically";
         let found = finding(Severity::Note, "balance-paused", "cluster", what);
-        return balance.paused.then(|| found.help("let the cluster go on", "kvctl balance resume"));
+        return balance.paused.then(|| found.help("resume balancing", "kvctl balance resume"));
     }
-    let facts = picture.facts;
-    let nodes = may_lead(picture)?;
+    let facts = cluster.facts;
+    let nodes = may_lead(cluster)?;
     let now = uneven(&nodes, &facts.shards)?;
-    // One look cannot tell what passes from what stays.
+    // Two samples distinguish a lasting imbalance from a transient one.
     uneven(&nodes, &facts.earlier)?;
     let movable = facts.shards.iter().find_map(|listing| {
         let shard = listing.shard.as_ref()?;
@@ -40,17 +41,20 @@ pub(super) fn finding_of(picture: &Picture<'_>) -> Option<Finding> {
     let what = format!("leaders are spread unevenly: {}", human::list(&counts));
     let found = finding(Severity::Warning, "leaders-uneven", "cluster", what);
     Some(match movable {
-        Some(shard) => found.help("hand one over", format!("kvctl shard transfer-leader {shard} --to {}", now.least)),
-        None => found.help("see who leads what", "kvctl shard list"),
+        Some(shard) => {
+            found.help("transfer a leader", format!("kvctl shard transfer-leader {shard} --to {}", now.least))
+        }
+        None => found.help("see each shard's leader", "kvctl shard list"),
     })
 }
 
-/// Nodes that take leaders; None while a dead, new or draining node or a running action explains any spread.
-fn may_lead(picture: &Picture<'_>) -> Option<Vec<u64>> {
+/// Returns the nodes that may lead, or `None` while a dead, new or draining node or a running action explains an
+/// imbalance.
+fn may_lead(cluster: &ClusterState<'_>) -> Option<Vec<u64>> {
     let mut nodes = Vec::new();
-    for (id, (node, status)) in &picture.nodes {
+    for (id, (node, status)) in &cluster.nodes {
         let status = (*status)?;
-        let calm = node.state() == NodeState::Active && status.uptime_seconds >= SETTLED_AFTER;
+        let calm = node.state() == NodeState::Active && status.uptime_seconds >= SETTLED_UPTIME_SECONDS;
         if !calm {
             return None;
         }
@@ -58,16 +62,16 @@ fn may_lead(picture: &Picture<'_>) -> Option<Vec<u64>> {
             nodes.push(*id);
         }
     }
-    picture.running.is_empty().then_some(nodes)
+    cluster.running.is_empty().then_some(nodes)
 }
 
-struct Uneven {
+struct LeaderImbalance {
     leaders: BTreeMap<u64, usize>,
     most: u64,
     least: u64,
 }
 
-fn uneven(nodes: &[u64], shards: &[ShardListing]) -> Option<Uneven> {
+fn uneven(nodes: &[u64], shards: &[ShardListing]) -> Option<LeaderImbalance> {
     let mut leaders: BTreeMap<u64, usize> = nodes.iter().map(|id| (*id, 0)).collect();
     for leader in shards.iter().filter_map(leader_of) {
         leaders.entry(leader.node_id).and_modify(|number| *number += 1);
@@ -79,5 +83,5 @@ fn uneven(nodes: &[u64], shards: &[ShardListing]) -> Option<Uneven> {
     let too_few = (total / nodes.len()).saturating_sub(*least.1) >= UNEVEN_MIN;
     let most = *most.0;
     let least = *least.0;
-    (too_many || too_few).then_some(Uneven { leaders, most, least })
+    (too_many || too_few).then_some(LeaderImbalance { leaders, most, least })
 }

@@ -1,77 +1,76 @@
-//! Rules about nodes: clock off, not leading, cut off from a peer.
+//! Doctor rules for nodes: clock skew, refusal to lead, network partitions, rejected processes and mixed versions.
 //!
-//! Not here: the rules about their disks (disks) and about nodes that do not answer (silent); rules about shards and their replicas (shards).
+//! Not here: disk space (`disks`), unreachable nodes (`unreachable`), shards and replicas (`shards`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::pb::admin::v1::{NodeState, NodeStatus, RefusedProcess};
 
-use super::{Finding, PLACE, Picture, Severity, finding, silent};
+use super::{ADDRESS_PLACEHOLDER, ClusterState, Finding, Severity, finding, unreachable};
 use crate::human;
 
-/// Milliseconds. Time services keep clocks within a few; half of this already means that one of them does not work.
+/// Time services keep clocks within a few milliseconds, so even half of this offset means that one is not working.
 const CLOCK_OFF_MS: u64 = 100;
 
-pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
+pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (&id, &(node, status)) in &picture.nodes {
+    for (&id, &(node, status)) in &cluster.nodes {
         match status {
-            None => findings.push(refused(picture, id).next().unwrap_or_else(|| unreachable::finding_of(picture, id))),
-            Some(_) => findings.extend(refused(picture, id)),
+            None => findings.push(refused(cluster, id).next().unwrap_or_else(|| unreachable::finding_of(cluster, id))),
+            Some(_) => findings.extend(refused(cluster, id)),
         }
         if node.state() == NodeState::Draining && status.is_some() {
-            let what = format!("{} is being drained", picture.name(id));
+            let what = format!("{} is being drained", cluster.name(id));
             let found = finding(Severity::Note, "node-draining", format!("node {id}"), what)
-                .help("see how far it is", "kvctl action list --running")
-                .help("take it back", format!("kvctl node undrain {id}"));
+                .help("see the progress", "kvctl action list --running")
+                .help("cancel the drain", format!("kvctl node undrain {id}"));
             findings.push(found);
         }
     }
-    findings.extend(leading(picture));
-    findings.extend(links(picture));
-    findings.extend(clocks(picture));
-    findings.extend(versions(picture));
+    findings.extend(leading(cluster));
+    findings.extend(links(cluster));
+    findings.extend(clocks(cluster));
+    findings.extend(versions(cluster));
     findings
 }
 
-/// Processes that say they are this node, and that the others do not take for it: on a copy of its data folder, or on the folder
-/// itself after it was put back to an older state.
-fn refused<'a>(picture: &'a Picture<'_>, id: u64) -> impl Iterator<Item = Finding> + 'a {
-    let by_all = picture.nodes.values().filter_map(|(_, status)| *status).flat_map(|status| &status.refused);
+/// Reports processes that claim this node's ID and that its peers reject, because they run on a copy of its data
+/// directory or on a directory that was rolled back.
+fn refused<'a>(cluster: &'a ClusterState<'_>, id: u64) -> impl Iterator<Item = Finding> + 'a {
+    let by_all = cluster.nodes.values().filter_map(|(_, status)| *status).flat_map(|status| &status.refused);
     let found: BTreeMap<&str, &RefusedProcess> =
         by_all.filter(|process| process.node_id == id).map(|process| (process.address.as_str(), process)).collect();
-    // Another node answers there by now.
+    // Skip an address that another node has taken over.
     let is_replaced = move |address: &str| {
-        picture.nodes.values().any(|(node, status)| node.address == address && status.is_some() && node.node_id != id)
+        cluster.nodes.values().any(|(node, status)| node.address == address && status.is_some() && node.node_id != id)
     };
     found.into_iter().filter(move |(address, _)| !is_replaced(address)).map(
         move |(address, RefusedProcess { why, help, .. })| {
             let known =
-                picture.nodes.values().find(|(node, _)| node.address == address && !node.http_address.is_empty());
-            let http = known.map_or(PLACE, |(node, _)| node.http_address.as_str());
-            let (severity, consequence) = match picture.is_alive(id) {
-                true => (Severity::Warning, format!("{} is another process and goes on", picture.name(id))),
-                false => (Severity::Critical, "the node takes part in nothing".to_owned()),
+                cluster.nodes.values().find(|(node, _)| node.address == address && !node.http_address.is_empty());
+            let http = known.map_or(ADDRESS_PLACEHOLDER, |(node, _)| node.http_address.as_str());
+            let (severity, consequence) = match cluster.is_alive(id) {
+                true => (Severity::Warning, format!("{} is another process and is not affected", cluster.name(id))),
+                false => (Severity::Critical, "the node does not participate in the cluster".to_owned()),
             };
-            let what = format!(
-                "the process at {address} is not taken for node {id}, which it says it is ({why}): {consequence}"
-            );
+            let what =
+                format!("the process at {address} claims to be node {id} and is rejected ({why}): {consequence}");
             let found = finding(severity, "node-refused", format!("node {id}"), what);
             if !help.is_empty() {
-                return found.help(help, picture.start(id).1);
+                return found.help(help, cluster.start(id).1);
             }
             found.help(
-                "stop it, and start it with an empty data folder: it joins as a new node",
-                picture.join(address, http),
+                "stop it, and start it with an empty data directory: it joins as a new node",
+                cluster.join(address, http),
             )
         },
     )
 }
 
-/// Nodes that refuse to lead, by their reason.
-fn leading(picture: &Picture<'_>) -> Vec<Finding> {
+/// Reports nodes that refuse to lead, grouped by reason.
+fn leading(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut by_reason: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for (id, (_, status)) in &picture.nodes {
+    for (id, (_, status)) in &cluster.nodes {
         // Disks and clocks have rules of their own.
         if let Some(status) = status.filter(|status| !status.may_lead && !status.read_only && !is_off(status)) {
             by_reason.entry(&status.may_not_lead_reason).or_default().push(*id);
@@ -80,9 +79,9 @@ fn leading(picture: &Picture<'_>) -> Vec<Finding> {
     let found = |(reason, ids): (&str, Vec<u64>)| {
         let reason = if reason.is_empty() { "no reason given" } else { reason };
         let refuse = if ids.len() == 1 { "refuses" } else { "refuse" };
-        let what = format!("{} {refuse} to lead shards: {reason}", picture.names(&ids));
+        let what = format!("{} {refuse} to lead shards: {reason}", cluster.names(&ids));
         let found = finding(Severity::Warning, "may-not-lead", "", what).of_nodes(&ids);
-        ids.iter().fold(found, |found, id| found.help("look at it more closely", format!("kvctl node status {id}")))
+        ids.iter().fold(found, |found, id| found.help("see the node's status", format!("kvctl node status {id}")))
     };
     by_reason.into_iter().map(found).collect()
 }
@@ -91,9 +90,9 @@ fn is_off(status: &NodeStatus) -> bool {
     status.clock_offset_ms.unsigned_abs() >= CLOCK_OFF_MS
 }
 
-/// A clock that is off is seen by everyone, so blame the node that refuses to lead because of it, if there is one.
-fn clocks(picture: &Picture<'_>) -> Vec<Finding> {
-    let off: Vec<(u64, &NodeStatus)> = picture
+/// Reports clock skew. Every node sees the offset, so a node that refuses to lead because of it is taken as the cause.
+fn clocks(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let off: Vec<(u64, &NodeStatus)> = cluster
         .nodes
         .iter()
         .filter_map(|(id, (_, status))| Some((*id, (*status)?)))
@@ -107,37 +106,37 @@ fn clocks(picture: &Picture<'_>) -> Vec<Finding> {
             return Vec::new();
         };
         let ids: Vec<u64> = off.iter().map(|(id, _)| *id).collect();
-        let what = format!("clocks differ by up to {worst} ms, as nodes {} see it", human::list(&ids));
+        let what = format!("clocks differ by up to {worst} ms, as measured by nodes {}", human::list(&ids));
         let found = finding(Severity::Warning, "clock-off", "cluster", what);
         return vec![found.help("on each of their machines, check the time service", advice)];
     }
     let found = |(id, status): &(u64, &NodeStatus)| {
         let what = format!(
             "the clock of {} is off by {} ms, so it refuses to lead shards",
-            picture.name(*id),
+            cluster.name(*id),
             status.clock_offset_ms
         );
         finding(Severity::Warning, "clock-off", format!("node {id}"), what)
             .help("on its machine, check the time service", advice)
-            .help("see how far it is off", format!("kvctl node status {id}"))
+            .help("see the clock offset", format!("kvctl node status {id}"))
     };
     blamed.into_iter().map(found).collect()
 }
 
-/// Links that are down between nodes that answer us. A node that is cut off from several is the cause of all of them.
-fn links(picture: &Picture<'_>) -> Vec<Finding> {
-    let mut cut: BTreeSet<(u64, u64)> = BTreeSet::new();
-    for (&id, (_, status)) in &picture.nodes {
+/// Reports broken links between reachable nodes. A node that is cut off from several peers gets one finding for all.
+fn links(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let mut broken_links: BTreeSet<(u64, u64)> = BTreeSet::new();
+    for (&id, (_, status)) in &cluster.nodes {
         let peers = status.iter().flat_map(|status| &status.peers);
-        let silent = peers.filter(|peer| !peer.connected && peer.node_id != id && picture.is_alive(peer.node_id));
-        cut.extend(silent.map(|peer| (id, peer.node_id)));
+        let unreachable = peers.filter(|peer| !peer.connected && peer.node_id != id && cluster.is_alive(peer.node_id));
+        broken_links.extend(unreachable.map(|peer| (id, peer.node_id)));
     }
     let mut findings = Vec::new();
-    while let Some((node, peers)) = most_cut_off(&cut) {
-        let name = picture.name(node);
-        let others = picture.names(&peers);
-        let reaches = !peers.iter().any(|peer| cut.contains(&(node, *peer)));
-        let is_reached = !peers.iter().any(|peer| cut.contains(&(*peer, node)));
+    while let Some((node, peers)) = most_cut_off(&broken_links) {
+        let name = cluster.name(node);
+        let others = cluster.names(&peers);
+        let reaches = !peers.iter().any(|peer| broken_links.contains(&(node, *peer)));
+        let is_reached = !peers.iter().any(|peer| broken_links.contains(&(*peer, node)));
         let what = match (reaches, is_reached) {
             (false, true) => format!("{name} does not reach {others}"),
             (true, false) => format!("{others} do not reach {name}"),
@@ -147,28 +146,32 @@ fn links(picture: &Picture<'_>) -> Vec<Finding> {
             Severity::Warning,
             "link-down",
             format!("node {node}"),
-            format!("{what}, though all of them answer here"),
+            format!("{what}, though all of them are reachable from here"),
         );
-        let advice = "check the network and firewall between them; what the node says";
+        let advice = "check the network and firewall between them, and the node's view of its peers";
         findings.push(found.help(advice, format!("kvctl node status {node}")));
-        cut.retain(|(from, to)| *from != node && *to != node);
+        broken_links.retain(|(from, to)| *from != node && *to != node);
     }
     findings
 }
 
-/// The node with the most peers that it does not reach or that do not reach it; of two, the one that does not reach.
-fn most_cut_off(cut: &BTreeSet<(u64, u64)>) -> Option<(u64, Vec<u64>)> {
+/// Returns the node with broken links to the most peers, and those peers. More broken outgoing links break a tie.
+fn most_cut_off(broken_links: &BTreeSet<(u64, u64)>) -> Option<(u64, Vec<u64>)> {
     let peers = |node: u64| -> BTreeSet<u64> {
-        cut.iter().filter(|(from, to)| *from == node || *to == node).map(|(from, to)| from ^ to ^ node).collect()
+        broken_links
+            .iter()
+            .filter(|(from, to)| *from == node || *to == node)
+            .map(|(from, to)| from ^ to ^ node)
+            .collect()
     };
-    let reached_not = |node: u64| cut.iter().filter(|(from, _)| *from == node).count();
-    let nodes: BTreeSet<u64> = cut.iter().flat_map(|(from, to)| [*from, *to]).collect();
+    let reached_not = |node: u64| broken_links.iter().filter(|(from, _)| *from == node).count();
+    let nodes: BTreeSet<u64> = broken_links.iter().flat_map(|(from, to)| [*from, *to]).collect();
     let worst = nodes.into_iter().rev().max_by_key(|node| (peers(*node).len(), reached_not(*node)))?;
     Some((worst, peers(worst).into_iter().collect()))
 }
 
-fn versions(picture: &Picture<'_>) -> Option<Finding> {
-    let versions: BTreeSet<&str> = picture
+fn versions(cluster: &ClusterState<'_>) -> Option<Finding> {
+    let versions: BTreeSet<&str> = cluster
         .nodes
         .values()
         .filter_map(|(_, status)| Some((*status)?.version.as_str()))
@@ -179,7 +182,7 @@ fn versions(picture: &Picture<'_>) -> Option<Finding> {
     }
     let versions: Vec<&str> = versions.into_iter().collect();
     let what = format!("the nodes run versions {}", human::list(&versions));
-    Some(finding(Severity::Note, "versions-differ", "cluster", what).help("see which runs which", "kvctl node list"))
+    Some(finding(Severity::Note, "versions-differ", "cluster", what).help("see each node's version", "kvctl node list"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Findings about the values of a Redis database. Only kvctl has these facts, since gathering them reads the data.
+//! Doctor findings for large Redis values with missing pages. Only kvctl reports them, since the check reads the data.
 
 use bytes::Bytes;
 
@@ -6,13 +6,13 @@ use super::{Finding, Severity, finding};
 use crate::human;
 use crate::text::show;
 
-/// Keys that a finding names.
+/// The most keys that a finding lists.
 const KEYS_SHOWN_MAX: usize = 10;
 
 /// The result of reading the values of one database.
 #[derive(Clone, Debug, Default)]
 pub struct ValueCheck {
-    /// As SELECT names it.
+    /// The database number, as in `SELECT`.
     pub database: u32,
     /// The keys whose pages are missing.
     pub damaged: Vec<Bytes>,
@@ -28,7 +28,7 @@ pub fn key_list(keys: &[Bytes]) -> String {
 }
 
 impl ValueCheck {
-    /// A problem if keys are damaged, and a note if some values were not checked.
+    /// Returns a critical finding if keys are damaged, and a note if some values were not checked.
     pub fn findings(&self) -> Vec<Finding> {
         let database = self.database;
         let subject = format!("keyspace redis{database}");

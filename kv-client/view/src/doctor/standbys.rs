@@ -1,19 +1,20 @@
-//! The rule about keyspaces that follow those of another cluster.
+//! Doctor rule for standby keyspaces that lag behind their primary cluster.
 
-use super::{Finding, Picture, Severity, Standby, finding};
+use super::{ClusterState, Finding, Severity, Standby, finding};
 use crate::human;
 
-/// With the usual interval a moment is noted every ten seconds at least, and another process goes on after twelve.
+/// With the default interval a checkpoint is stored at least every ten seconds, and another process takes over after
+/// twelve.
 const BEHIND_MS: u64 = 60_000;
 
-pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
-    match &picture.facts.standbys {
+pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    match &cluster.facts.standbys {
         None => Vec::new(),
-        Some(Ok(standbys)) => standbys.iter().filter_map(|standby| behind(standby, picture.facts.now_ms)).collect(),
+        Some(Ok(standbys)) => standbys.iter().filter_map(|standby| behind(standby, cluster.facts.now_ms)).collect(),
         Some(Err(why)) => {
-            let what = format!("it is not known how far keyspaces have followed another cluster: {why}");
+            let what = format!("the replication lag of standby keyspaces is unknown: {why}");
             let found = finding(Severity::Note, "standby-unknown", "cluster", what);
-            vec![found.help("ask as somebody who may read them", "kvctl replicate status")]
+            vec![found.help("check as a user who may read them", "kvctl replicate status")]
         }
     }
 }
@@ -23,12 +24,12 @@ fn behind(standby: &Standby, now_ms: u64) -> Option<Finding> {
     let lack = match *reached_ms {
         Some(at) if now_ms.saturating_sub(at) <= BEHIND_MS => return None,
         Some(at) => format!("lacks the changes of the last {}", human::age(now_ms, at)),
-        None => "has got nothing yet".to_owned(),
+        None => "has received no data yet".to_owned(),
     };
-    let what = format!("keyspace {name} follows the cluster at {address} and {lack}");
+    let what = format!("keyspace {name} replicates the cluster at {address} and {lack}");
     let found = finding(Severity::Warning, "standby-behind", format!("keyspace {name}"), what);
-    // No command to start it is named: with other options than before it may delete what was written here.
-    Some(found.help("see that `replicate run` runs and reaches both clusters, then", "kvctl replicate status"))
+    // No start command is suggested: with different options, it could delete data that was written to the standby.
+    Some(found.help("check that `replicate run` is running and reaches both clusters, then", "kvctl replicate status"))
 }
 
 #[cfg(test)]
@@ -43,6 +44,6 @@ mod tests {
         };
         assert_eq!(said(Some(390_000)), None);
         assert!(said(Some(100_000)).unwrap().ends_with("at a1:7001 and lacks the changes of the last 5m 0s"));
-        assert!(said(None).unwrap().ends_with("has got nothing yet"));
+        assert!(said(None).unwrap().ends_with("has received no data yet"));
     }
 }

@@ -1,4 +1,4 @@
-//! The rule about tenants that have used up their space quota.
+//! Doctor rule for tenants that have used up their space quota.
 
 use kv_proto::pb::admin::v1::FullTenant;
 

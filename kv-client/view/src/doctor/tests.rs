@@ -190,10 +190,10 @@ fn shards_that_lost_their_quorum_for_the_same_cause_are_one_finding_that_names_s
     );
     assert_eq!(
         commands,
-        ["scripts/cluster start 2", "kv-node unsafe-recover-shard --shard 2 --accept-data-loss --data-dir FOLDER"]
+        ["scripts/cluster start 2", "kv-node unsafe-recover-shard --shard 2 --accept-data-loss --data-dir DIR"]
     );
     let when = |facts: &Facts| diagnose(facts).into_iter().find(|found| found.problem == "no-quorum").unwrap().help;
-    assert_eq!(when(&facts)[0].when, "bring 1 of them back, this one, say");
+    assert_eq!(when(&facts)[0].when, "bring 1 of them back, for example this one");
     facts.shards.truncate(1);
     assert!(text(&facts, "no-quorum").0.starts_with("shard 2 of keyspace default has lost its quorum, because"));
 }
@@ -259,8 +259,8 @@ fn a_leader_that_no_majority_answers_is_told_though_all_voters_answer_here() {
     let (what, commands) = text(&facts, "no-quorum");
     assert_eq!(
         what,
-        "shards 2 and 5 of keyspace default have no quorum: no majority answers the leader on node 3 (127.0.0.1:7003), \
-         though 3 of 3 voters answer here"
+        "shards 2 and 5 of keyspace default have no quorum: the leader on node 3 (127.0.0.1:7003) cannot reach a majority, \
+         though 3 of 3 voters are reachable from here"
     );
     assert_eq!(commands, ["kvctl doctor", "kvctl node status 3"]);
 }
@@ -292,7 +292,7 @@ fn an_under_replicated_shard_gets_the_emptiest_node_or_the_advice_to_add_one() {
     facts.shards[1].shard.as_mut().unwrap().replicas.pop();
     facts.shards[1].replicas.pop();
     let (what, commands) = text(&facts, "under-replicated");
-    assert_eq!(what, "shard 3 of keyspace default has 2 voters of the 3 its keyspace asks for");
+    assert_eq!(what, "shard 3 of keyspace default has 2 voters instead of the configured 3");
     assert_eq!(commands, ["kvctl shard add-learner 3 --node 3", "kvctl shard promote 3 --node 3"]);
     facts.nodes[2].node.as_mut().unwrap().state = NodeState::Draining.into();
     assert_eq!(text(&facts, "under-replicated").1, ["scripts/cluster add-node"]);
@@ -334,7 +334,7 @@ fn an_action_is_stuck_when_it_waits_for_a_dead_node_or_takes_too_long() {
     assert_eq!(names(&facts), [""; 0]);
     facts.actions = vec![action(7, 11 * 60_000)];
     let (what, commands) = text(&facts, "action-stuck");
-    assert_eq!(what, "action 7 (move replica of shard 2) has been running for 11m 0s; it stands at 40 % (catching up)");
+    assert_eq!(what, "action 7 (move replica of shard 2) has been running for 11m 0s; it is at 40 % (catching up)");
     assert_eq!(commands, ["kvctl action wait 7", "kvctl action cancel 7"]);
     facts.actions = vec![action(7, 60_000)];
     kill(&mut facts, 3);
@@ -398,14 +398,17 @@ fn a_link_that_is_down_between_two_living_nodes_is_named() {
     assert_eq!(names(&facts), ["warning link-down node 1"]);
     let says = |facts: &Facts| text(facts, "link-down").0;
     let (one, two, three) = ("node 1 (127.0.0.1:7001)", "node 2 (127.0.0.1:7002)", "node 3 (127.0.0.1:7003)");
-    assert_eq!(says(&facts), format!("{one} does not reach {two}, though all of them answer here"));
+    assert_eq!(says(&facts), format!("{one} does not reach {two}, though all of them are reachable from here"));
     status(&mut facts, 2).peers[0].connected = false;
-    assert_eq!(says(&facts), format!("{one} and {two} do not reach each other, though all of them answer here"));
+    assert_eq!(
+        says(&facts),
+        format!("{one} and {two} do not reach each other, though all of them are reachable from here")
+    );
     status(&mut facts, 3).peers[1].connected = false;
     assert_eq!(names(&facts), ["warning link-down node 2"], "what it has in common with both others is the cause");
     assert_eq!(
         says(&facts),
-        format!("{two} and {one} and {three} do not reach each other, though all of them answer here")
+        format!("{two} and {one} and {three} do not reach each other, though all of them are reachable from here")
     );
 }
 

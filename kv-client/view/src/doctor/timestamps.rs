@@ -1,4 +1,4 @@
-//! The rule about shards whose commit timestamps are ahead of the clocks, because a leader once had a wrong time.
+//! Doctor rule for shards whose commit timestamps are ahead of the clocks, because a leader once had a wrong time.
 //!
 //! Timestamps never go back, so the remedies are to wait or to copy the keyspace into new shards.
 //!
@@ -10,12 +10,12 @@ use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind, ShardListing};
 
-use super::{Finding, Picture, Severity, finding};
+use super::{ClusterState, Finding, Severity, finding};
 use crate::human;
 
 /// One finding for each keyspace with such shards.
-pub(super) fn findings(picture: &Picture<'_>) -> Vec<Finding> {
-    picture.facts.keyspaces.iter().filter_map(|keyspace| finding_of(keyspace, &picture.facts.shards)).collect()
+pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    cluster.facts.keyspaces.iter().filter_map(|keyspace| finding_of(keyspace, &cluster.facts.shards)).collect()
 }
 
 fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
