@@ -1,16 +1,18 @@
-//! Copies every change as it is committed, so that any moment can be restored, and not only those of backups.
+//! Continuously archives the changes of one keyspace, for point-in-time recovery between backups.
 //!
 //! ```text
-//! TARGET/archive/CLUSTER/KEYSPACE ID/00117824909432193024-7d01ac35-0001     changes after this moment, in their order
+//! TARGET/archive/CLUSTER/KEYSPACE ID/00117824909432193024-7d01ac35-0001
 //! ```
 //!
-//! A file's name has the moment that it begins after, who wrote it, and its number among those that belong together. The end of the last of
-//! them has the moment up to which all is there.
+//! The archive is a series of *segments*, each of one or more files. A file's name consists of the timestamp after
+//! which its segment begins, the writer's ID, and the file's number in the segment. The footer of a segment's last file
+//! has the timestamp up to which the archive is complete.
 //!
-//! Invariants: what lies between a file's moments is whole: no transaction that committed there comes later. Several may archive at once: each
-//! row of files is whole by itself.
+//! Invariants:
+//! - no transaction that committed up to the end of a segment first appears in a later segment;
+//! - several archivers may run at once, because no writer's segments depend on a concurrent writer's.
 //!
-//! Not here: restoring it (forward).
+//! Not here: restoring archived changes (`forward`).
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -22,9 +24,9 @@ use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
 use crate::cipher::DataKey;
-use crate::copy::kept;
-use crate::encryption::draw_for;
-use crate::error::{BackupError, Doing as _, Result, keyspace_not_found};
+use crate::copy::stored_entry;
+use crate::encryption::data_key_for_keyspace;
+use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::newest::NewestBackups;
 use crate::part::{Entry, PartWriter};
 use crate::plan::from_text;
@@ -32,20 +34,21 @@ use crate::record::{ARCHIVE, Record};
 use crate::rounds::Rounds;
 use crate::target::Target;
 
-/// Between two looks at how far the watch is, while nothing comes.
+/// How often the archiver checks whether its segment can end.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A row may hold some changes of the moments after it, and several may have been written at once, or given up.
-const ROWS_BEFORE: usize = 4;
+/// How many earlier segment starts a restore looks at. A segment may hold changes from after its end, and segments may
+/// have been written concurrently or abandoned.
+const LOOKBACK_SEGMENTS: usize = 4;
 
-/// The files of a keyspace.
-pub(crate) fn folder((cluster_id, keyspace_id): (&str, u32)) -> String {
+/// Returns the directory of a keyspace's archive.
+pub(crate) fn directory((cluster_id, keyspace_id): (&str, u32)) -> String {
     format!("{ARCHIVE}/{cluster_id}/{keyspace_id}")
 }
 
-/// Files that belong together have this in common.
-pub(crate) fn row(name: &str) -> &str {
-    name.rsplit_once('-').map_or(name, |(row, _)| row)
+/// Returns the part of a file name that all files of a segment share.
+pub(crate) fn segment_prefix(name: &str) -> &str {
+    name.rsplit_once('-').map_or(name, |(segment_prefix, _)| segment_prefix)
 }
 
 /// The number of a file within its segment.
@@ -53,17 +56,17 @@ pub(crate) fn number(name: &str) -> Option<usize> {
     name.rsplit_once('-')?.1.parse().ok()
 }
 
-/// The moment that a file begins after.
+/// Returns the timestamp after which a file's segment begins.
 pub(crate) fn begins_after(name: &str) -> Option<Timestamp> {
     let (_, name) = name.rsplit_once('/')?;
     name.split_once('-')?.0.parse().ok().map(Timestamp)
 }
 
-/// Files are left alone that begin before this: by their names, which are in order, nothing in them was committed after a moment.
-pub(crate) fn needed_from<'f>(names: impl DoubleEndedIterator<Item = &'f str>, moment: Timestamp) -> Timestamp {
-    let mut begins: Vec<_> = names.rev().filter_map(begins_after).filter(|begin| *begin <= moment).collect();
+/// Returns the start of the oldest segment that may hold changes after `since`. The names must be sorted.
+pub(crate) fn needed_from<'f>(names: impl DoubleEndedIterator<Item = &'f str>, since: Timestamp) -> Timestamp {
+    let mut begins: Vec<_> = names.rev().filter_map(begins_after).filter(|begin| *begin <= since).collect();
     begins.dedup();
-    begins.get(ROWS_BEFORE).or(begins.last()).copied().unwrap_or_default()
+    begins.get(LOOKBACK_SEGMENTS).or(begins.last()).copied().unwrap_or_default()
 }
 
 /// Copies the changes of one keyspace.
@@ -71,32 +74,32 @@ pub(crate) fn needed_from<'f>(names: impl DoubleEndedIterator<Item = &'f str>, m
 pub(crate) struct Archive {
     target: Target,
     keyspace: Keyspace,
-    /// The cluster, and the keyspace in it.
+    /// The cluster ID and the keyspace ID.
     ids: (String, u32),
-    /// What to record of the keyspace if the archive has no record yet.
+    /// The record to write if the archive has none for the keyspace yet.
     record: Record,
-    folder: String,
-    /// Drawn at random.
+    directory: String,
+    /// A random ID that keeps the files of concurrent archivers apart.
     writer: u32,
 }
 
-/// What there is to tell of an archive.
+/// A progress report from the archive of one keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum News {
-    /// Every moment up to here can be restored, as far back as there is a backup since the last gap.
+pub(crate) enum SegmentEvent {
+    /// Every point in time up to this one can be restored, back to the first backup after the last gap.
     Reached(Timestamp),
     /// No backup leads up to the changes after this timestamp: restoring them takes a new backup.
     Gap(Timestamp),
 }
 
-/// Where an archive goes on.
-struct Last {
+/// The point from which archiving resumes.
+struct ResumePoint {
     reached: Timestamp,
     position: WatchPosition,
 }
 
 impl Archive {
-    /// Of a keyspace with retention.
+    /// Creates the archive of a keyspace, which must have a retention period.
     #[must_use]
     pub(crate) fn new(
         target: &Target,
@@ -104,22 +107,23 @@ impl Archive {
         (cluster_id, keyspace_id): (&str, u32),
         record: Record,
     ) -> Self {
-        let folder = folder((cluster_id, keyspace_id));
+        let directory = directory((cluster_id, keyspace_id));
         let ids = (cluster_id.to_owned(), keyspace_id);
-        Self { target: target.clone(), keyspace, ids, record, folder, writer: rand::random() }
+        Self { target: target.clone(), keyspace, ids, record, directory, writer: rand::random() }
     }
 
-    /// Writes what changed every so often, for ever; tells how far it is.
+    /// Writes segments until it fails or is dropped, and reports its progress.
     ///
     /// # Errors
-    /// If the cluster or the target fails. Called again it goes on where it was, as long as the cluster knows what changed since.
+    /// If the cluster or the target fails. Another call resumes at the same position, unless the cluster has compacted
+    /// it.
     pub(crate) async fn follow(
         &self,
         rounds: &RefCell<Rounds>,
         backups: &NewestBackups,
-        told: impl Fn(News),
+        report: impl Fn(SegmentEvent),
     ) -> Result<()> {
-        let key = draw_for(&Admin::of(&self.keyspace).latest(), self.keyspace.name(), self.ids.1).await?;
+        let key = data_key_for_keyspace(&Admin::of(&self.keyspace).latest(), self.keyspace.name(), self.ids.1).await?;
         let newest = backups.read(&self.target, (&self.ids.0, self.ids.1)).await?;
         let continuous_since = self.continuous_since().await?;
         let last = self.last().await?;
@@ -127,19 +131,19 @@ impl Archive {
         if let Some(last) = &last
             && newest.at.is_none_or(|at| at.0 < continuous_since)
         {
-            told(News::Gap(last.reached));
+            report(SegmentEvent::Gap(last.reached));
         }
         let backed_up = newest.position.and_then(|(reached, position)| {
-            Some(Last { reached, position: WatchPosition::from_bytes(from_text(&position)?)? })
+            Some(ResumePoint { reached, position: WatchPosition::from_bytes(from_text(&position)?)? })
         });
         let mut known = [last, backed_up].into_iter().flatten();
         loop {
             let from = match known.next() {
                 Some(last) => last,
-                None => self.begin(key.as_ref(), &told).await?,
+                None => self.begin(key.as_ref(), &report).await?,
             };
-            match self.copy((from, key.as_ref()), rounds, &told).await {
-                // The next row of files has no connection to this one.
+            match self.copy((from, key.as_ref()), rounds, &report).await {
+                // The position is compacted, so the next segment will not connect to the previous one.
                 Err(BackupError::Cluster { error, .. }) if error.is_position_collected() => {}
                 ended => return ended,
             }
@@ -148,9 +152,9 @@ impl Archive {
 
     async fn copy(
         &self,
-        (from, key): (Last, Option<&DataKey>),
+        (from, key): (ResumePoint, Option<&DataKey>),
         rounds: &RefCell<Rounds>,
-        told: &impl Fn(News),
+        report: &impl Fn(SegmentEvent),
     ) -> Result<()> {
         let mut feed = ChangeFeed::open(self.keyspace.clone(), from.position).await.doing(|| self.doing())?;
         let mut after = from.reached;
@@ -169,7 +173,7 @@ impl Archive {
                     for change in changes {
                         let entry = change.entry.unwrap_or_default();
                         newest = newest.max(Timestamp(entry.commit_timestamp));
-                        writer.push(&Entry { deleted: change.deleted, ..kept(&entry, now_ms) });
+                        writer.push(&Entry { deleted: change.deleted, ..stored_entry(&entry, now_ms) });
                     }
                 });
                 polled.await.doing(|| self.doing())?;
@@ -195,7 +199,7 @@ impl Archive {
                 };
                 let at = if common > floor { common } else { own };
                 if is_idle {
-                    // The same file says each time that nothing changed for longer.
+                    // An idle keyspace overwrites one empty file with a later timestamp each time.
                     let writer = PartWriter::named(&self.name((after, 0)), key);
                     self.close(writer, (after, 0), at, &feed.position()).await?;
                 } else {
@@ -205,7 +209,7 @@ impl Archive {
                 feed.clear_barrier();
                 reached = at;
                 floor = newest.max(at);
-                told(News::Reached(at));
+                report(SegmentEvent::Reached(at));
                 break;
             }
         }
@@ -221,15 +225,15 @@ impl Archive {
     }
 
     fn doing(&self) -> String {
-        format!("read what changes in keyspace {}", self.keyspace.name())
+        format!("read the changes of keyspace {}", self.keyspace.name())
     }
 
     async fn now(&self) -> Result<Timestamp> {
         barrier_timestamp(&self.keyspace).await.doing(|| self.doing())
     }
 
-    /// What changes from now on will be there.
-    async fn begin(&self, key: Option<&DataKey>, told: &impl Fn(News)) -> Result<Last> {
+    /// Starts archiving at the current time, and records and reports the gap before it.
+    async fn begin(&self, key: Option<&DataKey>, report: &impl Fn(SegmentEvent)) -> Result<ResumePoint> {
         let position = self.keyspace.watch().keys_only().await.doing(|| self.doing())?.position();
         self.check_not_recreated().await.doing(|| self.doing())?;
         let reached = self.now().await?;
@@ -237,8 +241,8 @@ impl Archive {
         record.write(&self.target, (&self.ids.0, self.ids.1)).await?;
         let writer = PartWriter::named(&self.name((reached, 0)), key);
         self.close(writer, (reached, 0), reached, &position).await?;
-        told(News::Gap(reached));
-        Ok(Last { reached, position })
+        report(SegmentEvent::Gap(reached));
+        Ok(ResumePoint { reached, position })
     }
 
     /// A new keyspace of the same name also refuses the archive's position, but its changes belong in another directory.
@@ -249,22 +253,22 @@ impl Archive {
         Err(keyspace_not_found(self.keyspace.name()))
     }
 
-    /// Up to where all is there.
-    async fn last(&self) -> Result<Option<Last>> {
-        for file in self.target.files(&self.folder).await?.iter().rev() {
-            let Some(end) = self.target.read_end(&file.name).await?.filter(|end| end.reached > 0) else { continue };
+    /// Returns the end of the last complete segment.
+    async fn last(&self) -> Result<Option<ResumePoint>> {
+        for file in self.target.files(&self.directory).await?.iter().rev() {
+            let Some(end) = self.target.read_footer(&file.name).await?.filter(|end| end.reached > 0) else { continue };
             if let Some(position) = WatchPosition::from_bytes(end.next) {
-                return Ok(Some(Last { reached: Timestamp(end.reached), position }));
+                return Ok(Some(ResumePoint { reached: Timestamp(end.reached), position }));
             }
         }
         Ok(None)
     }
 
     fn name(&self, (after, number): (Timestamp, usize)) -> String {
-        format!("{}/{:020}-{:08x}-{number:04}", self.folder, after.0, self.writer)
+        format!("{}/{:020}-{:08x}-{number:04}", self.directory, after.0, self.writer)
     }
 
-    /// Writes a file that was begun under the same name.
+    /// Finishes and stores a file. The writer must have been created with the same file name.
     async fn close(
         &self,
         writer: PartWriter,
@@ -283,9 +287,12 @@ mod tests {
 
     #[test]
     fn a_moment_needs_few_rows_from_before_it() {
-        let names: Vec<_> =
-            (1..=20).flat_map(|row| (0..2).map(move |n| format!("archive/c/2/{:020}-ab-{n:04}", row * 10))).collect();
-        let from = |moment| needed_from(names.iter().map(String::as_str), Timestamp(moment)).0;
+        let names: Vec<_> = (1..=20)
+            .flat_map(|segment_prefix| {
+                (0..2).map(move |n| format!("archive/c/2/{:020}-ab-{n:04}", segment_prefix * 10))
+            })
+            .collect();
+        let from = |since| needed_from(names.iter().map(String::as_str), Timestamp(since)).0;
         assert_eq!([from(5), from(10), from(49), from(105), from(1000)], [0, 10, 10, 60, 160]);
     }
 }

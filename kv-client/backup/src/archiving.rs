@@ -1,9 +1,12 @@
-//! Archives all keyspaces that have a retention, including those that are created later, and records deletions.
+//! The archiver for point-in-time recovery: copies the changes of every keyspace with a retention period, including
+//! keyspaces that are created later, to a backup target, and records which keyspaces are deleted.
 //!
-//! Invariants: once it has started, only a failure of the target or the loss of access to the cluster ends it; no keyspace keeps
-//! another from being archived; the caller learns of every gap, deletion and stall.
+//! Invariants:
+//! - once started, it ends only if the target fails or it loses access to the cluster;
+//! - no keyspace keeps another from being archived;
+//! - the caller learns of every gap, deletion and stall.
 //!
-//! Not here: how the changes of one keyspace are copied (archive).
+//! Not here: copying the changes of one keyspace (`archive`).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,8 +18,8 @@ use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace};
 use kv_client::{Client, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::archive::{Archive, News};
-use crate::error::{BackupError, Doing as _, Result};
+use crate::archive::{Archive, SegmentEvent};
+use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::keyspaces::{self, serves};
 use crate::listing::of_cluster;
 use crate::newest::NewestBackups;
@@ -41,36 +44,40 @@ const ACCESS_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A keyspace is reported as stalled when its next segment is this late.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What there is to tell.
+/// An event that the archiver reports to its caller.
 #[derive(Debug)]
-pub enum Told<'a> {
+pub enum ArchiveEvent<'a> {
     /// All keyspaces are archived up to this timestamp, which is the end of a millisecond.
     Reached(Timestamp),
-    /// A keyspace is archived from a moment on: later ones can be restored once there is a backup of after it.
+    /// A keyspace is archived from this timestamp on. Restoring those changes requires a backup taken after it.
     Begins(&'a str, Timestamp),
     /// A keyspace was deleted.
     Gone(&'a str),
-    /// Something is not archived now, for this reason, and tried again; the rest goes on.
+    /// Part of the archiving failed and will be retried. The rest continues.
     Trouble(&'a BackupError),
 }
 
-/// Copies changes of these keyspaces, or of all that have retention, every so often and for ever.
+#[doc(hidden)]
+pub use self::ArchiveEvent as Told;
+
+/// Archives the keyspaces in `only`, or all with a retention period, once per `interval` until the future is dropped.
 ///
 /// # Errors
-/// If the target fails, the cluster keeps refusing the credentials, or a named keyspace does not exist or has no retention. A named
-/// keyspace that was deleted after it was backed up or archived is skipped, as long as another one remains.
+/// If the target fails, the cluster keeps refusing the credentials, or a named keyspace does not exist or has no
+/// retention. A named keyspace that was deleted after it was backed up or archived is skipped, as long as another one
+/// remains.
 pub fn archive<'a>(
     client: &'a Client,
     target: &'a Target,
     only: &'a [String],
     interval: Duration,
-    told: &'a dyn Fn(Told<'_>),
+    report: &'a dyn Fn(ArchiveEvent<'_>),
 ) -> LocalBoxFuture<'a, Result<()>> {
-    // Compiled here once, and not again by whoever awaits it.
+    // Boxing compiles the future once, in this crate, instead of in every caller.
     Box::pin(async move {
         let rounds = RefCell::new(Rounds::new(interval, Instant::now()));
         let backups = NewestBackups::default();
-        Archiver { client, target, only, interval, told, rounds, backups, followed: RefCell::default() }.run().await
+        Archiver { client, target, only, interval, report, rounds, backups, followed: RefCell::default() }.run().await
     })
 }
 
@@ -79,15 +86,15 @@ struct Archiver<'a> {
     target: &'a Target,
     only: &'a [String],
     interval: Duration,
-    told: &'a dyn Fn(Told<'_>),
+    report: &'a dyn Fn(ArchiveEvent<'_>),
     rounds: RefCell<Rounds>,
     backups: NewestBackups,
     /// By keyspace ID.
-    followed: RefCell<BTreeMap<u32, Followed>>,
+    followed: RefCell<BTreeMap<u32, ArchivedKeyspace>>,
 }
 
 /// A keyspace that is being archived.
-struct Followed {
+struct ArchivedKeyspace {
     name: String,
     task: AbortHandle,
     /// 0 before its first segment.
@@ -114,7 +121,7 @@ impl Archiver<'_> {
                 if let Some(followed) = self.followed.borrow_mut().remove(&id) {
                     followed.task.abort();
                     self.rounds.borrow_mut().leave(id);
-                    (self.told)(Told::Gone(&followed.name));
+                    (self.report)(ArchiveEvent::Gone(&followed.name));
                 }
                 Record { deleted_by: Some(catalog.version), ..record }.write(self.target, (&cluster_id, id)).await?;
             }
@@ -127,7 +134,7 @@ impl Archiver<'_> {
                 let archive = Archive::new(self.target, self.client.keyspace(&name), (&cluster_id, id), record);
                 let (following, task) = abortable(self.follow(archive, name.clone(), id));
                 tasks.push(following);
-                let followed = Followed {
+                let followed = ArchivedKeyspace {
                     name,
                     task,
                     reached: Timestamp(0),
@@ -160,7 +167,7 @@ impl Archiver<'_> {
         let (deleted, others): (Vec<String>, Vec<String>) =
             self.only.iter().cloned().partition(|name| !exists(name) && existed(name));
         for name in &deleted {
-            (self.told)(Told::Gone(name));
+            (self.report)(ArchiveEvent::Gone(name));
         }
         Ok(others)
     }
@@ -200,7 +207,7 @@ impl Archiver<'_> {
                         return Err(error);
                     }
                     if !std::mem::replace(&mut is_failing, true) {
-                        (self.told)(Told::Trouble(&error));
+                        (self.report)(ArchiveEvent::Trouble(&error));
                     }
                 }
             }
@@ -209,10 +216,13 @@ impl Archiver<'_> {
 
     fn report_stalls(&self) {
         let limit = self.interval.max(IDLE_INTERVAL).saturating_add(STALL_TIMEOUT);
-        for Followed { name, advanced, .. } in self.followed.borrow_mut().values_mut() {
+        for ArchivedKeyspace { name, advanced, .. } in self.followed.borrow_mut().values_mut() {
             if advanced.take_if(|advanced| advanced.elapsed() > limit).is_some() {
                 let why = format!("the archive of keyspace {name} has not advanced for {} s", limit.as_secs());
-                (self.told)(Told::Trouble(&BackupError::refused(why, "kvctl doctor shows unavailable shards")));
+                (self.report)(ArchiveEvent::Trouble(&BackupError::refused(
+                    why,
+                    "kvctl doctor shows unavailable shards",
+                )));
             }
         }
     }
@@ -225,7 +235,7 @@ impl Archiver<'_> {
             own.forbidden_since = None;
         }
         if let Some(oldest) = followed.values().map(|one| one.reached).min().filter(|oldest| oldest.0 > 0) {
-            (self.told)(Told::Reached(last_complete_millisecond(oldest)));
+            (self.report)(ArchiveEvent::Reached(last_complete_millisecond(oldest)));
         }
     }
 
@@ -237,18 +247,18 @@ impl Archiver<'_> {
             own.forbidden_since = is_forbidden.then(|| own.forbidden_since.unwrap_or_else(Instant::now));
         }
         let has_lasted =
-            |one: &Followed| one.forbidden_since.is_some_and(|since| since.elapsed() >= ACCESS_GRACE_PERIOD);
+            |one: &ArchivedKeyspace| one.forbidden_since.is_some_and(|since| since.elapsed() >= ACCESS_GRACE_PERIOD);
         is_forbidden && followed.values().all(has_lasted)
     }
 
     /// Archives a keyspace until the target fails or no keyspace may be read. Only the catalog decides that a keyspace was deleted.
     async fn follow(&self, archive: Archive, name: String, keyspace_id: u32) -> Result<()> {
-        let news = |news| match news {
-            News::Reached(at) => self.advance(keyspace_id, at),
-            News::Gap(at) => (self.told)(Told::Begins(&name, at)),
+        let on_segment = |event| match event {
+            SegmentEvent::Reached(at) => self.advance(keyspace_id, at),
+            SegmentEvent::Gap(at) => (self.report)(ArchiveEvent::Begins(&name, at)),
         };
         loop {
-            let ended = archive.follow(&self.rounds, &self.backups, news).await;
+            let ended = archive.follow(&self.rounds, &self.backups, on_segment).await;
             self.rounds.borrow_mut().leave(keyspace_id);
             match ended {
                 Err(BackupError::Cluster { error, .. })
@@ -260,7 +270,7 @@ impl Archiver<'_> {
                     if self.are_all_forbidden(keyspace_id, &error) {
                         return Err(error);
                     }
-                    (self.told)(Told::Trouble(&error));
+                    (self.report)(ArchiveEvent::Trouble(&error));
                     sleep(REFUSED_BACKOFF).await;
                 }
                 ended => return ended,
@@ -296,7 +306,7 @@ fn archivable(catalog: &Catalog, only: &[String]) -> Vec<Keyspace> {
 fn check(catalog: &Catalog, only: &[String]) -> Result<()> {
     let mut chosen: Vec<_> = catalog.keyspaces.iter().filter(|keyspace| serves(keyspace)).cloned().collect();
     keyspaces::choose(&mut chosen, &catalog.tenants, only)?;
-    let advice = |name: &str| format!("kvctl keyspace update {name} --retention 1h has the cluster keep one");
+    let advice = |name: &str| format!("set one with kvctl keyspace update {name} --retention 1h");
     if let Some(keyspace) = chosen.iter().find(|keyspace| !only.is_empty() && keyspace.retention_seconds == 0) {
         let why = format!("keyspace {} has no retention", keyspace.name);
         return Err(BackupError::refused(why, advice(&keyspace.name)));

@@ -31,38 +31,38 @@ pub struct Baselines<'t> {
     pending: RefCell<BTreeMap<String, Timestamp>>,
     requested: Notify,
     bytes_per_second: Option<u64>,
-    turn: Option<&'t Mutex<()>>,
+    backup_lock: Option<&'t Mutex<()>>,
 }
 
-/// What a keyspace needs whose archive is continuous since a timestamp.
+/// The backup that a keyspace needs before its archived changes can be restored.
 #[derive(Debug, PartialEq, Eq)]
-enum Need {
+enum BackupNeed {
     Nothing,
     Baseline,
     /// No backup of the target is meant to contain the keyspace, so the operator has yet to make the first.
     FirstBackup,
 }
 
-fn need(backups: &[Backup], name: &str, since: Timestamp) -> Need {
+fn need(backups: &[Backup], name: &str, since: Timestamp) -> BackupNeed {
     let contains = |backup: &Backup| backup.manifest.keyspaces.contains_key(name);
     if backups.iter().any(|backup| contains(backup) && backup.manifest.timestamp() >= since) {
-        Need::Nothing
+        BackupNeed::Nothing
     } else if backups.iter().any(|backup| !backup.is_baseline && (backup.manifest.has_all || contains(backup))) {
-        Need::Baseline
+        BackupNeed::Baseline
     } else {
-        Need::FirstBackup
+        BackupNeed::FirstBackup
     }
 }
 
 impl<'t> Baselines<'t> {
-    /// Baselines that copy at a limited rate, and hold the lock `turn` while they do.
+    /// Creates baselines that copy at a limited rate, and hold `backup_lock` while they do.
     #[must_use]
-    pub fn limited(bytes_per_second: Option<u64>, turn: &'t Mutex<()>) -> Self {
-        Self { bytes_per_second, turn: Some(turn), ..Self::default() }
+    pub fn limited(bytes_per_second: Option<u64>, backup_lock: &'t Mutex<()>) -> Self {
+        Self { bytes_per_second, backup_lock: Some(backup_lock), ..Self::default() }
     }
 
     /// Asks for a baseline of a keyspace, unless a backup at or after `since` contains it. Call it for every
-    /// [`Told::Begins`](crate::archiving::Told::Begins).
+    /// [`ArchiveEvent::Begins`](crate::archiving::ArchiveEvent::Begins).
     pub fn request(&self, keyspace: &str, since: Timestamp) {
         self.pending.borrow_mut().insert(keyspace.to_owned(), since);
         self.requested.notify_one();
@@ -95,13 +95,13 @@ impl<'t> Baselines<'t> {
         if pending.is_empty() {
             return Ok(());
         }
-        let _turn = OptionFuture::from(self.turn.map(Mutex::lock)).await;
+        let _guard = OptionFuture::from(self.backup_lock.map(Mutex::lock)).await;
         let backups = of_cluster(target, client.cluster_id().unwrap_or_default()).await?;
         for (name, since) in pending {
             let is_settled = match need(&backups, &name, since) {
-                Need::Nothing => true,
-                Need::FirstBackup => false,
-                Need::Baseline => {
+                BackupNeed::Nothing => true,
+                BackupNeed::FirstBackup => false,
+                BackupNeed::Baseline => {
                     let options =
                         Options { keyspaces: vec![name.clone()], whole_or_nothing: true, ..Options::default() };
                     let made =
@@ -127,10 +127,13 @@ mod tests {
     #[test]
     fn a_baseline_is_made_only_for_a_keyspace_that_the_backups_are_meant_to_contain() {
         let need = |backups: &[Backup], name| need(backups, name, Timestamp::from_millis(20));
-        assert_eq!(need(&[], "a"), Need::FirstBackup);
+        assert_eq!(need(&[], "a"), BackupNeed::FirstBackup);
         let partial = [Backup::partial(10, &[("a", 2)])];
-        assert_eq!([need(&partial, "a"), need(&partial, "b")], [Need::Baseline, Need::FirstBackup]);
+        assert_eq!([need(&partial, "a"), need(&partial, "b")], [BackupNeed::Baseline, BackupNeed::FirstBackup]);
         let backups = [Backup::full(10, &[("a", 2)]), Backup::baseline(20, ("b", 3))];
-        assert_eq!(["a", "b", "c"].map(|name| need(&backups, name)), [Need::Baseline, Need::Nothing, Need::Baseline]);
+        assert_eq!(
+            ["a", "b", "c"].map(|name| need(&backups, name)),
+            [BackupNeed::Baseline, BackupNeed::Nothing, BackupNeed::Baseline]
+        );
     }
 }

@@ -1,13 +1,16 @@
-//! The one key of a keyspace that is none of its users' data: it says how far the keyspace has followed one of another cluster.
+//! Recognises the replication bookmark: the internal key in which a standby keyspace stores how far it has replicated
+//! its primary.
 //!
-//! Invariants: it is neither restored nor exported, since it is true only where it was written.
+//! Invariants: the bookmark is neither restored nor exported, since it is valid only in the keyspace where it was
+//! written.
 //!
-//! Not here: what it holds (kv-mirror, state).
+//! Not here: its content (kv-mirror, `state`).
 
-/// No user's key may be this one while the keyspace follows.
+/// The bookmark's key, which is reserved while the keyspace is a standby.
 pub const KEY: &[u8] = b"replicate:state";
 
-/// The value begins so. In a keyspace that follows nobody users may have a key of that name, and no text begins like this.
+/// The prefix of the bookmark's value. It is not valid UTF-8, which distinguishes it from a user's text under the same
+/// key in an ordinary keyspace.
 pub const MAGIC: &[u8] = b"\xffkvstate1";
 
 /// Whether an entry is the bookmark.

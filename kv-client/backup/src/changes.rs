@@ -1,6 +1,7 @@
-//! Copies what changed since another backup: the keys that a watch tells of, as they were at the moment that is backed up.
+//! Incremental backups: finds the keys that changed since the previous backup with a change feed, and copies them from
+//! the new backup's snapshot.
 //!
-//! Not here: keyspaces that keep no history, which are copied whole (copy).
+//! Not here: keyspaces without a retention period, which are always copied in full (`copy`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,30 +12,31 @@ use kv_client::latest::changefeed::ChangeFeed;
 use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
-use crate::copy::{Copied, Copying, PAGE, kept, listed};
-use crate::error::{Doing as _, Result};
+use crate::copy::{CopiedPart, KeyspaceCopier, PAGE_ENTRIES, listed, stored_entry};
+use crate::error::{ErrorContext as _, Result};
 use crate::listing::file;
 use crate::part::{Entry, PartWriter};
 
-/// Between two looks at how far the watch is, while nothing comes.
+/// How often the backup checks whether the feed has caught up.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Keys that are held in memory, and what each takes beside its bytes.
-const BYTES_MAX: usize = 64 << 20;
-const KEY_COST: usize = 64;
+/// The memory limit for the set of changed keys. Each key counts with [`KEY_OVERHEAD_BYTES`].
+const CHANGED_KEYS_BYTES_MAX: usize = 64 << 20;
+const KEY_OVERHEAD_BYTES: usize = 64;
 
-impl Copying<'_> {
-    /// None if the cluster does not know any more what changed, or so much did that all keys are copied as soon.
-    pub(crate) async fn changes(&self, since: WatchPosition) -> Result<Option<Vec<Copied>>> {
+impl KeyspaceCopier<'_> {
+    /// Copies the keys that changed after `since`. Returns `None` if the position is compacted, or if so many keys
+    /// changed that a full copy is as fast.
+    pub(crate) async fn changes(&self, since: WatchPosition) -> Result<Option<Vec<CopiedPart>>> {
         let keys = match self.changed_keys(since).await {
             Err(error) if error.is_position_collected() => None,
-            keys => keys.doing(|| format!("read what changed in keyspace {}", self.planned.name))?,
+            keys => keys.doing(|| format!("read the changes of keyspace {}", self.planned.name))?,
         };
         let Some(keys) = keys else { return Ok(None) };
         let mut copied = Vec::new();
         let mut writer = self.writer(&self.changes_name(0));
         let keys: Vec<Bytes> = keys.into_iter().collect();
-        for keys in keys.chunks(PAGE) {
+        for keys in keys.chunks(PAGE_ENTRIES) {
             let begun = Instant::now();
             let read = self.snapshot().batch_get(keys.iter().cloned()).in_full().await;
             let entries = read.map_err(|error| self.failed(error))?;
@@ -42,7 +44,7 @@ impl Copying<'_> {
             let mut bytes = 0;
             for (key, entry) in keys.iter().zip(&entries) {
                 let deleted = || Entry { key: key.clone(), deleted: true, ..Entry::default() };
-                let entry = entry.as_ref().map_or_else(deleted, |entry| kept(entry, now_ms));
+                let entry = entry.as_ref().map_or_else(deleted, |entry| stored_entry(entry, now_ms));
                 bytes += entry.bytes() as u64;
                 self.push(&mut writer, &entry);
             }
@@ -57,19 +59,20 @@ impl Copying<'_> {
         Ok(Some(copied))
     }
 
-    /// Not as files of all keys: whoever goes on may have to copy those.
+    /// Names a file apart from those of a full copy, to which a resumed backup may have to fall back.
     fn changes_name(&self, number: usize) -> String {
         format!("changes/{}/{number:06}", self.planned.keyspace_id)
     }
 
-    async fn write(&self, number: usize, writer: PartWriter) -> Result<Copied> {
+    async fn write(&self, number: usize, writer: PartWriter) -> Result<CopiedPart> {
         let (bytes, end) = writer.finish(Bytes::new());
         let name = self.changes_name(number);
         self.target.write(&file(&self.plan.id, &name), bytes).await?;
         Ok((listed(&name, &end), end))
     }
 
-    /// All keys that were changed after a position and up to the plan's moment; some that were changed after it as well.
+    /// Returns every key that changed between `since` and the backup's timestamp, and possibly some that changed later.
+    /// Returns `None` if they exceed the memory limit.
     async fn changed_keys(&self, since: WatchPosition) -> kv_client::Result<Option<BTreeSet<Bytes>>> {
         // The feed's barrier is later than the backup's timestamp.
         let mut feed = ChangeFeed::keys_until_now(self.keyspace.clone(), since).await?;
@@ -79,11 +82,11 @@ impl Copying<'_> {
             feed.poll(FEED_POLL_INTERVAL, |changes| {
                 for entry in changes.into_iter().filter_map(|change| change.entry) {
                     let length = entry.key.len();
-                    bytes += if keys.insert(entry.key) { length + KEY_COST } else { 0 };
+                    bytes += if keys.insert(entry.key) { length + KEY_OVERHEAD_BYTES } else { 0 };
                 }
             })
             .await?;
-            if bytes > BYTES_MAX {
+            if bytes > CHANGED_KEYS_BYTES_MAX {
                 return Ok(None);
             }
         }

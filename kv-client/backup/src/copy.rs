@@ -1,6 +1,7 @@
-//! Copies ranges of keys into files, each range one file after the other. Whoever goes on reads the end of the last one.
+//! Full backups: scans the key ranges of a snapshot in parallel, and writes each range to a sequence of files. A
+//! resumed backup continues from the cursor in the footer of each range's last file.
 //!
-//! Not here: which ranges (create); what changed since another backup (changes).
+//! Not here: choosing the ranges (`create`); incremental backups (`changes`).
 
 use std::cell::Cell;
 
@@ -19,42 +20,43 @@ use crate::error::{BackupError, Result};
 use crate::key_counts::is_user_key;
 use crate::listing::file;
 use crate::manifest::PartListing;
-use crate::part::{End, Entry, IS_LEASE, PartWriter};
-use crate::plan::{Plan, Planned};
+use crate::part::{Entry, Footer, IS_LEASE, PartWriter};
+use crate::plan::{Plan, PlannedKeyspace};
 use crate::progress::Progress;
 use crate::target::Target;
 
-/// Ranges that are read at once: they lie on several nodes, and one is written while others are read.
-const AT_ONCE: usize = 4;
+/// Ranges lie on different nodes, and one range's file is written while others are read.
+const CONCURRENT_RANGES: usize = 4;
 
-/// A page keeps a processor for about as long as a write takes, so a write that has to wait for one is hardly slower.
-pub(crate) const PAGE: usize = 500;
+/// Reading a page takes about as much CPU time as a write lasts, so a write that waits for one is barely delayed.
+pub(crate) const PAGE_ENTRIES: usize = 500;
 
-/// Of a keyspace that is copied.
-pub(crate) struct Copying<'a> {
+/// Copies one keyspace into a backup.
+pub(crate) struct KeyspaceCopier<'a> {
     pub(crate) target: &'a Target,
     pub(crate) plan: &'a Plan,
-    pub(crate) planned: &'a Planned,
+    pub(crate) planned: &'a PlannedKeyspace,
     pub(crate) keyspace: Keyspace,
-    /// What its files are sealed by.
+    /// The data key, if the files are encrypted.
     pub(crate) key: Option<DataKey>,
     pub(crate) progress: &'a Progress,
     /// The users' keys that were copied. None after a resume, because files record only their number of rows.
     pub(crate) user_keys: Cell<Option<u64>>,
 }
 
-/// A file and what it holds.
-pub(crate) type Copied = (PartListing, End);
+/// A written file's manifest entry and footer.
+pub(crate) type CopiedPart = (PartListing, Footer);
 
-impl Copying<'_> {
-    /// All keys, as they were at the plan's moment.
-    pub(crate) async fn all(&self) -> Result<Vec<Copied>> {
+impl KeyspaceCopier<'_> {
+    /// Copies all keys as of the backup's timestamp.
+    pub(crate) async fn all(&self) -> Result<Vec<CopiedPart>> {
         let ranges = stream::iter(self.planned.ranges.iter().enumerate());
         let copies = ranges.map(|(number, range)| async move {
-            let range = range.restore().ok_or_else(|| BackupError::damaged("the plan names a range that is none"))?;
+            let range =
+                range.restore().ok_or_else(|| BackupError::damaged("the backup plan has an invalid key range"))?;
             self.range(number, range).await
         });
-        let copied: Vec<_> = copies.buffered(AT_ONCE).try_collect().await?;
+        let copied: Vec<_> = copies.buffered(CONCURRENT_RANGES).try_collect().await?;
         Ok(copied.into_iter().flatten().collect())
     }
 
@@ -66,7 +68,7 @@ impl Copying<'_> {
         self.keyspace.as_of(self.plan.at())
     }
 
-    async fn range(&self, number: usize, range: KeyRange) -> Result<Vec<Copied>> {
+    async fn range(&self, number: usize, range: KeyRange) -> Result<Vec<CopiedPart>> {
         let mut copied = self.copied(number).await?;
         let mut cursor = copied.last().map(|(_, end)| end.next.clone());
         if cursor.as_ref().is_some_and(Bytes::is_empty) {
@@ -90,12 +92,12 @@ impl Copying<'_> {
         }
     }
 
-    /// What somebody before had copied of a range.
-    async fn copied(&self, number: usize) -> Result<Vec<Copied>> {
+    /// Returns the files of a range that an earlier attempt has written.
+    async fn copied(&self, number: usize) -> Result<Vec<CopiedPart>> {
         let mut copied = Vec::new();
         loop {
             let name = self.name(number, copied.len());
-            let end = self.target.read_end(&file(&self.plan.id, &name)).await?;
+            let end = self.target.read_footer(&file(&self.plan.id, &name)).await?;
             let Some(end) = end else { return Ok(copied) };
             self.progress.add(end.entries, end.bytes);
             self.user_keys.set(None);
@@ -103,7 +105,7 @@ impl Copying<'_> {
         }
     }
 
-    /// For a file of this backup.
+    /// Creates the writer for a file of this backup.
     pub(crate) fn writer(&self, name: &str) -> PartWriter {
         PartWriter::named(&file(&self.plan.id, name), self.key.as_ref())
     }
@@ -116,17 +118,18 @@ impl Copying<'_> {
         writer.push(entry);
     }
 
-    async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, End)> {
+    async fn read(&self, name: &str, range: &KeyRange, cursor: Option<Bytes>) -> Result<(Bytes, Footer)> {
         let mut writer = self.writer(name);
         let mut cursor = cursor.map(Cursor::from_bytes);
         loop {
             let begun = Instant::now();
-            let page = self.snapshot().scan().within(range.clone()).page_size(PAGE).page(cursor).in_full().await;
+            let page =
+                self.snapshot().scan().within(range.clone()).page_size(PAGE_ENTRIES).page(cursor).in_full().await;
             let (entries, next) = page.map_err(|error| self.failed(error))?;
             let now_ms = now_ms();
             let mut bytes = 0;
             for entry in &entries {
-                let entry = kept(entry, now_ms);
+                let entry = stored_entry(entry, now_ms);
                 bytes += entry.bytes() as u64;
                 self.push(&mut writer, &entry);
             }
@@ -150,12 +153,12 @@ impl Copying<'_> {
     }
 }
 
-pub(crate) fn listed(name: &str, end: &End) -> PartListing {
+pub(crate) fn listed(name: &str, end: &Footer) -> PartListing {
     PartListing { file: name.to_owned(), entries: end.entries, checksum: end.checksum }
 }
 
-/// As it is kept: whatever the cluster's clock says when it is read, an entry ends at the same moment.
-pub(crate) fn kept(entry: &KeyValue, now_ms: u64) -> Entry {
+/// Converts an entry to its stored form. The expiry is absolute, so it does not depend on when the entry is restored.
+pub(crate) fn stored_entry(entry: &KeyValue, now_ms: u64) -> Entry {
     Entry {
         key: entry.key.clone(),
         value: entry.value.clone(),

@@ -1,6 +1,6 @@
-//! Makes a backup: fixes a moment of all its keyspaces, copies them, and writes down what there is.
+//! Creates a backup: pins one snapshot across its keyspaces, copies them, and writes the manifest.
 //!
-//! Not here: how keys are copied (copy, changes).
+//! Not here: copying the keys (`copy`, `changes`).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -14,51 +14,51 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
 use kv_proto::timestamp::now_ms;
 
-use crate::copy::{Copied, Copying};
+use crate::copy::{CopiedPart, KeyspaceCopier};
 use crate::digest::Digest;
-use crate::encryption::{draw, sealed_for};
-use crate::error::{BackupError, Doing as _, Result};
+use crate::encryption::{create_data_key, encrypting_tenant};
+use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::key_counts::KeyCounts;
 use crate::keyspaces;
 use crate::listing::{self, Listed, MANIFEST, PLAN, file};
 use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
-use crate::plan::{Plan, Planned, Range, from_text, id, to_text};
+use crate::plan::{Plan, PlannedKeyspace, Range, from_text, id, to_text};
 use crate::progress::Progress;
-use crate::snapshot::{fix, keep};
+use crate::snapshot::{keep_pinned, pin_snapshot};
 use crate::target::Target;
 use crate::users::Users;
 
-/// What to back up.
+/// The options of [`create`].
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Their names; none: all.
+    /// The keyspaces to back up; empty means all.
     pub keyspaces: Vec<String>,
-    /// Only what changed since the last backup, of keyspaces that keep a history.
+    /// Copies only the changes since the last backup, for keyspaces with a retention period.
     pub is_incremental: bool,
-    /// Goes on with the last one that was not finished. Nobody else may be making it.
+    /// Resumes the last backup if it is unfinished. No other process may still be writing it.
     pub resume: bool,
-    /// Users with the hashes of their passwords and keys, roles and tenants come along.
+    /// Includes roles, tenants, and users with the hashes of their passwords and API keys.
     pub users: bool,
-    /// Nobody goes on with it: if it fails, nothing is left of it.
+    /// Deletes the files of a failed backup, for callers that will not resume it.
     pub whole_or_nothing: bool,
 }
 
-/// Makes a backup.
+/// Creates a backup and returns its manifest.
 ///
 /// # Errors
-/// If the cluster or the target fails; then it can be gone on with.
+/// If the cluster or the target fails. The backup can then be resumed.
 pub fn create<'a>(
     client: &'a Client,
     target: &'a Target,
     options: &'a Options,
     progress: &'a Progress,
 ) -> LocalBoxFuture<'a, Result<Manifest>> {
-    // Compiled here once, and not again by whoever awaits it.
+    // Boxing compiles the future once, in this crate, instead of in every caller.
     Box::pin(run(client, target, options, progress))
 }
 
 async fn run(client: &Client, target: &Target, options: &Options, progress: &Progress) -> Result<Manifest> {
-    // Whoever may not read them learns it before anything is copied.
+    // Users are read first, so that a missing permission fails the backup before anything is copied.
     let users = if options.users { Some(Users::collect(client).await?) } else { None };
     let plan = if options.resume {
         resumed(client, target).await?
@@ -71,7 +71,7 @@ async fn run(client: &Client, target: &Target, options: &Options, progress: &Pro
         && options.whole_or_nothing
         && matches!(target.read_if_there(&file(&plan.id, MANIFEST)).await, Ok(None))
     {
-        // What made it fail is told, whatever becomes of this.
+        // The original error is returned even if the cleanup fails.
         let _ = listing::delete(target, &plan.id).await;
     }
     made
@@ -89,7 +89,7 @@ async fn make(
     }
     let (keyspaces, counts) = tokio::select! {
         copied = copy(client, target, plan, progress) => copied?,
-        kept = keep(client, Some(target), plan.clone()) => match kept {},
+        never = keep_pinned(client, Some(target), plan.clone()) => match never {},
     };
     let base = plan.base.clone().filter(|_| keyspaces.values().any(|keyspace| keyspace.is_incremental));
     let users = match users {
@@ -108,9 +108,9 @@ async fn make(
         users,
     };
     if !target.write_new(&file(&plan.id, MANIFEST), counts.manifest_file(&manifest)).await? {
-        return Err(BackupError::refused(format!("somebody else has finished backup {}", plan.id), ""));
+        return Err(BackupError::refused(format!("another process has finished backup {}", plan.id), ""));
     }
-    // Some stores let nobody delete anything: it does no harm.
+    // Some stores forbid deletes. A leftover plan is harmless.
     let _ = target.delete(&file(&plan.id, PLAN)).await;
     Ok(manifest)
 }
@@ -127,31 +127,31 @@ async fn copy(
     for planned in &plan.keyspaces {
         let keyspace = client.keyspace(&planned.name);
         let key = match &planned.sealed_for {
-            Some(tenant) => Some(draw(&client.admin().latest(), tenant).await?),
+            Some(tenant) => Some(create_data_key(&client.admin().latest(), tenant).await?),
             None => None,
         };
-        let copying = Copying { target, plan, planned, keyspace, key, progress, user_keys: Cell::new(Some(0)) };
+        let copier = KeyspaceCopier { target, plan, planned, keyspace, key, progress, user_keys: Cell::new(Some(0)) };
         let since = planned.since.as_deref().and_then(from_text).and_then(WatchPosition::from_bytes);
         let changes = match since {
-            Some(since) => copying.changes(since).await?,
+            Some(since) => copier.changes(since).await?,
             None => None,
         };
         let is_incremental = changes.is_some();
         let copied = match changes {
             Some(changes) => changes,
-            None => copying.all().await?,
+            None => copier.all().await?,
         };
         keyspaces.insert(planned.name.clone(), listed(planned, is_incremental, copied)?);
-        counts.keys.extend(copying.user_keys.get().map(|keys| (planned.name.clone(), keys)));
+        counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
     Ok((keyspaces, counts))
 }
 
-fn listed(planned: &Planned, is_incremental: bool, copied: Vec<Copied>) -> Result<KeyspaceBackup> {
+fn listed(planned: &PlannedKeyspace, is_incremental: bool, copied: Vec<CopiedPart>) -> Result<KeyspaceBackup> {
     let mut digest = Digest::default();
     for (_, end) in copied.iter().filter(|_| planned.sealed_for.is_none()) {
         let part = Digest::from_hex(&end.digest);
-        digest = digest.with(part.ok_or_else(|| BackupError::damaged("a part has a digest that is none"))?);
+        digest = digest.with(part.ok_or_else(|| BackupError::damaged("a backup file has an invalid digest"))?);
     }
     Ok(KeyspaceBackup {
         keyspace_id: planned.keyspace_id,
@@ -166,30 +166,32 @@ fn listed(planned: &Planned, is_incremental: bool, copied: Vec<Copied>) -> Resul
     })
 }
 
-/// The last one that was begun and not finished.
+/// Returns the plan of the last backup, if that is unfinished and can still be resumed.
 async fn resumed(client: &Client, target: &Target) -> Result<Plan> {
     let last = listing::list(target).await?.pop();
     let Some(Listed::Unfinished { id }) = last else {
-        let why = if last.is_some() { "the last backup was finished" } else { "there is no backup to go on with" };
-        return Err(BackupError::refused(why, "leave --resume out to make a new one"));
+        let why = if last.is_some() { "the last backup was finished" } else { "there is no backup to resume" };
+        return Err(BackupError::refused(why, "omit --resume to create a new backup"));
     };
     let plan = listing::plan(target, &id).await?;
-    let plan = plan.ok_or_else(|| BackupError::refused(format!("backup {id} was hardly begun"), "make a new one"))?;
+    let plan = plan.ok_or_else(|| {
+        BackupError::refused(format!("backup {id} has no plan to resume from"), "create a new backup")
+    })?;
     client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "reach the cluster".to_owned())?;
     if client.cluster_id() != Some(&plan.cluster_id) {
         return Err(BackupError::refused(
-            format!("backup {id} is of another cluster"),
-            "leave --resume out to make a new one",
+            format!("backup {id} belongs to another cluster"),
+            "omit --resume to create a new backup",
         ));
     }
     if plan.until_ms <= now_ms() {
-        let why = format!("backup {id} is too old to go on with: the cluster does not keep its moment any more");
-        return Err(BackupError::refused(why, "leave --resume out to make a new one"));
+        let why = format!("backup {id} is too old to resume: its snapshot has expired");
+        return Err(BackupError::refused(why, "omit --resume to create a new backup"));
     }
     Ok(plan)
 }
 
-/// The latest backup of a cluster that can be restored, with all that it completes.
+/// Returns the cluster's latest backup whose chain of base backups is complete.
 async fn latest(target: &Target, cluster_id: &str) -> Result<Option<Manifest>> {
     for manifest in listing::done(target).await?.into_iter().rev() {
         if manifest.cluster_id == cluster_id && listing::chain(target, manifest.clone()).await.is_ok() {
@@ -202,20 +204,20 @@ async fn latest(target: &Target, cluster_id: &str) -> Result<Option<Manifest>> {
 async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_second: Option<u64>) -> Result<Plan> {
     let mut keyspaces = choose(client, options).await?;
     let cluster_id = client.cluster_id().unwrap_or_default().to_owned();
-    // Without one everything is copied, which later ones can complete.
+    // Without a base this becomes a full backup, on which later incremental backups can build.
     let base = if options.is_incremental { latest(target, &cluster_id).await? } else { None };
     for planned in &mut keyspaces {
         let known = base.as_ref().and_then(|base| base.keyspaces.get(&planned.name));
         let known = known.filter(|known| known.keyspace_id == planned.keyspace_id);
         planned.since = known.and_then(|known| known.position.clone());
         if planned.settings.retention_seconds > 0 {
-            // Before the moment is chosen: what comes after it is found by the next backup.
+            // The position is taken before the snapshot, so that the next backup finds every later change.
             let watch = client.keyspace(&planned.name).watch().keys_only().await;
             let watch = watch.doing(|| format!("watch keyspace {}", planned.name))?;
             planned.position = Some(to_text(&watch.position().to_bytes()));
         }
     }
-    let (at, until_ms) = fix(client, &keyspaces, bytes_per_second).await?;
+    let (at, until_ms) = pin_snapshot(client, &keyspaces, bytes_per_second).await?;
     let plan = Plan {
         format: FORMAT,
         id: id(now_ms()),
@@ -231,15 +233,15 @@ async fn begin(client: &Client, target: &Target, options: &Options, bytes_per_se
     let name = file(&plan.id, PLAN);
     let is_written = tokio::select! {
         written = target.write_new(&name, to_file(&plan)) => written?,
-        kept = keep(client, None, plan.clone()) => match kept {},
+        never = keep_pinned(client, None, plan.clone()) => match never {},
     };
     if !is_written {
-        return Err(BackupError::refused("another backup was begun at this very moment", "try again"));
+        return Err(BackupError::refused("another backup started in the same millisecond", "try again"));
     }
     Ok(plan)
 }
 
-async fn choose(client: &Client, options: &Options) -> Result<Vec<Planned>> {
+async fn choose(client: &Client, options: &Options) -> Result<Vec<PlannedKeyspace>> {
     let admin = client.admin().latest();
     let mut keyspaces = keyspaces::serving(client).await?;
     keyspaces.retain(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
@@ -258,10 +260,10 @@ async fn choose(client: &Client, options: &Options) -> Result<Vec<Planned>> {
         let shards = admin.list_shards(request).await.doing(doing)?.shards;
         let size = shards.iter().filter_map(|shard| shard.replicas.iter().map(|replica| replica.data_bytes).max());
         let starts = routes.shards().iter().map(|shard| shard.range().start().clone());
-        chosen.push(Planned {
+        chosen.push(PlannedKeyspace {
             keyspace_id: keyspace.keyspace_id,
             settings: Settings::of(&keyspace),
-            sealed_for: sealed_for(&keyspace, &tenants)?,
+            sealed_for: encrypting_tenant(&keyspace, &tenants)?,
             position: None,
             since: None,
             ranges: ranges(&keyspace_range(routes.keyspace()), starts).iter().map(Range::new).collect(),
@@ -272,13 +274,13 @@ async fn choose(client: &Client, options: &Options) -> Result<Vec<Planned>> {
     Ok(chosen)
 }
 
-/// Cuts a range at these keys: nothing is left out, whatever shards are known.
+/// Splits a range at the given keys. The result covers the whole range even if the known shards do not.
 fn ranges(whole: &KeyRange, starts: impl Iterator<Item = Bytes>) -> Vec<KeyRange> {
-    let mut cuts: Vec<Bytes> = starts.filter(|start| start > whole.start() && whole.contains(start)).collect();
-    cuts.sort();
-    cuts.dedup();
-    let begins = [whole.start().clone()].into_iter().chain(cuts.iter().cloned());
-    let ends = cuts.iter().cloned().chain([whole.end().clone()]);
+    let mut bounds: Vec<Bytes> = starts.filter(|start| start > whole.start() && whole.contains(start)).collect();
+    bounds.sort();
+    bounds.dedup();
+    let begins = [whole.start().clone()].into_iter().chain(bounds.iter().cloned());
+    let ends = bounds.iter().cloned().chain([whole.end().clone()]);
     begins.zip(ends).filter_map(|(begin, end)| KeyRange::new(begin, end)).collect()
 }
 

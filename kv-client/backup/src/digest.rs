@@ -1,12 +1,12 @@
-//! A number that says whether two sets of entries are the same, in whatever order they are read.
+//! An order-independent hash of a set of entries, for comparing the contents of backups.
 //!
-//! It is the sum of a SHA-256 of each entry. Entries that cease to exist by themselves are left out: they may be gone by the time that somebody
-//! compares.
+//! The digest is the sum of a truncated SHA-256 of each entry. Entries with a TTL or lease are left out, since they may
+//! have expired by the time of a comparison.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use prost::bytes::Bytes;
 
-/// See the module.
+/// The hash of a set of entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest(u128);
 
@@ -21,7 +21,7 @@ impl Digest {
         self.0 = self.0.wrapping_add(u128::from_be_bytes(first));
     }
 
-    /// Of both sets together.
+    /// Returns the digest of the union of two disjoint sets.
     pub(crate) fn with(self, other: Self) -> Self {
         Self(self.0.wrapping_add(other.0))
     }

@@ -1,6 +1,7 @@
-//! Keyspaces of tenants whose values are sealed: their files are sealed too, by keys that the cluster gives and opens until the tenant is erased.
+//! Key management for backups of encrypted tenants. Their files are encrypted with data keys that the cluster issues,
+//! and unwraps on request until the tenant is erased.
 //!
-//! Not here: how a file is sealed (cipher, part).
+//! Not here: encrypting a file (`cipher`, `part`).
 
 use std::collections::BTreeMap;
 
@@ -12,74 +13,80 @@ use kv_client::latest::{Latest, ServiceError};
 use parking_lot::Mutex;
 
 use crate::cipher::DataKey;
-use crate::error::{BackupError, Doing as _, Result, keyspace_not_found};
+use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::part::Part;
 use crate::target::Target;
 
-/// The tenant that a keyspace is sealed for, if it is.
-pub(crate) fn sealed_for(keyspace: &Keyspace, tenants: &[Tenant]) -> Result<Option<String>> {
+/// Returns the name of the keyspace's tenant if that tenant is encrypted.
+pub(crate) fn encrypting_tenant(keyspace: &Keyspace, tenants: &[Tenant]) -> Result<Option<String>> {
     if keyspace.tenant_id == 0 {
         return Ok(None);
     }
     let own = tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id);
-    // Taken for one that is not sealed, its values would lie open.
+    // Treating an unknown tenant as unencrypted could store its values in plaintext.
     let behind = || {
-        let why = format!("the node that was asked does not know yet whose keyspace {} is", keyspace.name);
+        let why = format!("the node that responded does not know the tenant of keyspace {} yet", keyspace.name);
         BackupError::refused(why, "try again")
     };
     own.ok_or_else(behind).map(|tenant| tenant.is_sealed.then(|| tenant.name.clone()))
 }
 
-/// A new key for files of a keyspace, if it is sealed.
-pub(crate) async fn draw_for(admin: &Admin<Latest>, name: &str, keyspace_id: u32) -> Result<Option<DataKey>> {
+/// Creates a data key if the keyspace is encrypted. Fails with `KEYSPACE_NOT_FOUND` if the node does not know the
+/// keyspace, which may be new or just deleted.
+pub(crate) async fn data_key_for_keyspace(
+    admin: &Admin<Latest>,
+    name: &str,
+    keyspace_id: u32,
+) -> Result<Option<DataKey>> {
     let catalog = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?.catalog;
     let catalog = catalog.unwrap_or_default();
     let own = catalog.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id);
     let gone = || BackupError::cluster("read the catalog", keyspace_not_found(name));
-    match sealed_for(own.ok_or_else(gone)?, &catalog.tenants)? {
-        Some(tenant) => draw(admin, &tenant).await.map(Some),
+    match encrypting_tenant(own.ok_or_else(gone)?, &catalog.tenants)? {
+        Some(tenant) => create_data_key(admin, &tenant).await.map(Some),
         None => Ok(None),
     }
 }
 
-/// A new key for files of a tenant.
-pub(crate) async fn draw(admin: &Admin<Latest>, tenant: &str) -> Result<DataKey> {
-    let doing = || format!("get a key for files of tenant {tenant}");
-    let given = admin.create_data_key(CreateDataKeyRequest { tenant: tenant.to_owned() }).await.doing(doing)?;
-    DataKey::new(&given.key, given.sealed_key).ok_or_else(|| BackupError::damaged(format!("{}: it is none", doing())))
+/// Creates a data key for a tenant's files.
+pub(crate) async fn create_data_key(admin: &Admin<Latest>, tenant: &str) -> Result<DataKey> {
+    let doing = || format!("create a data key for tenant {tenant}");
+    let response = admin.create_data_key(CreateDataKeyRequest { tenant: tenant.to_owned() }).await.doing(doing)?;
+    DataKey::new(&response.key, response.sealed_key)
+        .ok_or_else(|| BackupError::damaged(format!("{}: the key is invalid", doing())))
 }
 
-/// Opens files of a tenant's keyspaces.
-pub(crate) struct Opener {
+/// Unwraps and caches the data keys of one tenant's files.
+pub(crate) struct Decryptor {
     admin: Admin<Latest>,
     tenant: String,
-    /// By what the files say of them.
+    /// Data keys by their wrapped form.
     keys: Mutex<BTreeMap<Bytes, DataKey>>,
 }
 
 /// The files of one keyspace.
 #[derive(Clone, Copy)]
-pub(crate) struct Files<'a> {
+pub(crate) struct KeyspaceFiles<'a> {
     pub(crate) target: &'a Target,
-    /// If they are sealed.
-    pub(crate) opener: Option<&'a Opener>,
+    /// Set if the files are encrypted.
+    pub(crate) decryptor: Option<&'a Decryptor>,
 }
 
-impl Files<'_> {
-    /// A whole file whose entries can be read.
+impl KeyspaceFiles<'_> {
+    /// Reads and verifies a file, and decrypts it if necessary.
     pub(crate) async fn read(self, name: &str) -> Result<Part> {
         let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
         let bytes = self.target.read_if_there(name).await?.ok_or_else(|| damaged("is missing"))?;
-        opened(self.opener, name, Part::read(&bytes).map_err(damaged)?).await
+        decrypted(self.decryptor, name, Part::read(&bytes).map_err(damaged)?).await
     }
 }
 
-impl Opener {
+impl Decryptor {
     pub(crate) fn new(admin: Admin<Latest>, tenant: &str) -> Self {
         Self { admin, tenant: tenant.to_owned(), keys: Mutex::default() }
     }
 
-    /// Whether it opens what is sealed for this tenant.
+    /// Returns whether this decryptor belongs to the given tenant.
     pub(crate) fn is_of(&self, tenant: Option<&str>) -> bool {
         tenant == Some(&self.tenant)
     }
@@ -89,56 +96,63 @@ impl Opener {
             return Ok(known.clone());
         }
         let request = OpenDataKeyRequest { tenant: self.tenant.clone(), sealed_key: sealed_key.clone() };
-        let doing = || format!("open what is sealed for tenant {}", self.tenant);
-        let given = self.admin.open_data_key(request).await.map_err(|error| match error.service() {
-            // The cluster is well, and says why it does not.
-            Some(told) if matches!(told.latest().error, ServiceError::Refused { .. }) => {
-                BackupError::refused(format!("{}: {}", doing(), told.latest().error), "")
+        let doing = || format!("decrypt the files of tenant {}", self.tenant);
+        let response = self.admin.open_data_key(request).await.map_err(|error| match error.service() {
+            // A refusal is not a cluster failure, and its message has the reason.
+            Some(refusal) if matches!(refusal.latest().error, ServiceError::Refused { .. }) => {
+                BackupError::refused(format!("{}: {}", doing(), refusal.latest().error), "")
             }
             Some(_) | None => BackupError::cluster(doing(), error),
         })?;
-        let key = DataKey::new(&given.key, sealed_key.clone());
-        let key = key.ok_or_else(|| BackupError::damaged(format!("{}: it is no key", doing())))?;
+        let key = DataKey::new(&response.key, sealed_key.clone());
+        let key = key.ok_or_else(|| BackupError::damaged(format!("{}: the data key is invalid", doing())))?;
         self.keys.lock().insert(sealed_key.clone(), key.clone());
         Ok(key)
     }
 }
 
-/// A file whose entries can be read: it was sealed if the others of its keyspace are.
-pub(crate) async fn opened(opener: Option<&Opener>, name: &str, part: Part) -> Result<Part> {
+/// Decrypts a file if its keyspace is encrypted. Fails if only one of the two is encrypted.
+pub(crate) async fn decrypted(decryptor: Option<&Decryptor>, name: &str, part: Part) -> Result<Part> {
     let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
-    match (opener, part.lock().map(|lock| lock.sealed_key.clone())) {
+    match (decryptor, part.key_header().map(|header| header.wrapped_key.clone())) {
         (None, None) => Ok(part),
-        (Some(opener), Some(sealed_key)) => {
-            let key = opener.key(&sealed_key).await?;
-            part.open(name, &key).map_err(damaged)
+        (Some(decryptor), Some(sealed_key)) => {
+            let key = decryptor.key(&sealed_key).await?;
+            part.decrypt(name, &key).map_err(damaged)
         }
-        (Some(_), None) => Err(damaged("is not sealed, as the files of its keyspace are")),
-        (None, Some(_)) => Err(damaged("is sealed, and the files of its keyspace are not")),
+        (Some(_), None) => Err(damaged("is not encrypted, but the files of its keyspace are")),
+        (None, Some(_)) => Err(damaged("is encrypted, but the files of its keyspace are not")),
     }
 }
 
-/// Whether a cluster can take a keyspace that was sealed for a tenant; `there` is the keyspace that is written to, if there is one.
-pub(crate) fn check_home(from: &str, tenant: &str, tenants: &[Tenant], there: Option<&Keyspace>) -> Result<()> {
+/// Checks that a cluster can restore a keyspace of an encrypted tenant. `existing` is the destination keyspace, if any.
+pub(crate) fn check_tenant(from: &str, tenant: &str, tenants: &[Tenant], existing: Option<&Keyspace>) -> Result<()> {
     let Some(own) = tenants.iter().find(|own| own.name == tenant) else {
-        let why = format!("keyspace {from} is sealed by keys of tenant {tenant}, which this cluster does not have");
-        return Err(BackupError::refused(why, "`kvctl tenant keys import` brings them, if they were exported"));
+        let why =
+            format!("keyspace {from} is encrypted with the keys of tenant {tenant}, which this cluster does not have");
+        return Err(BackupError::refused(
+            why,
+            "if the keys were exported, import them with `kvctl tenant keys import`",
+        ));
     };
     if own.is_erased {
-        let why = format!("tenant {tenant} was erased: nobody can read keyspace {from} any more");
-        return Err(BackupError::refused(why, "--only names the keyspaces to restore"));
+        let why = format!("tenant {tenant} was erased, so keyspace {from} can no longer be decrypted");
+        return Err(BackupError::refused(why, "choose the keyspaces to restore with --only"));
     }
     if !own.is_sealed {
-        let why = format!("keyspace {from} is sealed, and tenant {tenant} of this cluster does not seal its values");
-        return Err(BackupError::refused(why, "restore it where tenant has its keys: `kvctl tenant keys import`"));
+        let why = format!("keyspace {from} is encrypted, but tenant {tenant} of this cluster is not");
+        return Err(BackupError::refused(
+            why,
+            "restore into a cluster that has the tenant's keys: `kvctl tenant keys import`",
+        ));
     }
-    if let Some(there) = there.filter(|there| there.tenant_id != own.tenant_id) {
-        let why = format!("keyspace {} is not of tenant {tenant}, for whom {from} is sealed", there.name);
+    if let Some(existing) = existing.filter(|existing| existing.tenant_id != own.tenant_id) {
+        let why = format!("keyspace {} does not belong to tenant {tenant}, whose keys encrypt {from}", existing.name);
         return Err(BackupError::refused(
             why,
             format!(
                 "--rename {from}=NEW restores it under another name; if {} is empty, stop its clients and delete it first",
-                there.name
+                existing.name
             ),
         ));
     }
@@ -157,18 +171,18 @@ mod tests {
             Tenant { is_erased: true, ..tenant(2, "gone") },
             Tenant { is_sealed: false, ..tenant(3, "plain") },
         ];
-        let check = |tenant: &str, there: Option<u64>| {
-            let there = there.map(|tenant_id| Keyspace { name: "k".into(), tenant_id, ..Keyspace::default() });
-            check_home("safe", tenant, &tenants, there.as_ref()).err().map(|error| error.to_string())
+        let check = |tenant: &str, existing: Option<u64>| {
+            let existing = existing.map(|tenant_id| Keyspace { name: "k".into(), tenant_id, ..Keyspace::default() });
+            check_tenant("safe", tenant, &tenants, existing.as_ref()).err().map(|error| error.to_string())
         };
         assert_eq!((check("acme", None), check("acme", Some(1))), (None, None));
         let refused =
             [("gone", None, "was erased"), ("plain", None, "does not seal"), ("other", None, "does not have")];
-        for (tenant, there, why) in
+        for (tenant, existing, why) in
             refused.into_iter().chain([("acme", Some(3), "not of"), ("acme", Some(0), "not of")])
         {
-            let told = check(tenant, there).unwrap();
-            assert!(told.contains(why) && told.contains("safe"), "{told}");
+            let refusal = check(tenant, existing).unwrap();
+            assert!(refusal.contains(why) && refusal.contains("safe"), "{refusal}");
         }
     }
 }

@@ -1,49 +1,49 @@
-//! Why a backup cannot be made, read or restored.
+//! The errors of creating, reading and restoring backups.
 
 use kv_client::{Outcome, ServiceError, Timestamp};
 
-/// See the module.
+/// Why a backup operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The cluster did not answer a request.
+    /// A request to the cluster failed.
     #[error("{doing}: {error}")]
     Cluster {
-        /// What was asked for.
+        /// The operation that failed.
         doing: String,
-        /// What it said.
+        /// The client's error.
         error: Box<kv_client::Error>,
     },
-    /// The store did not do what it was asked for.
+    /// A request to the directory or object store failed.
     #[error("{doing}: {error}")]
     Store {
-        /// What.
+        /// The operation that failed.
         doing: String,
-        /// What it said.
+        /// The store's error.
         error: object_store::Error,
     },
-    /// The target is none.
+    /// The target's address or configuration is invalid.
     #[error("{0}")]
     Target(String),
-    /// Files are missing, or are not what was written.
+    /// Files are missing or corrupt.
     #[error("{}", damages.join("\n"))]
     Damaged {
-        /// A line for each, which names the file.
+        /// One line per problem, naming the file.
         damages: Vec<String>,
     },
-    /// What was asked for cannot be done.
+    /// The operation is not possible as requested.
     #[error("{why}")]
     Refused {
-        /// Why.
+        /// The reason.
         why: String,
-        /// What to do instead; may be empty.
+        /// The suggested remedy; may be empty.
         advice: String,
     },
-    /// The moment that was being read is no longer kept.
-    #[error("the cluster no longer keeps the moment that was being backed up ({0})")]
+    /// The backup's snapshot expired before all keys were copied.
+    #[error("the snapshot that was being backed up has expired ({0})")]
     TooSlow(Timestamp),
 }
 
-/// Of everything here.
+/// The result of a backup operation.
 pub type Result<T> = std::result::Result<T, BackupError>;
 
 impl BackupError {
@@ -66,18 +66,18 @@ pub(crate) fn keyspace_not_found(name: &str) -> kv_client::Error {
     kv_client::Error::Service { error, outcome: Outcome::NotApplied, attempts: 1 }
 }
 
-/// Says what failed.
-pub(crate) trait Doing<T> {
+/// Converts an error to a [`BackupError`] that names the failed operation.
+pub(crate) trait ErrorContext<T> {
     fn doing(self, doing: impl FnOnce() -> String) -> Result<T>;
 }
 
-impl<T> Doing<T> for kv_client::Result<T> {
+impl<T> ErrorContext<T> for kv_client::Result<T> {
     fn doing(self, doing: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|error| BackupError::cluster(doing(), error))
     }
 }
 
-impl<T> Doing<T> for object_store::Result<T> {
+impl<T> ErrorContext<T> for object_store::Result<T> {
     fn doing(self, doing: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|error| BackupError::Store { doing: doing(), error })
     }

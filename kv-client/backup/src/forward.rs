@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use kv_client::Timestamp;
 
-use crate::archive::{begins_after, folder, needed_from, number, row};
-use crate::encryption::Files;
+use crate::archive::{begins_after, directory, needed_from, number, segment_prefix};
+use crate::encryption::KeyspaceFiles;
 use crate::error::Result;
 use crate::part::Entry;
 use crate::target::Target;
@@ -26,7 +26,7 @@ struct Segment {
 
 /// The segments in the archive of one keyspace.
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct SegmentIndex {
     /// All files, also those that are too old to be read.
     names: Vec<String>,
     /// Complete segments, ordered by their start.
@@ -37,7 +37,7 @@ pub(crate) struct Index {
 
 /// How far an archive continues from a backup.
 #[derive(Debug)]
-pub(crate) struct Reach {
+pub(crate) struct ArchiveCoverage {
     /// The archive is complete up to here. At least the backup's timestamp.
     pub(crate) reached: Timestamp,
     /// The files of the segments to restore, in order.
@@ -48,22 +48,22 @@ pub(crate) struct Reach {
     pub(crate) damages: Vec<String>,
 }
 
-impl Index {
+impl SegmentIndex {
     /// Reads the ends of the files that may hold changes after `since`.
     pub(crate) async fn read(target: &Target, keyspace: (&str, u32), since: Timestamp) -> Result<Self> {
-        let names: Vec<String> = target.files(&folder(keyspace)).await?.into_iter().map(|file| file.name).collect();
+        let names: Vec<String> = target.files(&directory(keyspace)).await?.into_iter().map(|file| file.name).collect();
         let from = needed_from(names.iter().map(String::as_str), since);
         let mut segments = Vec::new();
         let mut damages = Vec::new();
         let mut open = Vec::<String>::new();
         for name in &names {
             let Some(after) = begins_after(name).filter(|after| *after >= from) else { continue };
-            if open.last().is_some_and(|last| row(last) != row(name)) {
+            if open.last().is_some_and(|last| segment_prefix(last) != segment_prefix(name)) {
                 // The writer of those files stopped before the end of their segment.
                 open.clear();
             }
-            let Some(end) = target.read_end(name).await? else {
-                damages.push((after, format!("{name} is cut short or was changed")));
+            let Some(end) = target.read_footer(name).await? else {
+                damages.push((after, format!("{name} is truncated or corrupt")));
                 continue;
             };
             open.push(name.clone());
@@ -87,7 +87,7 @@ impl Index {
     }
 
     /// Follows the segments from `since` until they end or pass `until`.
-    pub(crate) fn reach(&self, since: Timestamp, until: Timestamp) -> Reach {
+    pub(crate) fn reach(&self, since: Timestamp, until: Timestamp) -> ArchiveCoverage {
         let mut reached = since;
         let mut resumes = None;
         let mut wanted = BTreeSet::new();
@@ -111,7 +111,7 @@ impl Index {
         let segments = segments.filter(|(position, one)| wanted.contains(position) || starts.contains(&one.reached));
         let from = needed_from(self.names.iter().map(String::as_str), since);
         let damages = self.damages.iter().filter(|(after, _)| *after >= from);
-        Reach {
+        ArchiveCoverage {
             reached,
             segments: segments.map(|(_, segment)| segment.files.clone()).collect(),
             resumes,
@@ -133,16 +133,16 @@ impl Index {
 
 /// Archived changes whose files were found intact.
 #[derive(Debug)]
-pub(crate) struct Archived {
+pub(crate) struct ArchivedChanges {
     segments: Vec<Vec<String>>,
     /// The version to restore of each key that changed. The order of overlapping segments does not decide it.
     versions: HashMap<Bytes, u64>,
 }
 
-impl Archived {
+impl ArchivedChanges {
     /// Reads all files of the segments, for the changes after `since` and up to `until`.
     pub(crate) async fn check(
-        files: Files<'_>,
+        files: KeyspaceFiles<'_>,
         segments: Vec<Vec<String>>,
         (since, until): (Timestamp, Timestamp),
     ) -> Result<Self> {
@@ -163,7 +163,7 @@ impl Archived {
         Ok(Self { segments, versions })
     }
 
-    pub(crate) async fn write(&self, files: Files<'_>, writer: &Writer<'_>) -> Result<Written> {
+    pub(crate) async fn write(&self, files: KeyspaceFiles<'_>, writer: &Writer<'_>) -> Result<Written> {
         let mut written = Written::default();
         for names in self.segments.iter().rev() {
             written.add(writer.write(self.last(files, names).await?.into_values().map(Ok), false).await?);
@@ -172,7 +172,7 @@ impl Archived {
     }
 
     /// Returns the entries of a segment that are the last change of their key.
-    async fn last(&self, files: Files<'_>, names: &[String]) -> Result<BTreeMap<Bytes, Entry>> {
+    async fn last(&self, files: KeyspaceFiles<'_>, names: &[String]) -> Result<BTreeMap<Bytes, Entry>> {
         let mut last = BTreeMap::new();
         for name in names {
             for entry in files.read(name).await?.entries() {
@@ -200,19 +200,19 @@ mod tests {
             writer.push(&Entry { key: "a".into(), version: *version, ..Entry::default() });
         }
         let (file, _) = writer.finish_at(Bytes::new(), Timestamp(reached));
-        target.write(&format!("{}/{name}", folder(KEYSPACE)), file).await.unwrap();
+        target.write(&format!("{}/{name}", directory(KEYSPACE)), file).await.unwrap();
     }
 
     /// The version of the key that a restore writes, or how far the archive reaches.
-    async fn restored(target: &Target, since: u64, until: u64) -> std::result::Result<Option<u64>, Reach> {
+    async fn restored(target: &Target, since: u64, until: u64) -> std::result::Result<Option<u64>, ArchiveCoverage> {
         let since = Timestamp(since);
         let until = Timestamp(until);
-        let reach = Index::read(target, KEYSPACE, since).await.unwrap().reach(since, until);
+        let reach = SegmentIndex::read(target, KEYSPACE, since).await.unwrap().reach(since, until);
         if reach.reached < until {
             return Err(reach);
         }
-        let plain = Files { target, opener: None };
-        let archived = Archived::check(plain, reach.segments, (since, until)).await.unwrap();
+        let plain = KeyspaceFiles { target, decryptor: None };
+        let archived = ArchivedChanges::check(plain, reach.segments, (since, until)).await.unwrap();
         for files in archived.segments.iter().rev() {
             if let Some(entry) = archived.last(plain, files).await.unwrap().into_values().next() {
                 return Ok(Some(entry.version));

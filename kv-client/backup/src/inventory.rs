@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use kv_client::Timestamp;
 
-use crate::archive::{begins_after, folder};
+use crate::archive::{begins_after, directory};
 use crate::error::Result;
-use crate::forward::Index;
+use crate::forward::SegmentIndex;
 use crate::listing::of_cluster;
 use crate::record::{ARCHIVE, Record};
 use crate::selection::{Inventory, Request};
@@ -24,11 +24,11 @@ pub(crate) async fn read(target: &Target, request: &Request<'_>) -> Result<Inven
         others: BTreeMap::new(),
     };
     for (id, since) in inventory.archives_needed(request) {
-        inventory.indexes.insert(id, Index::read(target, (cluster_id, id), since).await?);
+        inventory.indexes.insert(id, SegmentIndex::read(target, (cluster_id, id), since).await?);
     }
-    for name in target.folders(&format!("{ARCHIVE}/{cluster_id}")).await? {
+    for name in target.directories(&format!("{ARCHIVE}/{cluster_id}")).await? {
         let Some(id) = name.parse::<u32>().ok().filter(|id| !inventory.indexes.contains_key(id)) else { continue };
-        let files = target.files(&folder((cluster_id, id))).await?;
+        let files = target.files(&directory((cluster_id, id))).await?;
         let begins: Vec<Timestamp> = files.iter().filter_map(|file| begins_after(&file.name)).collect();
         if let (Some(first), Some(last)) = (begins.first(), begins.last()) {
             inventory.others.insert(id, *first..=*last);

@@ -1,15 +1,15 @@
-//! Which keyspaces of a cluster are meant, and whose they are.
+//! Lists a cluster's keyspaces and tenants, and selects the keyspaces that a backup or archive covers.
 
 use kv_client::Client;
 use kv_client::latest::access::Tenant;
 use kv_client::latest::admin::{GetCatalogRequest, Keyspace, KeyspaceState, ListKeyspacesRequest};
 
-use crate::error::{BackupError, Doing as _, Result};
+use crate::error::{BackupError, ErrorContext as _, Result};
 
-/// Those that can be read and written, that of the catalog among them.
+/// Returns the keyspaces that serve requests, including the system keyspace.
 ///
 /// # Errors
-/// If the cluster does not answer.
+/// If the cluster does not respond.
 pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
     let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await;
     let listed = listed.doing(|| "list keyspaces".to_owned())?.keyspaces.into_iter();
@@ -17,30 +17,31 @@ pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
     Ok(found.filter(serves).collect())
 }
 
-/// A new one takes writes before the catalog calls it ready, and the node that was asked may hear of that later still.
+/// Returns whether a keyspace serves requests. A new one accepts writes before the catalog marks it ready, and a node
+/// may learn of that later still.
 pub(crate) fn serves(keyspace: &Keyspace) -> bool {
     matches!(keyspace.state(), KeyspaceState::Creating | KeyspaceState::Ready)
 }
 
-/// All tenants of a cluster, without their keys.
+/// Returns all tenants, without their encryption keys.
 pub(crate) async fn tenants(client: &Client) -> Result<Vec<Tenant>> {
     let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
     Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.unwrap_or_default().tenants)
 }
 
-/// The same, if any of these keyspaces has one; otherwise nobody is asked.
+/// Returns all tenants if any of these keyspaces has one. Otherwise it returns none, without a request.
 ///
 /// # Errors
-/// If the cluster does not answer.
+/// If the cluster does not respond.
 pub async fn tenants_of(client: &Client, keyspaces: &[Keyspace]) -> Result<Vec<Tenant>> {
     if keyspaces.iter().any(|keyspace| keyspace.tenant_id != 0) { tenants(client).await } else { Ok(Vec::new()) }
 }
 
-/// Leaves those that are named; if none are, all but those that nobody can read any more, since their tenant was erased.
+/// Keeps the named keyspaces or, if none are named, all except those of erased tenants, which are unreadable.
 pub(crate) fn choose(keyspaces: &mut Vec<Keyspace>, tenants: &[Tenant], named: &[String]) -> Result<()> {
     if let Some(name) = named.iter().find(|name| !keyspaces.iter().any(|keyspace| keyspace.name == **name)) {
         let why = format!("there is no keyspace {name:?}");
-        return Err(BackupError::refused(why, "kvctl keyspace list shows those there are"));
+        return Err(BackupError::refused(why, "kvctl keyspace list shows the keyspaces"));
     }
     keyspaces.retain(|keyspace| is_chosen(keyspace, tenants, named));
     Ok(())

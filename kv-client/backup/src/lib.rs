@@ -1,19 +1,20 @@
-//! Backups of a cluster, in a folder or an S3-compatible store.
+//! Backup, restore and point-in-time recovery. Backups are stored in a *target*: a directory or an S3-compatible
+//! bucket.
 //!
-//! A backup holds whole keyspaces as they were at one moment. It is read from a cluster that serves, by requests like any others, and
-//! restored by ordinary writes: so it fits every cluster, whatever its nodes, shards and build.
+//! A backup is a consistent snapshot of whole keyspaces. It is read from a running cluster with ordinary requests and
+//! restored with ordinary writes, so it fits any cluster, whatever its nodes, shards and build.
 //!
 //! ```text
-//! TARGET/backups/2026-03-01T02-00-00Z/plan.json               what is being backed up; gone once it is done
-//!                                     parts/2/00000-000000    entries of the keyspace with the id 2
-//!                                     manifest.json           written last: what there should be
+//! TARGET/backups/2026-03-01T02-00-00Z/plan.json               the backup in progress; deleted when it is finished
+//!                                     parts/2/00000-000000    entries of the keyspace with ID 2
+//!                                     manifest.json           the list of all files, written last
 //! ```
 //!
 //! Invariants:
-//! - without its manifest a backup does not exist, except for whoever goes on with it;
-//! - nothing is restored of a backup before all of it was read and found whole.
+//! - a backup without a manifest can be resumed, but not restored;
+//! - a restore writes nothing until it has read and verified every file.
 //!
-//! Not here: how a moment of a keyspace stays readable (kv-raft, data engine, cuts).
+//! Not here: keeping a pinned snapshot readable (kv-raft's data engine).
 
 pub mod restore;
 mod inventory;

@@ -1,4 +1,4 @@
-//! Which backups a target has.
+//! Lists, finds and deletes the backups in a directory or bucket, and resolves chains of incremental backups.
 
 use bytes::Bytes;
 use kv_client::Timestamp;
@@ -8,13 +8,13 @@ use crate::manifest::{self, Manifest};
 use crate::plan::{Plan, format_time, is_id};
 use crate::target::Target;
 
-/// That are looked into for backups.
-const FOLDERS: usize = 20;
+/// The most subdirectories that [`elsewhere`] searches.
+const SEARCHED_DIRECTORIES_MAX: usize = 20;
 
-/// All backups lie below this folder.
+/// The directory of a target that holds all backups.
 const BACKUPS: &str = "backups";
 
-/// A file of a backup, from the target on.
+/// Returns the path of a backup's file, relative to the target.
 pub(crate) fn file(id: &str, name: &str) -> String {
     format!("{BACKUPS}/{id}/{name}")
 }
@@ -22,26 +22,26 @@ pub(crate) fn file(id: &str, name: &str) -> String {
 pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const PLAN: &str = "plan.json";
 
-/// A backup of a target.
+/// A backup and its state.
 #[derive(Debug)]
 pub enum Listed {
-    /// It can be restored.
+    /// The backup is finished and can be restored.
     Done(Box<Manifest>),
-    /// It is being made, or was given up.
+    /// The backup is in progress or was abandoned.
     Unfinished {
-        /// Its name.
+        /// The backup's ID.
         id: String,
     },
-    /// Its manifest cannot be read.
+    /// The backup's manifest cannot be read.
     Damaged {
-        /// Its name.
+        /// The backup's ID.
         id: String,
-        /// Why.
+        /// The error from reading the manifest.
         why: String,
     },
 }
 
-/// The oldest first.
+/// Lists the backups of a target, oldest first.
 ///
 /// # Errors
 /// If the target cannot be read.
@@ -55,8 +55,8 @@ pub(crate) async fn list_with<T: Default>(
     parse: impl Fn(&str, &Bytes) -> T,
 ) -> Result<Vec<(Listed, T)>> {
     let mut listed = Vec::new();
-    // Other folders are somebody else's.
-    for id in target.folders(BACKUPS).await?.into_iter().filter(|name| is_id(name)) {
+    // Directories with other names are not backups.
+    for id in target.directories(BACKUPS).await?.into_iter().filter(|name| is_id(name)) {
         let name = file(&id, MANIFEST);
         listed.push(match target.read_if_there(&name).await? {
             None if target.is_deleted_prefix(&file(&id, "")).await? => continue,
@@ -70,7 +70,7 @@ pub(crate) async fn list_with<T: Default>(
     Ok(listed)
 }
 
-/// Those that can be restored, the oldest first.
+/// Returns the manifests of the finished backups, oldest first.
 pub(crate) async fn done(target: &Target) -> Result<Vec<Manifest>> {
     Ok(finished(list(target).await?))
 }
@@ -110,7 +110,7 @@ pub(crate) async fn of_cluster(target: &Target, cluster_id: &str) -> Result<Vec<
     Ok(backups)
 }
 
-/// Those of a list.
+/// Extracts the manifests of the finished backups from a list.
 pub(crate) fn finished(listed: Vec<Listed>) -> Vec<Manifest> {
     let done = listed.into_iter().filter_map(|listed| match listed {
         Listed::Done(manifest) => Some(*manifest),
@@ -123,34 +123,41 @@ fn read(name: &str, bytes: &Bytes) -> Result<Manifest> {
     manifest::from_file(name, bytes)
 }
 
-/// Which backup is meant.
+/// The criteria by which [`find`] chooses a backup.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Wanted<'a> {
-    /// That of this name.
+pub struct BackupSelector<'a> {
+    /// Selects the backup with this ID.
     pub id: Option<&'a str>,
-    /// Otherwise the latest that has these keyspaces; none: all there were.
+    /// Without an ID, prefers the latest backup that has these keyspaces. Empty means a backup of all keyspaces.
     pub keyspaces: &'a [String],
-    /// And that is not of a later moment.
+    /// Excludes backups with a later timestamp.
     pub before: Option<Timestamp>,
-    /// Whichever cluster it is of.
+    /// Accepts a target that holds backups of several clusters.
     pub of_any_cluster: bool,
 }
 
-/// Finds a backup.
+#[doc(hidden)]
+pub use self::BackupSelector as Wanted;
+
+/// Finds a backup and returns its manifest.
 ///
 /// # Errors
-/// If there is none, or nobody can say which is meant.
-pub async fn find(target: &Target, wanted: Wanted<'_>) -> Result<Manifest> {
-    let is_early = |manifest: &Manifest| wanted.before.is_none_or(|before| manifest.timestamp() <= before);
-    if let Some(id) = wanted.id {
+/// If no backup matches, or the choice is ambiguous.
+pub async fn find(target: &Target, selector: BackupSelector<'_>) -> Result<Manifest> {
+    let is_early = |manifest: &Manifest| selector.before.is_none_or(|before| manifest.timestamp() <= before);
+    if let Some(id) = selector.id {
         let name = file(id, MANIFEST);
         let none = || {
-            let why = format!("{target} has no backup {id} that is done");
-            BackupError::refused(why, "kvctl backup list shows those that are")
+            let why = format!("{target} has no finished backup {id}");
+            BackupError::refused(why, "kvctl backup list shows the backups")
         };
         let manifest = read(&name, &target.read_if_there(&name).await?.ok_or_else(none)?)?;
-        let late =
-            || BackupError::refused(format!("backup {id} is of a later moment"), "name one from before it, or none");
+        let late = || {
+            BackupError::refused(
+                format!("backup {id} is newer than the requested time"),
+                "choose an earlier backup, or omit --backup",
+            )
+        };
         return if is_early(&manifest) { Ok(manifest) } else { Err(late()) };
     }
     let all = done(target).await?;
@@ -160,13 +167,13 @@ pub async fn find(target: &Target, wanted: Wanted<'_>) -> Result<Manifest> {
         return Err(BackupError::refused(why, "kvctl backup list shows the backups"));
     }
     let mut done: Vec<_> = all.into_iter().rev().filter(is_early).collect();
-    if !wanted.of_any_cluster
+    if !selector.of_any_cluster
         && done.iter().any(|manifest| done.first().is_some_and(|first| first.cluster_id != manifest.cluster_id))
     {
         let why = format!("{target} has backups of several clusters");
-        return Err(BackupError::refused(why, "--backup names one of those that kvctl backup list shows"));
+        return Err(BackupError::refused(why, "choose one with --backup; kvctl backup list shows them"));
     }
-    let has = |manifest: &Manifest| match wanted.keyspaces {
+    let has = |manifest: &Manifest| match selector.keyspaces {
         [] => manifest.has_all,
         names => names.iter().all(|name| manifest.keyspaces.contains_key(name)),
     };
@@ -176,52 +183,51 @@ pub async fn find(target: &Target, wanted: Wanted<'_>) -> Result<Manifest> {
         return Err(BackupError::refused(format!("{target} has no backups"), hint));
     }
     let best = done.iter().position(has).or_else(|| (!done.is_empty()).then_some(0));
-    let none = || {
-        BackupError::refused(format!("{target} has no backup that is done"), "kvctl backup list shows those there are")
-    };
+    let none =
+        || BackupError::refused(format!("{target} has no finished backup"), "kvctl backup list shows the backups");
     best.map(|best| done.swap_remove(best)).ok_or_else(none)
 }
 
-/// Where backups are that somebody looks for in a folder above or below.
+/// Returns a hint if the user has named a directory one level above or below the real target.
 ///
 /// # Errors
 /// If the target cannot be read.
 pub async fn elsewhere(target: &Target) -> Result<Option<String>> {
-    let folders = target.folders("").await?;
-    if folders.iter().any(|name| is_id(name)) {
-        return Ok(Some("this is the folder \"backups\" of a target: name the one above".to_owned()));
+    let directories = target.directories("").await?;
+    if directories.iter().any(|name| is_id(name)) {
+        return Ok(Some("this is the \"backups\" directory of a target: use its parent".to_owned()));
     }
-    for folder in folders.iter().take(FOLDERS) {
-        if target.folders(&format!("{folder}/{BACKUPS}")).await?.iter().any(|name| is_id(name)) {
-            return Ok(Some(format!("{}/{folder} has some", target.to_string().trim_end_matches('/'))));
+    for directory in directories.iter().take(SEARCHED_DIRECTORIES_MAX) {
+        if target.directories(&format!("{directory}/{BACKUPS}")).await?.iter().any(|name| is_id(name)) {
+            return Ok(Some(format!("{}/{directory} has backups", target.to_string().trim_end_matches('/'))));
         }
     }
     Ok(None)
 }
 
-/// A backup with all that it completes, the oldest first.
+/// Returns a backup and the base backups on which it builds, oldest first.
 ///
 /// # Errors
-/// If one of them is missing.
+/// If a base backup is missing.
 pub async fn chain(target: &Target, manifest: Manifest) -> Result<Vec<Manifest>> {
     let mut chain = vec![manifest];
     while let Some(base) = chain.last().and_then(|manifest| manifest.base.clone()) {
         let name = file(&base, MANIFEST);
-        let missing = || BackupError::damaged(format!("{name} is missing, which later backups complete"));
+        let missing = || BackupError::damaged(format!("{name} is missing, and later incremental backups depend on it"));
         chain.push(read(&name, &target.read_if_there(&name).await?.ok_or_else(missing)?)?);
     }
     chain.reverse();
     Ok(chain)
 }
 
-/// What somebody began and did not end.
+/// Reads the plan of an unfinished backup.
 pub(crate) async fn plan(target: &Target, id: &str) -> Result<Option<Plan>> {
     let name = file(id, PLAN);
     let bytes = target.read_if_there(&name).await?;
     bytes.map(|bytes| manifest::from_file(&name, &bytes)).transpose()
 }
 
-/// Deletes a backup: first what makes it one.
+/// Deletes a backup. The manifest goes first, so that a partly deleted backup is never restored.
 ///
 /// # Errors
 /// If the target cannot be written.

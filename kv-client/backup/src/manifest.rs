@@ -1,6 +1,6 @@
-//! What a backup holds: a file in JSON, for people too, with a checksum of itself.
+//! The manifest of a backup: a checksummed JSON file that lists its keyspaces, their settings and their data files.
 //!
-//! Not here: the files that it lists (part).
+//! Not here: the format of the data files (`part`).
 
 use std::collections::BTreeMap;
 
@@ -16,96 +16,96 @@ use serde_json::value::RawValue;
 
 use crate::error::{BackupError, Result};
 
-/// Of what this version writes, and the latest that it reads.
+/// The format version that this build writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 1;
 
-/// See the module.
+/// The description of a finished backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Of the backup's files together.
+    /// The format version of the backup as a whole.
     pub format: u32,
-    /// Its name in the target.
+    /// The backup's ID, which is also the name of its directory.
     pub id: String,
-    /// Of the cluster.
+    /// The ID of the cluster that was backed up.
     pub cluster_id: String,
-    /// The moment that it shows: a commit timestamp.
+    /// The commit timestamp of the backup's snapshot.
     pub at: u64,
-    /// When it was done, in milliseconds since 1970.
+    /// When the backup finished, in milliseconds since the Unix epoch.
     pub ended_ms: u64,
-    /// The backup that it completes; without it, it is complete by itself.
+    /// The ID of the backup on which this incremental backup builds; `None` for a full backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<String>,
-    /// It has all keyspaces that there were, and not only some that were asked for.
+    /// Whether the backup covers all keyspaces, rather than a named subset.
     #[serde(default)]
     pub has_all: bool,
-    /// By name.
+    /// The keyspaces by name.
     pub keyspaces: BTreeMap<String, KeyspaceBackup>,
-    /// CRC32C of the file with users, roles and tenants, if they were asked for.
+    /// The CRC32C of the file with users, roles and tenants, if the backup includes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub users: Option<u32>,
 }
 
-/// A keyspace as it was.
+/// One keyspace in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyspaceBackup {
-    /// In its cluster. Another keyspace of the same name has another one.
+    /// The keyspace's ID in its cluster. A recreated keyspace of the same name has a different ID.
     pub keyspace_id: u32,
-    /// How it was set up.
+    /// The keyspace's settings.
     pub settings: Settings,
-    /// The tenant whose keys its files are sealed by.
+    /// The tenant whose keys encrypt the files, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed_for: Option<String>,
-    /// It holds what changed since the backup before, and not all keys.
+    /// Whether the files hold only the changes since the base backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incremental: bool,
-    /// In all parts.
+    /// The number of entries in all files.
     pub entries: u64,
-    /// Of their keys and values.
+    /// The total size of their keys and values.
     pub bytes: u64,
-    /// Equal for equal entries, whatever the cluster. It leaves out those that expire; empty if files are sealed.
+    /// A hash of the entries that do not expire, comparable across clusters. Empty if the files are encrypted.
     pub digest: String,
-    /// Where a watch goes on to find what changed since; none if the cluster keeps no history of it.
+    /// The watch position from which the next incremental backup finds changes; `None` without a retention period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
-    /// Its files.
+    /// The data files.
     pub parts: Vec<PartListing>,
 }
 
 /// A file of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartListing {
-    /// Below the backup's own folder.
+    /// The path relative to the backup's directory.
     pub file: String,
-    /// In it.
+    /// The number of entries in the file.
     pub entries: u64,
-    /// CRC32C, as the file's end has it.
+    /// The CRC32C from the file's footer.
     pub checksum: u32,
 }
 
-/// What a keyspace is created with.
+/// The settings with which a keyspace is recreated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// Keys are placed in their order, not by slots.
+    /// Whether keys are sharded by range rather than by hash slot.
     pub is_range: bool,
     /// Voters of each shard.
     pub replicas: u32,
     /// How long old versions are kept.
     pub retention_seconds: u64,
-    /// Who does what is recorded of: 0 or 1 nothing, 2 writes, 3 all.
+    /// The audit level: 0 or 1 for off, 2 for writes, 3 for all requests.
     pub audit: i32,
-    /// How old keys get.
+    /// The maximum age of a key.
     pub max_age_seconds: u64,
-    /// Shards are not cut by themselves.
+    /// Whether automatic splits are disabled.
     pub never_splits: bool,
-    /// The size at which they are; 0 is the cluster's default.
+    /// The size at which a shard is split; 0 means the cluster's default.
     pub split_bytes: u64,
-    /// Where leaders should be.
+    /// The preferred zones for leaders.
     pub leader_zones: Vec<String>,
 }
 
 impl Settings {
-    /// Those of a keyspace.
+    /// Returns the settings of a keyspace.
     #[must_use]
     pub fn of(keyspace: &Keyspace) -> Self {
         Self {
@@ -120,13 +120,14 @@ impl Settings {
         }
     }
 
-    /// Whether nobody has set anything but what a keyspace is created with.
-    pub(crate) fn are_usual(&self) -> bool {
+    /// Returns whether all settings except the kind and the replica count have their defaults.
+    pub(crate) fn are_default(&self) -> bool {
         let usual = Self { is_range: self.is_range, replicas: self.replicas, audit: self.audit, ..Self::default() };
         *self == usual && self.audit <= i32::from(AuditLevel::Off)
     }
 
-    /// Replicas are left to the cluster, which may have fewer nodes.
+    /// Returns the request that creates the keyspace. The cluster chooses the replica count, since it may have fewer
+    /// nodes.
     pub(crate) fn create(&self, name: &str) -> CreateKeyspaceRequest {
         CreateKeyspaceRequest {
             name: name.to_owned(),
@@ -136,7 +137,8 @@ impl Settings {
         }
     }
 
-    /// What is set once all keys are there: history is kept from then on, and keys keep the time that they had.
+    /// Returns the request that applies the remaining settings. Send it after all keys are written, so that history
+    /// starts then and the keys keep their expiry times.
     #[must_use]
     pub fn complete(&self, name: &str) -> UpdateKeyspaceRequest {
         let split = if self.never_splits { SplitMode::Off } else { SplitMode::Auto };
@@ -154,51 +156,52 @@ impl Settings {
 }
 
 impl Manifest {
-    /// The moment that it shows.
+    /// Returns the timestamp of the backup's snapshot.
     #[must_use]
     pub fn timestamp(&self) -> Timestamp {
         Timestamp(self.at)
     }
 
-    /// In all keyspaces.
+    /// Returns the number of entries in all keyspaces.
     #[must_use]
     pub fn entries(&self) -> u64 {
         self.keyspaces.values().map(|keyspace| keyspace.entries).sum()
     }
 
-    /// Of all keys and values.
+    /// Returns the total size of all keys and values.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.keyspaces.values().map(|keyspace| keyspace.bytes).sum()
     }
 }
 
-/// A document with the checksum of its very bytes.
+/// A JSON document with the checksum of its exact bytes.
 #[derive(Serialize, Deserialize)]
-struct Checked {
+struct ChecksummedDocument {
     crc32c: u32,
     content: Box<RawValue>,
 }
 
-/// As a file.
+/// Encodes a document as checksummed JSON.
 pub(crate) fn to_file(content: &impl Serialize) -> Bytes {
     let written = serde_json::value::to_raw_value(content).and_then(|content| {
         let crc32c = crc32c::crc32c(content.get().as_bytes());
-        serde_json::to_vec(&Checked { crc32c, content })
+        serde_json::to_vec(&ChecksummedDocument { crc32c, content })
     });
-    written.expect("what is ours has text for keys and no numbers that JSON lacks").into()
+    written.expect("backup documents have only string keys and finite numbers").into()
 }
 
-/// From a file; an error names it.
+/// Verifies and decodes checksummed JSON. An error names the file.
 pub(crate) fn from_file<T: DeserializeOwned>(name: &str, file: &Bytes) -> Result<T> {
     let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
-    let checked: Checked = serde_json::from_slice(file).map_err(|_| damaged("is cut short, or no file of a backup"))?;
+    let checked: ChecksummedDocument =
+        serde_json::from_slice(file).map_err(|_| damaged("is truncated, or is not a backup file"))?;
     if checked.crc32c != crc32c::crc32c(checked.content.get().as_bytes()) {
-        return Err(damaged("was changed: its checksum is wrong"));
+        return Err(damaged("is corrupt: its checksum is wrong"));
     }
     let format = serde_json::from_str::<Format>(checked.content.get()).map_or(0, |format| format.format);
     if format > FORMAT {
-        return Err(damaged(&format!("has format {format}, of a newer version: use that one")));
+        return Err(damaged(&format!("has format {format}, which needs a newer version: upgrade to read it")));
     }
     serde_json::from_str(checked.content.get()).map_err(|error| damaged(&format!("cannot be read: {error}")))
 }

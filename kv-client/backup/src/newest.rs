@@ -12,9 +12,9 @@ use crate::error::Result;
 use crate::listing::{Backup, of_cluster};
 use crate::target::Target;
 
-/// What the backups and baselines of a target hold of one keyspace.
+/// A summary of the backups and baselines that contain one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Newest {
+pub(crate) struct NewestBackup {
     /// The timestamp of the newest one.
     pub(crate) at: Option<Timestamp>,
     /// The timestamp and the encoded watch position of the newest one that has a position.
@@ -25,12 +25,12 @@ pub(crate) struct Newest {
 #[derive(Debug, Default)]
 pub(crate) struct NewestBackups {
     /// When the last read began, and its result by keyspace ID.
-    last_read: Mutex<Option<(Instant, BTreeMap<u32, Newest>)>>,
+    last_read: Mutex<Option<(Instant, BTreeMap<u32, NewestBackup>)>>,
 }
 
 impl NewestBackups {
     /// Returns the summary of a keyspace, from a read that began after this call did.
-    pub(crate) async fn read(&self, target: &Target, (cluster_id, keyspace_id): (&str, u32)) -> Result<Newest> {
+    pub(crate) async fn read(&self, target: &Target, (cluster_id, keyspace_id): (&str, u32)) -> Result<NewestBackup> {
         let called = Instant::now();
         let mut last_read = self.last_read.lock().await;
         if last_read.as_ref().is_none_or(|(begun, _)| *begun <= called) {
@@ -42,8 +42,8 @@ impl NewestBackups {
 }
 
 /// Summarizes backups that are ordered by their timestamps.
-fn summarize(backups: &[Backup]) -> BTreeMap<u32, Newest> {
-    let mut all = BTreeMap::<u32, Newest>::new();
+fn summarize(backups: &[Backup]) -> BTreeMap<u32, NewestBackup> {
+    let mut all = BTreeMap::<u32, NewestBackup>::new();
     for Backup { manifest, .. } in backups {
         for keyspace in manifest.keyspaces.values() {
             let newest = all.entry(keyspace.keyspace_id).or_default();
@@ -74,8 +74,8 @@ mod tests {
             target.write(&file(&id(at_ms), MANIFEST), to_file(&manifest)).await.unwrap();
             let (own, other) = futures::join!(backups.read(&target, ("c", 2)), backups.read(&target, ("c", 3)));
             let position = Some((Timestamp::from_millis(10), "first".to_owned()));
-            assert_eq!(own.unwrap(), Newest { at: Some(Timestamp::from_millis(at_ms)), position });
-            assert_eq!(other.unwrap(), Newest::default());
+            assert_eq!(own.unwrap(), NewestBackup { at: Some(Timestamp::from_millis(at_ms)), position });
+            assert_eq!(other.unwrap(), NewestBackup::default());
         }
     }
 }

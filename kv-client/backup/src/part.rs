@@ -1,46 +1,46 @@
-//! A file of entries. Format 1:
+//! The format of a *part*: a data file of a backup or archive. Format 1:
 //!
 //! ```text
-//! "kvbackup", format (1), cipher (1; 0: none, 1: blocks are sealed once they are packed), 2 bytes of 0
-//! frames: kind (1), length (4), length once unpacked (4), CRC32C of these 9 bytes and what follows (4), then so many bytes
-//!   1  entries, packed by LZ4: each a message of protobuf with its length before it
-//!   2  the end: what the file holds, and where the next one goes on
-//!   3  in a sealed file, first: what opens it
+//! "kvbackup", format (1), cipher (1; 0: none, 1: blocks are encrypted after compression), 2 zero bytes
+//! frames: kind (1), length (4), uncompressed length (4), CRC32C of these 9 bytes and the payload (4), payload
+//!   1  block: length-delimited protobuf entries, compressed with LZ4
+//!   2  footer: a summary of the file, and where the next file continues
+//!   3  key header: the first frame of an encrypted file
 //! length of the last frame (4)
 //! ```
 //!
 //! All numbers are little endian.
 //!
-//! Invariants: no byte of a file can change, and none can be missing, without [`Part::read`] finding it. Whoever means to deceive is found by
-//! [`Part::open`], if the file is sealed.
+//! Invariants: [`Part::read`] detects any changed or missing byte. For an encrypted file, decryption also detects
+//! deliberate tampering.
 //!
-//! Not here: which files there are (manifest); how blocks are sealed (cipher).
+//! Not here: the list of files (`manifest`); encrypting blocks (`cipher`).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kv_client::Timestamp;
 use prost::Message;
 
-use crate::cipher::{DataKey, FileCipher, Lock};
+use crate::cipher::{DataKey, FileCipher, KeyHeader};
 use crate::digest::Digest;
 use crate::error::{BackupError, Result};
 
 const MAGIC: &[u8; 8] = b"kvbackup";
 const FORMAT: u8 = 1;
-const SEALED: u8 = 1;
+const ENCRYPTED: u8 = 1;
 const HEADER_BYTES: usize = 12;
 const FRAME_BYTES: usize = 13;
 const TRAILER_BYTES: usize = 4;
 
-/// What is packed together: enough to find repetitions in, little enough to be read at once.
+/// The unit of compression: large enough to contain repetitions, small enough to read at once.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// A part is closed beyond this: it is sent, and read again, in one piece.
+/// A part is finished once it has this size, because it is uploaded and downloaded in one piece.
 pub(crate) const PART_BYTES: usize = 16 << 20;
 
-/// Above what a block can hold: its last entry is as large as a key with its value may be.
-const UNPACKED_MAX: usize = 64 << 20;
+/// An upper bound for a block, whose last entry may have the maximum key and value size.
+const UNCOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
-/// A key as it was, or that it was deleted.
+/// A key with its value, or a tombstone.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Entry {
     /// The key.
@@ -49,16 +49,16 @@ pub struct Entry {
     /// Its value.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
-    /// Commit timestamp of the write that left it.
+    /// The commit timestamp of the key's last write.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// When it ceases to exist, in milliseconds since 1970; 0: it does not by itself.
+    /// The expiry time in milliseconds since the Unix epoch; 0 if the key does not expire.
     #[prost(uint64, tag = "4")]
     pub expires_ms: u64,
-    /// The lease that it lives as long as; 0 if there is none, and all ones if it is itself a lease or the claim of a lock.
+    /// The lease to which the key is attached; 0 for none, and `u64::MAX` if the key is itself a lease or a lock claim.
     #[prost(uint64, tag = "5")]
     pub lease_id: u64,
-    /// Since the backup before, the key was deleted.
+    /// Whether this is a tombstone for a key that was deleted since the previous backup.
     #[prost(bool, tag = "6")]
     pub deleted: bool,
 }
@@ -67,7 +67,7 @@ pub struct Entry {
 pub(crate) const IS_LEASE: u64 = u64::MAX;
 
 impl Entry {
-    /// Of its key and value.
+    /// Returns the size of the key and the value.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
@@ -78,35 +78,39 @@ impl Entry {
     }
 }
 
-/// What a file holds, as its last frame says.
+/// The last frame of a file, which summarises its content.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct End {
-    /// How many entries.
+pub struct Footer {
+    /// The number of entries.
     #[prost(uint64, tag = "1")]
     pub entries: u64,
     /// Bytes of their keys and values.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// Of those that last, as hexadecimal digits; empty in a sealed file, since values could be guessed by it.
+    /// The hexadecimal digest of the entries that do not expire. Empty in an encrypted file, since it would help to
+    /// guess values.
     #[prost(string, tag = "3")]
     pub digest: String,
     /// CRC32C of everything before the last frame.
     #[prost(fixed32, tag = "4")]
     pub checksum: u32,
-    /// Where the next file of the same range goes on; empty if this is the last.
+    /// The cursor at which the next file of the same range continues; empty in the last file.
     #[prost(bytes = "bytes", tag = "5")]
     pub next: Bytes,
-    /// In an archive: with this file all is there that was committed up to here; 0 if another file belongs to it.
+    /// In an archive, the timestamp up to which this file completes it; 0 if the segment has more files.
     #[prost(fixed64, tag = "6")]
     pub reached: u64,
-    /// In a sealed file: that whoever wrote it had its key.
+    /// In an encrypted file, the tag that authenticates this footer.
     #[prost(bytes = "bytes", tag = "7")]
     pub proof: Bytes,
 }
 
-impl End {
-    /// What the proof is of.
-    fn unproven(&self) -> Vec<u8> {
+#[doc(hidden)]
+pub use self::Footer as End;
+
+impl Footer {
+    /// Returns the bytes that the tag authenticates.
+    fn authenticated_bytes(&self) -> Vec<u8> {
         Self { proof: Bytes::new(), ..self.clone() }.encode_to_vec()
     }
 }
@@ -115,10 +119,10 @@ impl End {
 pub(crate) struct PartWriter {
     file: BytesMut,
     block: BytesMut,
-    end: End,
+    end: Footer,
     digest: Digest,
     cipher: Option<FileCipher>,
-    /// That were closed.
+    /// The number of finished blocks.
     blocks: u64,
 }
 
@@ -127,20 +131,20 @@ impl PartWriter {
         let mut file = BytesMut::from(MAGIC.as_slice());
         file.put_slice(&[FORMAT, 0, 0, 0]);
         let block = BytesMut::new();
-        let end = End::default();
+        let end = Footer::default();
         let digest = Digest::default();
         Self { file, block, end, digest, cipher: None, blocks: 0 }
     }
 
-    /// For a file of this name, which is sealed if there is a key.
+    /// Creates the writer for a named file, which is encrypted if there is a key.
     pub(crate) fn named(name: &str, key: Option<&DataKey>) -> Self {
         let mut writer = Self::new();
         if let Some(key) = key {
-            let (lock, cipher) = key.lock(name);
+            let (key_header, cipher) = key.new_file_cipher(name);
             writer.file.truncate(MAGIC.len());
-            writer.file.put_slice(&[FORMAT, SEALED, 0, 0]);
-            let lock = lock.encode_to_vec();
-            writer.frame(3, lock.len(), &lock);
+            writer.file.put_slice(&[FORMAT, ENCRYPTED, 0, 0]);
+            let key_header = key_header.encode_to_vec();
+            writer.frame(3, key_header.len(), &key_header);
             writer.cipher = Some(cipher);
         }
         writer
@@ -154,7 +158,7 @@ impl PartWriter {
         }
         let length = entry.encoded_len();
         self.block.reserve(length + 10);
-        // There is room: it was made.
+        // This cannot fail, since the capacity was just reserved.
         let _ = entry.encode_length_delimited(&mut self.block);
         if self.block.len() >= BLOCK_BYTES {
             self.close_block();
@@ -172,38 +176,39 @@ impl PartWriter {
     fn close_block(&mut self) {
         let block = self.block.split();
         if !block.is_empty() {
-            let mut packed = lz4_flex::block::compress(&block);
+            let mut compressed = lz4_flex::block::compress(&block);
             if let Some(cipher) = &self.cipher {
-                packed = cipher.seal(self.blocks, packed);
+                compressed = cipher.encrypt(self.blocks, compressed);
             }
             self.blocks += 1;
-            self.frame(1, block.len(), &packed);
+            self.frame(1, block.len(), &compressed);
         }
     }
 
-    fn frame(&mut self, kind: u8, unpacked: usize, bytes: &[u8]) {
+    fn frame(&mut self, kind: u8, uncompressed: usize, bytes: &[u8]) {
         let mut head = [0; FRAME_BYTES - 4];
         let mut rest = head.as_mut_slice();
         rest.put_u8(kind);
         rest.put_u32_le(length(bytes.len()));
-        rest.put_u32_le(length(unpacked));
+        rest.put_u32_le(length(uncompressed));
         self.file.put_slice(&head);
         self.file.put_u32_le(crc32c::crc32c_append(crc32c::crc32c(&head), bytes));
         self.file.put_slice(bytes);
     }
 
-    /// The file, and what it holds.
-    pub(crate) fn finish(self, next: Bytes) -> (Bytes, End) {
+    /// Returns the finished file and its footer.
+    pub(crate) fn finish(self, next: Bytes) -> (Bytes, Footer) {
         self.finish_at(next, Timestamp(0))
     }
 
-    /// The same of an archive.
-    pub(crate) fn finish_at(mut self, next: Bytes, reached: Timestamp) -> (Bytes, End) {
+    /// Finishes an archive file, recording the timestamp up to which it completes the archive.
+    pub(crate) fn finish_at(mut self, next: Bytes, reached: Timestamp) -> (Bytes, Footer) {
         self.close_block();
         self.end.checksum = crc32c::crc32c(&self.file);
-        (self.end.next, self.end.reached) = (next, reached.0);
+        self.end.next = next;
+        self.end.reached = reached.0;
         match &self.cipher {
-            Some(cipher) => self.end.proof = cipher.prove(self.blocks, &self.end.unproven()),
+            Some(cipher) => self.end.proof = cipher.footer_tag(self.blocks, &self.end.authenticated_bytes()),
             None => self.end.digest = self.digest.to_hex(),
         }
         let end = self.end.encode_to_vec();
@@ -217,37 +222,37 @@ fn length(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("a block is far below 4 GiB")
 }
 
-/// A file that is whole.
+/// A file whose checksums have been verified.
 #[derive(Debug)]
 pub struct Part {
     blocks: Vec<Bytes>,
-    /// Until it is opened.
-    sealed: Option<Sealed>,
-    /// What it holds.
-    pub end: End,
+    /// The content of an encrypted file until it is decrypted.
+    encrypted: Option<EncryptedBlocks>,
+    /// The file's footer.
+    pub end: Footer,
 }
 
 #[derive(Debug)]
-struct Sealed {
-    lock: Lock,
+struct EncryptedBlocks {
+    key_header: KeyHeader,
     blocks: Vec<Frame>,
 }
 
 #[derive(Debug)]
 struct Frame {
     kind: u8,
-    unpacked: usize,
+    uncompressed: usize,
     bytes: Bytes,
 }
 
-/// The next frame, which is taken from the bytes.
+/// Removes the next frame from `rest` and verifies its checksum.
 fn take_frame(rest: &mut Bytes) -> std::result::Result<Frame, &'static str> {
-    const SHORT: &str = "is cut short";
+    const SHORT: &str = "is truncated";
     let head = rest.first_chunk::<FRAME_BYTES>().copied().ok_or(SHORT)?;
     let [kind, l0, l1, l2, l3, u0, u1, u2, u3, c0, c1, c2, c3] = head;
     let number = |bytes| u32::from_le_bytes(bytes) as usize;
     let length = number([l0, l1, l2, l3]);
-    let unpacked = number([u0, u1, u2, u3]);
+    let uncompressed = number([u0, u1, u2, u3]);
     if rest.len() - FRAME_BYTES < length {
         return Err(SHORT);
     }
@@ -255,99 +260,100 @@ fn take_frame(rest: &mut Bytes) -> std::result::Result<Frame, &'static str> {
     let bytes = frame.split_off(FRAME_BYTES);
     frame.truncate(FRAME_BYTES - 4);
     if crc32c::crc32c_append(crc32c::crc32c(&frame), &bytes) != u32::from_le_bytes([c0, c1, c2, c3]) {
-        return Err("was changed: a checksum is wrong");
+        return Err("is corrupt: a checksum is wrong");
     }
-    if unpacked > UNPACKED_MAX {
+    if uncompressed > UNCOMPRESSED_BYTES_MAX {
         return Err("has a larger block than this version reads");
     }
-    Ok(Frame { kind, unpacked, bytes })
+    Ok(Frame { kind, uncompressed, bytes })
 }
 
-/// How many bytes at the end of a file say what it holds.
-pub(crate) fn end_bytes(tail: &Bytes) -> Option<u64> {
+/// Returns how many bytes at the end of a file are needed to read its footer.
+pub(crate) fn footer_bytes(tail: &Bytes) -> Option<u64> {
     let (_, length) = tail.split_last_chunk::<TRAILER_BYTES>()?;
     Some(u64::from(u32::from_le_bytes(*length)) + TRAILER_BYTES as u64)
 }
 
-/// What a file holds, by the bytes at its end.
-pub(crate) fn read_end(tail: &Bytes) -> Option<End> {
+/// Decodes the footer from the last bytes of a file.
+pub(crate) fn read_footer(tail: &Bytes) -> Option<Footer> {
     let (rest, length) = tail.split_last_chunk::<TRAILER_BYTES>()?;
     let begin = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
     let frame = take_frame(&mut tail.slice(begin..rest.len())).ok()?;
-    (frame.kind == 2).then(|| End::decode(frame.bytes).ok()).flatten()
+    (frame.kind == 2).then(|| Footer::decode(frame.bytes).ok()).flatten()
 }
 
 impl Part {
-    /// Checks all of a file.
+    /// Parses a file and verifies all its checksums.
     ///
     /// # Errors
-    /// With what is wrong, which stands behind the file's name.
+    /// A description of the damage, worded to follow the file's name.
     pub fn read(file: &Bytes) -> std::result::Result<Self, &'static str> {
-        let header = file.first_chunk::<HEADER_BYTES>().ok_or("is cut short")?;
-        let is_sealed = match header {
-            [magic @ .., _, _, _, _] if magic != MAGIC => return Err("is no part of a backup"),
+        let header = file.first_chunk::<HEADER_BYTES>().ok_or("is truncated")?;
+        let is_encrypted = match header {
+            [magic @ .., _, _, _, _] if magic != MAGIC => return Err("is not a backup file"),
             [.., FORMAT, 0, _, _] => false,
-            [.., FORMAT, SEALED, _, _] => true,
-            [.., FORMAT, _, _, _] => return Err("is encrypted, which this version cannot read: use a newer one"),
-            _ => return Err("has a format of a newer version: use that one"),
+            [.., FORMAT, ENCRYPTED, _, _] => true,
+            [.., FORMAT, _, _, _] => return Err("uses an unknown cipher: upgrade to a newer version"),
+            _ => return Err("has an unknown format: upgrade to a newer version"),
         };
         let mut rest = file.slice(HEADER_BYTES..);
         let mut blocks = Vec::new();
-        let mut sealed = None;
-        if is_sealed {
-            let lock = Some(take_frame(&mut rest)?).filter(|frame| frame.kind == 3);
-            let lock = lock.and_then(|frame| Lock::decode(frame.bytes).ok()).ok_or("does not say what opens it")?;
-            sealed = Some(Sealed { lock, blocks: Vec::new() });
+        let mut encrypted = None;
+        if is_encrypted {
+            let key_header = Some(take_frame(&mut rest)?).filter(|frame| frame.kind == 3);
+            let key_header =
+                key_header.and_then(|frame| KeyHeader::decode(frame.bytes).ok()).ok_or("has no valid key header")?;
+            encrypted = Some(EncryptedBlocks { key_header, blocks: Vec::new() });
         }
         let end = loop {
             let begin = file.len() - rest.len();
             let frame = take_frame(&mut rest)?;
             match frame.kind {
-                1 => match &mut sealed {
-                    Some(sealed) => sealed.blocks.push(frame),
-                    None => blocks.push(unpack(&frame)?),
+                1 => match &mut encrypted {
+                    Some(encrypted) => encrypted.blocks.push(frame),
+                    None => blocks.push(decompress(&frame)?),
                 },
                 2 => {
-                    let end = End::decode(frame.bytes).map_err(|_| "has an end that cannot be read")?;
+                    let end = Footer::decode(frame.bytes).map_err(|_| "has an invalid footer")?;
                     let before = file.slice(..begin);
-                    let told = rest.as_ref() == length(file.len() - TRAILER_BYTES - begin).to_le_bytes();
-                    if end.checksum != crc32c::crc32c(&before) || !told {
-                        return Err("was changed: its checksum is wrong");
+                    let has_valid_trailer = rest.as_ref() == length(file.len() - TRAILER_BYTES - begin).to_le_bytes();
+                    if end.checksum != crc32c::crc32c(&before) || !has_valid_trailer {
+                        return Err("is corrupt: its checksum is wrong");
                     }
                     break end;
                 }
-                _ => return Err("has a frame of a newer version: use that one"),
+                _ => return Err("has an unknown frame: upgrade to a newer version"),
             }
         };
-        Ok(Self { blocks, sealed, end })
+        Ok(Self { blocks, encrypted, end })
     }
 
-    /// What opens it, if it is sealed.
-    pub(crate) fn lock(&self) -> Option<&Lock> {
-        self.sealed.as_ref().map(|sealed| &sealed.lock)
+    /// Returns the key header if the file is still encrypted.
+    pub(crate) fn key_header(&self) -> Option<&KeyHeader> {
+        self.encrypted.as_ref().map(|encrypted| &encrypted.key_header)
     }
 
-    /// Opens a sealed file, by the data key that its lock names.
-    pub(crate) fn open(mut self, name: &str, key: &DataKey) -> std::result::Result<Self, &'static str> {
-        let Some(Sealed { lock, blocks }) = self.sealed.take() else { return Ok(self) };
-        let cipher = key.unlock(&lock, name);
-        if !cipher.is_proven(blocks.len() as u64, &self.end.unproven(), &self.end.proof) {
-            return Err("was not sealed as the file of this name");
+    /// Authenticates and decrypts a file with the data key from its header.
+    pub(crate) fn decrypt(mut self, name: &str, key: &DataKey) -> std::result::Result<Self, &'static str> {
+        let Some(EncryptedBlocks { key_header, blocks }) = self.encrypted.take() else { return Ok(self) };
+        let cipher = key.file_cipher(&key_header, name);
+        if !cipher.is_authentic(blocks.len() as u64, &self.end.authenticated_bytes(), &self.end.proof) {
+            return Err("fails authentication: it was renamed or modified");
         }
         for (number, frame) in (0..).zip(blocks) {
-            let bytes = cipher.open(number, &frame.bytes).ok_or("has a block that was not sealed for it")?;
-            self.blocks.push(unpack(&Frame { bytes, ..frame })?);
+            let bytes = cipher.decrypt(number, &frame.bytes).ok_or("has a block that cannot be decrypted")?;
+            self.blocks.push(decompress(&Frame { bytes, ..frame })?);
         }
         Ok(self)
     }
 
-    /// What it holds, in its order.
+    /// Returns the entries in the order of the file.
     ///
     /// # Errors
-    /// If a block holds something else than entries, which no checksum tells, or if it is still sealed.
+    /// If a block with a valid checksum does not decode, or the file is still encrypted.
     pub fn entries(self) -> impl Iterator<Item = Result<Entry>> {
-        let closed = self.sealed.map(|_| Err(BackupError::damaged("a sealed file was not opened")));
-        closed.into_iter().chain(self.blocks.into_iter().flat_map(|mut block| {
+        let still_encrypted = self.encrypted.map(|_| Err(BackupError::damaged("an encrypted file was not decrypted")));
+        still_encrypted.into_iter().chain(self.blocks.into_iter().flat_map(|mut block| {
             std::iter::from_fn(move || {
                 let entry = (!block.is_empty()).then(|| Entry::decode_length_delimited(&mut block))?;
                 if entry.is_err() {
@@ -359,10 +365,10 @@ impl Part {
     }
 }
 
-fn unpack(frame: &Frame) -> std::result::Result<Bytes, &'static str> {
-    let block =
-        lz4_flex::block::decompress(&frame.bytes, frame.unpacked).map_err(|_| "has a block that does not unpack")?;
-    if block.len() == frame.unpacked { Ok(block.into()) } else { Err("has a block of another length than it says") }
+fn decompress(frame: &Frame) -> std::result::Result<Bytes, &'static str> {
+    let block = lz4_flex::block::decompress(&frame.bytes, frame.uncompressed)
+        .map_err(|_| "has a block that cannot be decompressed")?;
+    if block.len() == frame.uncompressed { Ok(block.into()) } else { Err("has a block with the wrong length") }
 }
 
 #[cfg(test)]
@@ -379,7 +385,7 @@ mod tests {
         let mut writer = PartWriter::new();
         entries.iter().for_each(|entry| writer.push(entry));
         let (file, end) = writer.finish("next".into());
-        assert_eq!(read_end(&file), Some(end));
+        assert_eq!(read_footer(&file), Some(end));
         file
     }
 
@@ -415,23 +421,23 @@ mod tests {
             assert!(!file.windows(text.len()).any(|window| window == text));
         }
         assert!(Part::read(&file).unwrap().entries().next().unwrap().is_err(), "it was not opened");
-        let opened = Part::read(&file).unwrap().open("a", &key).unwrap();
+        let opened = Part::read(&file).unwrap().decrypt("a", &key).unwrap();
         assert_eq!(opened.entries().collect::<Result<Vec<_>>>().unwrap(), entries);
-        assert!(Part::read(&file).unwrap().open("b", &key).unwrap_err().contains("this name"));
+        assert!(Part::read(&file).unwrap().decrypt("b", &key).unwrap_err().contains("this name"));
         let mut cut = Part::read(&file).unwrap();
-        cut.sealed.as_mut().unwrap().blocks.pop();
-        assert!(cut.open("a", &key).is_err(), "a block is missing");
+        cut.encrypted.as_mut().unwrap().blocks.pop();
+        assert!(cut.decrypt("a", &key).is_err(), "a block is missing");
         let mut swapped = Part::read(&file).unwrap();
-        swapped.sealed.as_mut().unwrap().blocks.reverse();
-        assert!(swapped.open("a", &key).unwrap_err().contains("not sealed for it"));
+        swapped.encrypted.as_mut().unwrap().blocks.reverse();
+        assert!(swapped.decrypt("a", &key).unwrap_err().contains("not sealed for it"));
     }
 
     #[test]
     fn no_byte_can_change_and_none_can_be_missing() {
         let key = DataKey::new(&[1; 32], "sealed".into()).unwrap();
-        let mut sealed = PartWriter::named("a", Some(&key));
-        sealed.push(&entry("a", vec![1; 30]));
-        changed_or_cut_is_found(&sealed.finish(Bytes::new()).0);
+        let mut encrypted = PartWriter::named("a", Some(&key));
+        encrypted.push(&entry("a", vec![1; 30]));
+        changed_or_cut_is_found(&encrypted.finish(Bytes::new()).0);
         changed_or_cut_is_found(&written(&[entry("a", vec![1; 30]), entry("b", vec![2; 30])]));
     }
 

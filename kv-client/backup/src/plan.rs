@@ -1,6 +1,7 @@
-//! A backup that is being made: its moment, and what is copied. Whoever goes on with it finds that here.
+//! The plan of a backup in progress: its snapshot timestamp and the key ranges to copy. It is stored in the target so
+//! that another process can resume the backup.
 //!
-//! Not here: what was copied already (copy).
+//! Not here: finding the files that are already written (`copy`).
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,27 +14,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::manifest::Settings;
 
-/// See the module.
+/// The content of `plan.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) format: u32,
     pub(crate) id: String,
     pub(crate) cluster_id: String,
     pub(crate) at: u64,
-    /// Until then the cluster keeps the moment, in milliseconds since 1970.
+    /// When the pinned snapshot expires, in milliseconds since the Unix epoch.
     pub(crate) until_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) base: Option<String>,
     pub(crate) has_all: bool,
-    /// Users come along.
+    /// Whether the backup includes users, roles and tenants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_users: bool,
-    pub(crate) keyspaces: Vec<Planned>,
+    pub(crate) keyspaces: Vec<PlannedKeyspace>,
 }
 
-/// A keyspace of it.
+/// One keyspace of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Planned {
+pub(crate) struct PlannedKeyspace {
     pub(crate) name: String,
     pub(crate) keyspace_id: u32,
     pub(crate) settings: Settings,
@@ -41,12 +42,12 @@ pub(crate) struct Planned {
     pub(crate) sealed_for: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) position: Option<String>,
-    /// Since where only changes are copied.
+    /// For an incremental backup, the watch position after which changes are copied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) since: Option<String>,
-    /// Encoded keys, each range by itself.
+    /// Ranges of encoded keys, which are copied independently.
     pub(crate) ranges: Vec<Range>,
-    /// About, for whoever waits.
+    /// The estimated size, for progress reports.
     pub(crate) bytes: u64,
 }
 
@@ -92,13 +93,13 @@ pub(crate) fn last_complete_millisecond(at: Timestamp) -> Timestamp {
     Timestamp(Timestamp::from_millis(at.millis()).0.saturating_sub(1))
 }
 
-/// The name of a backup: when it was begun. They sort by time, and every store takes them.
+/// Returns the ID of a backup that starts now. IDs sort by time and are valid names in every store.
 pub(crate) fn id(now_ms: u64) -> String {
     let now = UNIX_EPOCH + Duration::from_millis(now_ms);
     humantime::format_rfc3339_millis(now).to_string().replace([':', '.'], "-")
 }
 
-/// Whether a folder is named as backups are.
+/// Returns whether a name has the form of a backup ID.
 pub(crate) fn is_id(name: &str) -> bool {
     let shape = name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
     shape.eq(*b"0000-00-00T00-00-00-000Z")

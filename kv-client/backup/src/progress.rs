@@ -1,4 +1,4 @@
-//! How far something is, for whoever watches, and how fast it may go.
+//! Progress counters and the rate limit of a backup, verification or restore.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,34 +7,34 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// See the module. It may be looked at from anywhere while work goes on.
+/// The progress of one operation. Other tasks may read it while the operation runs.
 #[derive(Debug, Default)]
 pub struct Progress {
     entries: AtomicU64,
     bytes: AtomicU64,
     whole: AtomicU64,
     has_written: AtomicBool,
-    pace: Option<Pace>,
+    pace: Option<RateLimiter>,
     incomplete_keys: Mutex<Vec<(String, Bytes)>>,
 }
 
 #[derive(Debug)]
-struct Pace {
+struct RateLimiter {
     bytes_per_second: u64,
-    /// When what was taken is paid for.
+    /// The earliest time at which the next transfer may start.
     free_at: Mutex<Instant>,
 }
 
 impl Progress {
-    /// Of something that goes as fast as it can, or moves so many bytes a second at most.
+    /// Creates the counters, with an optional rate limit.
     #[must_use]
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         let pace = bytes_per_second.filter(|limit| *limit > 0);
-        let pace = pace.map(|bytes_per_second| Pace { bytes_per_second, free_at: Mutex::new(Instant::now()) });
+        let pace = pace.map(|bytes_per_second| RateLimiter { bytes_per_second, free_at: Mutex::new(Instant::now()) });
         Self { pace, ..Self::default() }
     }
 
-    /// Whether nothing was begun.
+    /// Returns whether the operation has not started yet.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.whole() == 0 && self.entries() == 0
@@ -52,7 +52,7 @@ impl Progress {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// How many bytes there are about; 0 while nobody knows.
+    /// Returns the estimated total in bytes; 0 while it is unknown.
     #[must_use]
     pub fn whole(&self) -> u64 {
         self.whole.load(Ordering::Relaxed)
@@ -78,7 +78,7 @@ impl Progress {
         self.has_written.store(true, Ordering::Relaxed);
     }
 
-    /// Of how many bytes a second it is at most.
+    /// Returns the rate limit, if any.
     pub(crate) fn bytes_per_second(&self) -> Option<u64> {
         self.pace.as_ref().map(|pace| pace.bytes_per_second)
     }
@@ -94,12 +94,13 @@ impl Progress {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// After a read that began then. Without a rate it rests for as long as the read took, and so gives way the more, the busier the cluster is.
+    /// Throttles after a read that started at `begun`. Without a rate limit it sleeps for as long as the read took, so
+    /// the backup backs off more when the cluster is busy.
     pub(crate) async fn rest(&self, bytes: u64, begun: Instant) {
         if self.pace.is_some() { self.paced(bytes).await } else { sleep(begun.elapsed()).await }
     }
 
-    /// Waits until so many more bytes may be moved.
+    /// Waits until the rate limit allows transferring `bytes`.
     pub(crate) async fn paced(&self, bytes: u64) {
         if let Some(pace) = &self.pace {
             sleep_until(pace.take(bytes, Instant::now())).await;
@@ -107,8 +108,8 @@ impl Progress {
     }
 }
 
-impl Pace {
-    /// When so many bytes may be moved: once all before them are paid for.
+impl RateLimiter {
+    /// Reserves `bytes` and returns when their transfer may start, after all earlier reservations.
     fn take(&self, bytes: u64, now: Instant) -> Instant {
         let mut free_at = self.free_at.lock();
         let begin = (*free_at).max(now);
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn no_more_is_moved_than_is_allowed() {
         let now = Instant::now();
-        let pace = Pace { bytes_per_second: 1000, free_at: Mutex::new(now) };
+        let pace = RateLimiter { bytes_per_second: 1000, free_at: Mutex::new(now) };
         let second = |seconds| now + Duration::from_secs(seconds);
         assert_eq!([pace.take(2000, now), pace.take(1000, now), pace.take(1, now)], [now, second(2), second(3)]);
         assert_eq!(pace.take(1, second(9)), second(9), "what was not used is not saved");

@@ -1,6 +1,6 @@
-//! Deletes what is too old to be of use, so that a target does not grow for ever.
+//! Applies a retention period to a target: deletes the backups and archived changes that are no longer needed.
 //!
-//! Invariants: of each cluster the latest backup stays, and whatever a backup that stays completes.
+//! Invariants: each cluster's latest backup is kept, and so is every base of a kept incremental backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,29 +16,30 @@ use crate::plan::id as name_at;
 use crate::record::{ARCHIVE, Record};
 use crate::target::{File, Target};
 
-/// Whoever makes a backup may have another clock, and goes on while the cluster is away for a while.
+/// How long an unfinished backup is spared. Its writer may have a different clock, or be waiting out a cluster outage.
 const GRACE_MS: u64 = 24 * 3600 * 1000;
 
-/// What was deleted.
+/// The result of [`prune`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// Backups, by name.
+    /// The IDs of the deleted backups.
     pub backups: Vec<String>,
-    /// Files of the archive.
+    /// The number of deleted archive files.
     pub files: usize,
 }
 
-/// Which of these backups of one cluster nobody needs to restore a moment from then on, the oldest first. What others are being made on top of
-/// stays.
+/// Returns the backups of one cluster that no restore at or after `from` needs, oldest first. The `bases` of backups in
+/// progress are kept.
 fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String> {
     let (early, late): (Vec<&Manifest>, Vec<&Manifest>) =
         done.iter().copied().partition(|manifest| manifest.timestamp() <= from);
     let mut needed: BTreeSet<&str> = late.iter().chain(done.last()).map(|manifest| manifest.id.as_str()).collect();
     needed.extend(bases.iter().map(String::as_str));
-    // That moment itself is restored from the last backup before it, of each keyspace. One of all keyspaces that lacks one tells that it was gone.
+    // Each keyspace is restored at `from` from its last earlier backup. A backup of all keyspaces that lacks it shows
+    // that it was deleted.
     for name in early.iter().flat_map(|manifest| manifest.keyspaces.keys()).collect::<BTreeSet<_>>() {
-        let tells = |manifest: &&&Manifest| manifest.has_all || manifest.keyspaces.contains_key(name);
-        needed.extend(early.iter().rev().find(tells).map(|manifest| manifest.id.as_str()));
+        let decides = |manifest: &&&Manifest| manifest.has_all || manifest.keyspaces.contains_key(name);
+        needed.extend(early.iter().rev().find(decides).map(|manifest| manifest.id.as_str()));
     }
     for manifest in done.iter().rev() {
         if needed.contains(manifest.id.as_str())
@@ -112,7 +113,7 @@ async fn prune_baselines(target: &Target, backups: &[Manifest], from: Timestamp)
     Ok(files)
 }
 
-/// Deletes what is left of backups that were given up; tells which ones others are being made on top of.
+/// Deletes abandoned backups, and returns the bases of unfinished ones.
 async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<String>> {
     let mut bases = Vec::new();
     let now_ms = now_ms();
@@ -123,7 +124,7 @@ async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<String>> {
                 bases.extend(plan.base);
                 plan.until_ms.saturating_add(GRACE_MS) < now_ms
             }
-            // Somebody deleted it, and did not come to the end.
+            // Without a plan, this is the remainder of an interrupted deletion.
             None => *id < name_at(now_ms.saturating_sub(GRACE_MS)),
         };
         if is_left {
@@ -133,12 +134,13 @@ async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<String>> {
     Ok(bases)
 }
 
-/// Deletes backups and archived changes that no moment from then on needs, of one cluster or of all, and what is left of those that were given up.
+/// Deletes abandoned backups, and the backups and archived changes that no restore at or after `from` needs. `of`
+/// limits the latter to one cluster.
 ///
 /// # Errors
-/// If the target fails; then some are gone, and the rest can be pruned again.
+/// If the target fails. Pruning again deletes the rest.
 pub fn prune<'a>(target: &'a Target, from: Timestamp, of: Option<&'a str>) -> LocalBoxFuture<'a, Result<Pruned>> {
-    // Compiled here once, and not again by whoever awaits it.
+    // Boxing compiles the future once, in this crate, instead of in every caller.
     Box::pin(run(target, from, of))
 }
 
@@ -153,7 +155,7 @@ async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Prune
         surplus(&own, &bases, from)
     });
     let mut pruned = Pruned { backups: surplus.collect(), files: 0 };
-    // The latest first: none that stays completes one that is gone.
+    // Newest first, so that no remaining backup depends on a deleted one.
     for id in pruned.backups.iter().rev() {
         delete(target, id).await?;
     }

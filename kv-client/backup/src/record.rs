@@ -1,7 +1,8 @@
-//! What the archive knows about a keyspace besides its changes: `archive/CLUSTER/keyspaces/ID.json`.
+//! The archive's metadata for a keyspace (its name, its last gap and its deletion), in
+//! `archive/CLUSTER/keyspaces/ID.json`.
 //!
-//! Archives of earlier builds have no records, and earlier builds ignore them. A record that is missing or damaged never
-//! keeps a keyspace from being restored.
+//! Archives of earlier builds have no records, and earlier builds ignore them. A record that is missing or damaged
+//! never keeps a keyspace from being restored.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Reads, writes and checks the values of a Redis database as wholes, by ordinary requests. Restore, export, import and doctor use it.
+//! Reads, writes and checks large Redis values, each of which is stored as a head row and several page rows. Restore,
+//! export, import and doctor use this module to treat such a value as a unit.
 //!
 //! Invariants: a client sees either the old or the new value of a key, and a failed write damages neither.
 //!
@@ -10,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_client::latest::bulk;
 use kv_client::{Batch, BatchResult, Consistency, Cursor, Entry, Keyspace, Page, Result, Scan};
 use kv_proto::redis_copy::{Assembler, Incomplete, Publication, Row, Writes, garbage_row};
 use kv_proto::redis_rows::{Coverage, HEADS_END, PagedHead, Sort, database, head_key, page_number, user_key};
@@ -31,7 +33,7 @@ pub fn user_keys(keyspace: &Keyspace) -> Scan {
     if database(keyspace.name()).is_some() { keyspace.scan().end(HEADS_END.to_vec()) } else { keyspace.scan() }
 }
 
-/// What a [`ValueWriter`] does with a complete value.
+/// How a [`ValueWriter`] treats a complete value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Replaces the key.
@@ -130,10 +132,8 @@ fn put(batch: Batch, row: Row) -> Batch {
 }
 
 async fn put_all(keyspace: &Keyspace, rows: Vec<Row>) -> Result<()> {
-    for part in rows.into_iter().fold(keyspace.batch(), put).spread().timeout(WRITE_TIMEOUT).await? {
-        part.result?;
-    }
-    Ok(())
+    let batch = rows.into_iter().fold(keyspace.batch(), put).spread().timeout(WRITE_TIMEOUT);
+    bulk::send(batch).await.failure.map_or(Ok(()), |failure| Err(failure.error))
 }
 
 async fn publish(keyspace: &Keyspace, mode: Mode, value: Publication) -> Result<Outcome> {
@@ -260,7 +260,7 @@ async fn is_damaged(keyspace: &Keyspace, head: &Entry) -> Result<bool> {
     if current.version == head.version {
         return Ok(true);
     }
-    // A client changed the value while it was read, so only a snapshot can tell.
+    // A client changed the value while it was read, so it is checked again in a snapshot.
     let at = Consistency::Snapshot { at: keyspace.snapshot().keep(RECHECK_SNAPSHOT).await?.timestamp() };
     let Some(head) = keyspace.get(head.key.clone()).consistency(at).await? else { return Ok(false) };
     Ok(!is_whole(keyspace, at, &head).await?)

@@ -1,10 +1,10 @@
-//! Writes a backup into a cluster: an empty one or one that serves, of any size, under the same names or others.
+//! Restores a backup, or a later point in time, into an empty or running cluster of any size. Keyspaces may be renamed.
 //!
-//! What has expired since, and what lived only as long as a lease, does not come back.
+//! Keys that have expired or were attached to a lease are not restored.
 //!
-//! Invariants: nothing is written before all files were found whole; every key gets a later version than it had.
+//! Invariants: nothing is written until all files are verified; every key gets a later version than it had.
 //!
-//! Not here: which keyspaces and backups (selection), whether they are whole (verify), what came after the backup (forward).
+//! Not here: choosing keyspaces and backups (`selection`), verifying files (`verify`), archived changes (`forward`).
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
+use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Keyspace, Timestamp};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use tokio::time::{Instant, sleep};
 
-use crate::encryption::{Files, Opener, check_home};
-use crate::error::{BackupError, Doing as _, Result};
-use crate::forward::Archived;
+use crate::encryption::{Decryptor, KeyspaceFiles, check_tenant};
+use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::forward::ArchivedChanges;
 use crate::inventory;
 use crate::keyspaces::tenants;
 use crate::listing::{baselines, chain, file};
@@ -28,54 +29,55 @@ use crate::redis_values::user_keys;
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::target::Target;
 use crate::users::Users;
-use crate::verify::{OTHER, is_listed, verify_opened};
+use crate::verify::{MANIFEST_MISMATCH, is_listed, verify_decrypting};
 use crate::write::{Writer, Written};
 
-/// Files that are written at once.
-const PARTS: usize = 2;
+/// The number of files that are restored concurrently.
+const CONCURRENT_PARTS: usize = 2;
 
-/// For the shards of a new keyspace to elect leaders.
-const READY: Duration = Duration::from_secs(60);
+/// How long the shards of a new keyspace may take to elect leaders.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What to restore, and where to.
+/// The options of [`restore`].
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Keyspaces as they were called; none: all of the backup.
+    /// The keyspaces to restore, by their names in the backup; empty means all.
     pub keyspaces: Vec<String>,
-    /// Other names for some of them.
+    /// New keyspace names by old name.
     pub renamed: BTreeMap<String, String>,
-    /// Which moment.
+    /// The point in time to restore.
     pub at: At,
-    /// Writes over keys that are there. Others stay.
+    /// Overwrites existing keys that the backup also has. Other keys are kept.
     pub overwrite: bool,
     /// Checks everything and writes nothing.
     pub is_dry_run: bool,
-    /// Has their tenants made and the keyspaces be theirs; users themselves are restored afterwards ([`Users::restore`]).
+    /// Restores these users' tenants and assigns the keyspaces to them. Call [`Users::restore`] afterwards for the
+    /// users.
     pub users: Option<Users>,
 }
 
-/// A moment to restore.
+/// A point in time to restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum At {
-    /// That of the backup.
+    /// The timestamp of the backup.
     #[default]
     Backup,
-    /// This one, by the archive.
+    /// This timestamp, reached by applying archived changes.
     Moment(Timestamp),
-    /// For each keyspace, the last that its archive has; that of the backup if it is not archived.
+    /// For each keyspace, the end of its archive, or the backup's timestamp if it has no archive.
     Latest,
 }
 
-/// What was restored of a keyspace.
+/// The result of restoring one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// As it was called.
+    /// The keyspace's name in the backup.
     pub from: String,
-    /// As it is called.
+    /// The keyspace's name in the cluster.
     pub to: String,
-    /// As it was then.
+    /// The timestamp of the restored state.
     pub at: Timestamp,
-    /// What became of its keys.
+    /// The numbers of written and skipped keys.
     pub written: Written,
 }
 
@@ -94,7 +96,7 @@ pub struct Report {
     pub restorable: BTreeMap<String, Timestamp>,
 }
 
-/// A keyspace that is restored: its last backup that has all of it, and what came after that.
+/// The data from which a keyspace is restored: its last full backup, later incremental backups, and archived changes.
 struct Source<'a> {
     from: &'a str,
     to: &'a str,
@@ -102,16 +104,16 @@ struct Source<'a> {
     last: &'a KeyspaceBackup,
     at: Timestamp,
     /// The changes after the backup, and the files that hold them.
-    archived: Option<(Archived, Files<'a>)>,
+    archived: Option<(ArchivedChanges, KeyspaceFiles<'a>)>,
     /// The files of the backup.
-    files: Files<'a>,
+    files: KeyspaceFiles<'a>,
 }
 
 /// Restores a backup.
 ///
 /// # Errors
-/// If it is not whole, or does not fit; then nothing was written. Or if the cluster fails: then some keys are there, and writing over them
-/// completes it.
+/// If the backup is damaged or does not fit the cluster, in which case nothing was written. Or if the cluster fails, in
+/// which case another restore with `overwrite` completes the partial one.
 pub async fn restore(
     client: &Client,
     target: &Target,
@@ -147,12 +149,12 @@ pub async fn restore_with_report(
     let Selection { keyspaces: selected, warnings } = inventory.select(&request)?;
     let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
-    let there = check_names(client, &manifest, &chosen, options.overwrite).await?;
-    let sealed = chosen.keys().filter_map(|from| Some((from, manifest.keyspaces.get(from)?.sealed_for.as_deref()?)));
-    let openers: BTreeMap<String, Opener> =
-        sealed.map(|(from, tenant)| (from.clone(), Opener::new(client.admin().latest(), tenant))).collect();
-    let opener = |from: &str, backup: &KeyspaceBackup| {
-        openers.get(from).filter(|opener| opener.is_of(backup.sealed_for.as_deref()))
+    let existing = check_names(client, &manifest, &chosen, options.overwrite).await?;
+    let encrypted = chosen.keys().filter_map(|from| Some((from, manifest.keyspaces.get(from)?.sealed_for.as_deref()?)));
+    let decryptors: BTreeMap<String, Decryptor> =
+        encrypted.map(|(from, tenant)| (from.clone(), Decryptor::new(client.admin().latest(), tenant))).collect();
+    let decryptor = |from: &str, backup: &KeyspaceBackup| {
+        decryptors.get(from).filter(|decryptor| decryptor.is_of(backup.sealed_for.as_deref()))
     };
     let baselines = baselines(target);
     let location = |is_baseline| if is_baseline { &baselines } else { target };
@@ -161,28 +163,28 @@ pub async fn restore_with_report(
         if let MapEntry::Vacant(vacant) = chains.entry(backup.key()) {
             let chain = vacant.insert(chain(location(backup.is_baseline), backup.manifest.clone()).await?);
             let wants = |name: &str| selected.get(name).is_some_and(|other| other.backup.key() == backup.key());
-            verify_opened(location(backup.is_baseline), chain, wants, opener, progress).await?;
+            verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress).await?;
         }
     }
     let mut sources = Vec::new();
     for (from, Selected { backup, at, segments, .. }) in &selected {
-        let files = |target| Files { target, opener: openers.get(from) };
+        let files = |target| KeyspaceFiles { target, decryptor: decryptors.get(from) };
         let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
         let to = chosen.get(from).unwrap_or(from);
         let source = source(chain, (from, to), files(location(backup.is_baseline)))?;
-        let archived = Archived::check(files(target), segments.clone(), (source.at, *at)).await?;
+        let archived = ArchivedChanges::check(files(target), segments.clone(), (source.at, *at)).await?;
         sources.push(Source { at: *at, archived: Some((archived, files(target))), ..source });
     }
     let at = sources.iter().map(|source| source.at).max().unwrap_or_default();
-    if let Some(any) = there.any.as_deref() {
+    if let Some(any) = existing.any.as_deref() {
         check_clock(&client.keyspace(any), at).await?;
     }
     if !options.is_dry_run {
         if let Some(users) = &options.users {
-            users.return_tenants(client, options.overwrite).await?;
+            users.restore_tenants(client, options.overwrite).await?;
         }
-        // All of them before the first key: the cluster may refuse a name.
-        for source in sources.iter().filter(|source| there.kept(source.to) == Kept::Nothing) {
+        // Create all keyspaces before writing any key, since the cluster may refuse a name.
+        for source in sources.iter().filter(|source| existing.destination(source.to) == Destination::Absent) {
             let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
             let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
             create(client, (source.to, tenant), &source.last.settings).await?;
@@ -195,7 +197,7 @@ pub async fn restore_with_report(
         let written = if options.is_dry_run {
             copy(source, &Writer::counting(&keyspace, progress).of_backed_up(source.from)).await?
         } else {
-            write(client, source, there.kept(source.to), progress).await?
+            write(client, source, existing.destination(source.to), progress).await?
         };
         restored.push(Restored { from: source.from.to_owned(), to: source.to.to_owned(), at: source.at, written });
     }
@@ -218,29 +220,29 @@ fn with_selected(start: &Manifest, selected: &BTreeMap<String, Selected<'_>>, op
     manifest
 }
 
-fn source<'a>(chain: &'a [Manifest], (from, to): (&'a str, &'a str), files: Files<'a>) -> Result<Source<'a>> {
+fn source<'a>(chain: &'a [Manifest], (from, to): (&'a str, &'a str), files: KeyspaceFiles<'a>) -> Result<Source<'a>> {
     let levels: Vec<_> = chain.iter().filter_map(|manifest| Some((manifest, manifest.keyspaces.get(from)?))).collect();
-    let missing = || BackupError::damaged(format!("no backup has all of keyspace {from}"));
+    let missing = || BackupError::damaged(format!("there is no full backup of keyspace {from}"));
     let whole = levels.iter().rposition(|(_, keyspace)| !keyspace.is_incremental).ok_or_else(missing)?;
     let levels = levels.get(whole..).unwrap_or_default().to_vec();
     let (manifest, last) = *levels.last().ok_or_else(missing)?;
     Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files })
 }
 
-async fn write(client: &Client, source: &Source<'_>, kept: Kept, progress: &Progress) -> Result<Written> {
+async fn write(client: &Client, source: &Source<'_>, destination: Destination, progress: &Progress) -> Result<Written> {
     let keyspace = client.keyspace(source.to);
-    if kept == Kept::Nothing {
+    if destination == Destination::Absent {
         check_clock(&keyspace, source.at).await?;
     }
     note_origin(client, source).await;
     let writer = Writer::new(&keyspace, progress).of_backed_up(source.from);
-    if kept != Kept::Nothing {
+    if destination != Destination::Absent {
         writer.keep_consumers().await?;
     }
     let written = copy(source, &writer).await?;
-    if kept != Kept::Settings {
+    if destination != Destination::Configured {
         let settled = client.admin().latest().update_keyspace(source.last.settings.complete(source.to)).await;
-        settled.doing(|| format!("set up keyspace {} as it was", source.to))?;
+        settled.doing(|| format!("restore the settings of keyspace {}", source.to))?;
     }
     Ok(written)
 }
@@ -254,7 +256,8 @@ async fn note_origin(client: &Client, source: &Source<'_>) {
         restored_from_cluster_id: origin.to_owned(),
         ..UpdateKeyspaceRequest::default()
     };
-    // A restore into an existing keyspace needs no right to manage it, and positions that name their cluster are refused in any case.
+    // A failure is ignored: restoring into an existing keyspace needs no permission to manage it, and positions that
+    // name their cluster are refused in any case.
     let _ = client.admin().latest().update_keyspace(request).await;
 }
 
@@ -266,7 +269,7 @@ async fn copy(source: &Source<'_>, writer: &Writer<'_>) -> Result<Written> {
     for (number, (manifest, backup)) in source.levels.iter().enumerate().rev() {
         let parts =
             stream::iter(&backup.parts).map(|part| write_part(source.files, manifest, part, writer, number == 0));
-        let mut parts = parts.buffer_unordered(PARTS);
+        let mut parts = parts.buffer_unordered(CONCURRENT_PARTS);
         while let Some(part) = parts.try_next().await? {
             written.add(part);
         }
@@ -276,7 +279,7 @@ async fn copy(source: &Source<'_>, writer: &Writer<'_>) -> Result<Written> {
 }
 
 async fn write_part(
-    files: Files<'_>,
+    files: KeyspaceFiles<'_>,
     manifest: &Manifest,
     listed: &PartListing,
     writer: &Writer<'_>,
@@ -285,12 +288,12 @@ async fn write_part(
     let name = file(&manifest.id, &listed.file);
     let part = files.read(&name).await?;
     if !is_listed(&part, listed) {
-        return Err(BackupError::damaged(format!("{name} {OTHER}")));
+        return Err(BackupError::damaged(format!("{name} {MANIFEST_MISMATCH}")));
     }
     writer.write(part.entries(), is_last).await
 }
 
-/// New names by old ones.
+/// Returns the destination name of each keyspace to restore, by its name in the backup.
 fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, String>> {
     for name in options.keyspaces.iter().chain(options.renamed.keys()) {
         if !manifest.keyspaces.contains_key(name) {
@@ -305,99 +308,108 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
         names.map(|name| (name.clone(), options.renamed.get(name).unwrap_or(name).clone())).collect();
     let new: BTreeSet<_> = chosen.values().collect();
     if new.len() < chosen.len() {
-        return Err(BackupError::refused("two keyspaces would have one name", "give each a name of its own"));
+        return Err(BackupError::refused(
+            "two keyspaces would have the same name",
+            "choose distinct names with --rename",
+        ));
     }
     Ok(chosen)
 }
 
-/// What the cluster has of a keyspace before it is restored.
+/// The state of a destination keyspace before the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kept {
-    Nothing,
-    /// A keyspace with the settings that every new one has: they become those of the backup.
-    Name,
-    /// Somebody has set it up: it stays so.
-    Settings,
+enum Destination {
+    Absent,
+    /// It exists with default settings, which the backup's settings replace.
+    Unconfigured,
+    /// It exists with its own settings, which are kept.
+    Configured,
 }
 
-/// The keyspaces of the cluster.
+/// The keyspaces that exist before the restore.
 #[derive(Debug, Default)]
-struct There {
-    /// That are to be written to.
-    names: BTreeMap<String, Kept>,
-    /// One that can be asked for the time.
+struct ExistingKeyspaces {
+    /// The states of those that the restore writes to.
+    names: BTreeMap<String, Destination>,
+    /// Any ready keyspace, from which the cluster's time can be read.
     any: Option<String>,
 }
 
-impl There {
-    fn kept(&self, name: &str) -> Kept {
-        self.names.get(name).copied().unwrap_or(Kept::Nothing)
+impl ExistingKeyspaces {
+    fn destination(&self, name: &str) -> Destination {
+        self.names.get(name).copied().unwrap_or(Destination::Absent)
     }
 }
 
-/// Looks at the keyspaces that are there already. They must have no keys, unless those may be written over.
+/// Checks the destination keyspaces that exist. They must be of the same kind, and empty unless `overwrite` is set.
 async fn check_names(
     client: &Client,
     manifest: &Manifest,
     chosen: &BTreeMap<String, String>,
     overwrite: bool,
-) -> Result<There> {
+) -> Result<ExistingKeyspaces> {
     let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await;
     let listed = listed.doing(|| "list keyspaces".to_owned())?.keyspaces;
     let listed: Vec<_> = listed.into_iter().filter_map(|listing| listing.keyspace).collect();
-    check_homes(client, manifest, chosen, &listed).await?;
-    let mut there = There::default();
+    check_tenants(client, manifest, chosen, &listed).await?;
+    let mut existing = ExistingKeyspaces::default();
     for keyspace in listed {
         let name = keyspace.name.clone();
         let settings = Settings::of(&keyspace);
         if keyspace.keyspace_id != SYSTEM_KEYSPACE.0 && keyspace.state() == KeyspaceState::Ready {
-            there.any.get_or_insert_with(|| name.clone());
+            existing.any.get_or_insert_with(|| name.clone());
         }
         let Some((from, _)) = chosen.iter().find(|(_, to)| **to == name) else { continue };
-        let elsewhere = format!("--rename {from}=NEW restores it beside");
+        let elsewhere = format!("--rename {from}=NEW restores it under another name");
         if manifest.keyspaces.get(from).is_some_and(|backup| backup.settings.is_range != settings.is_range) {
-            return Err(BackupError::refused(format!("keyspace {name} orders its keys in another way"), elsewhere));
+            return Err(BackupError::refused(
+                format!("keyspace {name} is of a different kind (hash or range) than in the backup"),
+                elsewhere,
+            ));
         }
         if !overwrite {
             let first = user_keys(&client.keyspace(&name)).keys_only().limit(1).stream().try_next().await;
-            if first.doing(|| format!("look into keyspace {name}"))?.is_some() {
-                let advice = format!("{elsewhere}, --overwrite writes over the keys that are there");
-                return Err(BackupError::refused(format!("keyspace {name} has keys already"), advice));
+            if first.doing(|| format!("check whether keyspace {name} is empty"))?.is_some() {
+                let advice = format!("{elsewhere}, --overwrite replaces existing keys");
+                return Err(BackupError::refused(format!("keyspace {name} is not empty"), advice));
             }
         }
-        there.names.insert(name, if settings.are_usual() { Kept::Name } else { Kept::Settings });
+        existing
+            .names
+            .insert(name, if settings.are_default() { Destination::Unconfigured } else { Destination::Configured });
     }
-    Ok(there)
+    Ok(existing)
 }
 
-/// What is sealed goes to its own tenant, and what is not to none that would seal it unasked.
-async fn check_homes(
+/// Checks that each encrypted keyspace is restored into its own tenant.
+async fn check_tenants(
     client: &Client,
     manifest: &Manifest,
     chosen: &BTreeMap<String, String>,
     listed: &[kv_client::latest::admin::Keyspace],
 ) -> Result<()> {
-    let sealed = chosen.iter().filter_map(|(from, to)| {
+    let encrypted = chosen.iter().filter_map(|(from, to)| {
         let tenant = manifest.keyspaces.get(from)?.sealed_for.as_deref()?;
         Some((from, tenant, listed.iter().find(|keyspace| keyspace.name == *to)))
     });
-    let sealed: Vec<_> = sealed.collect();
-    if sealed.is_empty() {
+    let encrypted: Vec<_> = encrypted.collect();
+    if encrypted.is_empty() {
         return Ok(());
     }
     let tenants = tenants(client).await?;
-    sealed.into_iter().try_for_each(|(from, tenant, there)| check_home(from, tenant, &tenants, there))
+    encrypted.into_iter().try_for_each(|(from, tenant, existing)| check_tenant(from, tenant, &tenants, existing))
 }
 
-/// A new keyspace of a tenant, or of none, whose shards have leaders. What is set once its keys are there is [`Settings::complete`].
+/// Creates a keyspace and waits until its shards have leaders. An empty tenant name means none. Apply
+/// [`Settings::complete`] after writing the keys.
 ///
 /// # Errors
-/// If the cluster refuses it, or does not have its shards ready in time.
+/// If the cluster refuses the keyspace, or its shards are not ready in time.
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
     let admin = client.admin().latest();
     let request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) };
     admin.create_keyspace(request).await.doing(|| format!("create keyspace {name}"))?;
-    let until = Instant::now() + READY;
+    let until = Instant::now() + READY_TIMEOUT;
     loop {
         let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;
         let mut keyspaces = listed.keyspaces.into_iter().filter_map(|listing| listing.keyspace);
@@ -405,21 +417,22 @@ pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Se
             return Ok(());
         }
         if Instant::now() > until {
-            let why = format!("the shards of keyspace {name} are not ready after {READY:?}");
-            return Err(BackupError::refused(why, "kvctl doctor says what holds them up"));
+            let why = format!("the shards of keyspace {name} are not ready after {READY_TIMEOUT:?}");
+            return Err(BackupError::refused(why, "run kvctl doctor to find the cause"));
         }
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Versions never go back: whoever has seen the old ones would take new values for older.
+/// Checks that the cluster's time is after `at`. Otherwise versions would go backwards, and clients would take new
+/// values for older ones.
 async fn check_clock(keyspace: &Keyspace, at: Timestamp) -> Result<()> {
-    let doing = || format!("ask keyspace {} for its time", keyspace.name());
-    let now = keyspace.snapshot().keep(Duration::from_millis(1)).await.doing(doing)?.timestamp();
+    let doing = || format!("read the current timestamp of keyspace {}", keyspace.name());
+    let now = barrier_timestamp(keyspace).await.doing(doing)?;
     if now > at {
         return Ok(());
     }
     let behind = Duration::from_millis(at.millis().saturating_sub(now.millis()));
     let why = format!("this cluster's clocks are {behind:?} behind the backup");
-    Err(BackupError::refused(why, "set them right, or wait as long"))
+    Err(BackupError::refused(why, "correct the clocks, or wait that long"))
 }

@@ -13,13 +13,13 @@ use std::ops::RangeInclusive;
 use kv_client::Timestamp;
 
 use crate::error::{BackupError, Result};
-use crate::forward::{Index, Reach};
+use crate::forward::{ArchiveCoverage, SegmentIndex};
 use crate::listing::Backup;
 use crate::manifest::Manifest;
 use crate::plan::{format_time, last_complete_millisecond};
 use crate::record::Record;
 
-/// What the user asked for.
+/// The restore that the user requested.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request<'a> {
     /// The backup that was named or found.
@@ -50,14 +50,14 @@ impl Request<'_> {
     }
 }
 
-/// What a target holds of one cluster.
+/// The backups and archives that a target holds for one cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
     /// Backups and baselines, the oldest first.
     pub(crate) backups: Vec<Backup>,
     pub(crate) records: BTreeMap<u32, Record>,
     /// The archives of [`Inventory::archives_needed`], by keyspace ID.
-    pub(crate) indexes: BTreeMap<u32, Index>,
+    pub(crate) indexes: BTreeMap<u32, SegmentIndex>,
     /// For every other archive, the timestamps after which its first and last segments begin.
     pub(crate) others: BTreeMap<u32, RangeInclusive<Timestamp>>,
 }
@@ -82,11 +82,11 @@ pub(crate) struct Selection<'a> {
     pub(crate) warnings: Vec<String>,
 }
 
-/// The best that the target has of a keyspace.
+/// The backup and archive segments that restore a keyspace furthest.
 struct Candidate<'a> {
     name: &'a str,
     backup: &'a Backup,
-    reach: Reach,
+    reach: ArchiveCoverage,
     is_archived: bool,
     is_deleted: bool,
 }
@@ -107,7 +107,7 @@ impl Candidate<'_> {
         let name = self.name;
         let manifest = &self.backup.manifest;
         if self.reach.reached > manifest.timestamp() {
-            format!("the archive of keyspace {name} is whole only up to {}", format_time(self.last_restorable()))
+            format!("the archive of keyspace {name} is complete only up to {}", format_time(self.last_restorable()))
         } else {
             format!("nothing was archived of keyspace {name} directly after backup {}", manifest.id)
         }
@@ -205,14 +205,14 @@ impl Inventory {
         let limit = request.limit();
         let newest = self.newest(name, limit)?;
         let id = newest.keyspace_id(name)?;
-        let no_archive = Index::default();
+        let no_archive = SegmentIndex::default();
         let index = self.indexes.get(&id).unwrap_or(&no_archive);
         let is_archived = !index.is_empty();
         let follow = |backup: &'a Backup| (backup, index.reach(backup.manifest.timestamp(), limit));
         let is_start = |backup: &&Backup| !backup.is_baseline && backup.manifest.id == request.start.id;
         let start = self.backups.iter().find(is_start).filter(|start| start.keyspace_id(name) == Some(id));
         let best = follow(newest);
-        let is_as_good = |(_, reach): &(&Backup, Reach)| {
+        let is_as_good = |(_, reach): &(&Backup, ArchiveCoverage)| {
             !is_archived || reach.damages.is_empty() && reach.reached >= best.1.reached.min(limit)
         };
         let (backup, reach) = start.map(follow).filter(is_as_good).unwrap_or(best);

@@ -1,7 +1,8 @@
-//! A moment at which several keyspaces can be read, for as long as a backup takes.
+//! Pins one snapshot across several keyspaces for as long as a backup takes.
 //!
-//! While it is kept writes pay for what they replace. So it is kept for minutes at a time, and prolonged until the backup is done. Clusters below
-//! feature level 8 cannot prolong it: there it is kept for as long as copying should take, and whoever is slower fails.
+//! While a snapshot is pinned, writes must preserve the versions that they replace. It is therefore pinned for minutes
+//! at a time and renewed until the backup is finished. Clusters below feature level 8 cannot renew it: there it is
+//! pinned once for the estimated duration of the copy, and a slower backup fails.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -15,33 +16,33 @@ use kv_proto::limits::SNAPSHOT_MS_MAX;
 use kv_proto::timestamp::now_ms;
 use tokio::time::sleep;
 
-use crate::error::{Doing as _, Result};
+use crate::error::{ErrorContext as _, Result};
 use crate::listing::{PLAN, file};
 use crate::manifest::to_file;
-use crate::plan::{Plan, Planned};
+use crate::plan::{Plan, PlannedKeyspace};
 use crate::target::Target;
 
-/// For so long at least, and as long as copying takes at this speed.
-const KEPT_MS_MIN: u64 = 2 * 60 * 1000;
+/// The shortest pin. Larger backups get the time that copying takes at [`BYTES_PER_SECOND`].
+const PIN_MS_MIN: u64 = 2 * 60 * 1000;
 const BYTES_PER_SECOND: u64 = 20 << 20;
 
-/// For so long at most where it can be prolonged: whoever goes on with a backup that was cut short has this long to begin.
-const KEPT_MS_MAX: u64 = 10 * 60 * 1000;
+/// The longest pin where renewal is possible. An interrupted backup must be resumed within this time.
+const PIN_MS_MAX: u64 = 10 * 60 * 1000;
 
-/// Between two tries at least: each costs all shards an entry.
-const PAUSE: Duration = Duration::from_secs(20);
+/// Each renewal costs every shard a log entry.
+const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(20);
 
-/// It is prolonged so many times before it would end.
-const TIMES: u32 = 3;
+/// A renewal is attempted after a third of the remaining time, which leaves time for retries.
+const RENEWALS_PER_PIN: u32 = 3;
 
-/// By so much data may be larger than on a node's disk, where it is packed.
-const PACKED: u64 = 5;
+/// The assumed ratio of the data's size to its compressed size on a node's disk.
+const COMPRESSION_RATIO: u64 = 5;
 
-/// For how long it is kept at a time.
+/// Returns how long to pin the snapshot at first.
 fn keep_ms(bytes: u64, bytes_per_second: Option<u64>, can_prolong: bool) -> u64 {
     let speed = bytes_per_second.map_or(BYTES_PER_SECOND, |limit| limit.clamp(1, BYTES_PER_SECOND));
-    let most = if can_prolong { KEPT_MS_MAX } else { SNAPSHOT_MS_MAX };
-    (bytes.saturating_mul(PACKED * 1000) / speed).clamp(KEPT_MS_MIN, most)
+    let most = if can_prolong { PIN_MS_MAX } else { SNAPSHOT_MS_MAX };
+    (bytes.saturating_mul(COMPRESSION_RATIO * 1000) / speed).clamp(PIN_MS_MIN, most)
 }
 
 async fn can_prolong(client: &Client) -> Result<bool> {
@@ -49,10 +50,10 @@ async fn can_prolong(client: &Client) -> Result<bool> {
     Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.is_some_and(|known| known.feature_level >= SCHEDULES))
 }
 
-/// Chooses one that all keyspaces can be read at, and until when.
-pub(crate) async fn fix(
+/// Pins a timestamp at which all keyspaces can be read. Returns it and its expiry in milliseconds since the Unix epoch.
+pub(crate) async fn pin_snapshot(
     client: &Client,
-    keyspaces: &[Planned],
+    keyspaces: &[PlannedKeyspace],
     bytes_per_second: Option<u64>,
 ) -> Result<(Timestamp, u64)> {
     let bytes = keyspaces.iter().map(|planned| planned.bytes).sum();
@@ -61,32 +62,32 @@ pub(crate) async fn fix(
     let mut at = Timestamp(0);
     for planned in keyspaces {
         let snapshot = client.keyspace(&planned.name).snapshot().keep(Duration::from_millis(keep_ms)).await;
-        // What is kept from a moment on can be read at every later one too.
+        // A keyspace that is pinned at one timestamp can also be read at every later one.
         at = at.max(snapshot.doing(|| format!("take a snapshot of keyspace {}", planned.name))?.timestamp());
     }
     Ok((at, until_ms))
 }
 
 /// Keeps renewing a plan's snapshot, where that is possible. `target` is where the plan's file is updated, once it exists.
-pub(crate) async fn keep(client: &Client, target: Option<&Target>, mut plan: Plan) -> Infallible {
-    // Whoever asks for it knows the catalog, or says that it does not answer.
+pub(crate) async fn keep_pinned(client: &Client, target: Option<&Target>, mut plan: Plan) -> Infallible {
+    // If the catalog cannot be read, try renewing anyway.
     if !can_prolong(client).await.unwrap_or(true) {
         return pending().await;
     }
-    let keep = Duration::from_millis(KEPT_MS_MAX);
+    let keep = Duration::from_millis(PIN_MS_MAX);
     loop {
         let left = Duration::from_millis(plan.until_ms.saturating_sub(now_ms()));
-        sleep((left.min(keep) / TIMES).max(PAUSE)).await;
-        let until_ms = now_ms() + KEPT_MS_MAX;
+        sleep((left.min(keep) / RENEWALS_PER_PIN).max(RENEWAL_INTERVAL_MIN)).await;
+        let until_ms = now_ms() + PIN_MS_MAX;
         let prolong = plan.keyspaces.iter().map(|planned| {
             let keyspace = client.keyspace(&planned.name);
             let at = keyspace.as_of(plan.at());
             async move { keyspace.snapshot().keep(keep).prolonging(&at).await }
         });
-        // Where it was not now, there is time for another try; and reading says it if none helps.
+        // A failed renewal is retried. If the snapshot expires nevertheless, the copy's reads report it.
         if join_all(prolong).await.iter().all(|kept| kept.is_ok() || is_gone(kept.as_ref().err())) {
             plan.until_ms = until_ms;
-            // Only whoever goes on with the backup asks for it.
+            // Only a resumed backup reads the stored expiry, so a failed write is ignored.
             if let Some(target) = target {
                 let _ = target.write(&file(&plan.id, PLAN), to_file(&plan)).await;
             }
@@ -94,7 +95,7 @@ pub(crate) async fn keep(client: &Client, target: Option<&Target>, mut plan: Pla
     }
 }
 
-/// A keyspace that was deleted needs no moment.
+/// Returns whether the keyspace was deleted, and so needs no snapshot.
 fn is_gone(error: Option<&Error>) -> bool {
     error.and_then(Error::service).is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND")
 }

@@ -1,8 +1,8 @@
-//! Where backups lie: a folder, or a bucket of an S3-compatible store with a prefix.
+//! The storage for backups: a local directory, or a prefix in an S3-compatible bucket.
 //!
-//! Invariants: a file is there whole or not at all, and once it was written it stays, also if the power fails.
+//! Invariants: writes are atomic and durable. A file is complete or absent, and survives a power failure once written.
 //!
-//! Not here: how S3 is spoken to (s3).
+//! Not here: the S3 client (`s3`).
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode};
 use tokio::task::spawn_blocking;
 
-use crate::error::{BackupError, Doing as _, Result};
-use crate::part::{End, end_bytes, read_end};
+use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::part::{Footer, footer_bytes, read_footer};
 pub use crate::s3::Startup;
 use crate::s3_settings::{S3Settings, parse_address};
 use crate::{local, s3};
 
-/// What the ends of most files take.
-const END_BYTES: u64 = 16 << 10;
+/// Enough for the footer of most files.
+const FOOTER_READ_BYTES: u64 = 16 << 10;
 
 /// An archive has thousands of files for each day, and each takes a request to delete.
 const CONCURRENT_DELETES: usize = 16;
@@ -29,21 +29,21 @@ const CONCURRENT_DELETES: usize = 16;
 /// A file that no target has. Reading it shows whether the store responds.
 const PROBE: &str = "backups/probe";
 
-/// See the module. Cheap to clone.
+/// An open directory or bucket that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Target {
     store: Arc<dyn ObjectStore>,
     /// The same store, if it is a local directory.
     local: Option<Arc<LocalFileSystem>>,
     prefix: Path,
-    /// As people write it.
+    /// The address as the user wrote it.
     name: Arc<str>,
 }
 
 /// A file of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct File {
-    /// From the target's prefix on.
+    /// The path relative to the target.
     pub(crate) name: String,
     pub(crate) bytes: u64,
 }
@@ -69,7 +69,7 @@ impl<'a> Address<'a> {
         }
         let directory = text.strip_prefix("file://").unwrap_or(text);
         if directory.is_empty() {
-            return Err(BackupError::Target("an empty target: a folder, or s3://BUCKET/PREFIX".to_owned()));
+            return Err(BackupError::Target("the target is empty: use a directory, or s3://BUCKET/PREFIX".to_owned()));
         }
         if directory.contains(|c: char| c.is_ascii_control()) {
             return Err(BackupError::Target(format!("{text:?} contains a control character: remove it")));
@@ -98,11 +98,11 @@ impl Target {
         }
     }
 
-    /// A directory, or `s3://bucket/prefix`. A directory to write to is created. Waits for an unavailable bucket are logged.
+    /// Opens a directory or `s3://bucket/prefix`. A directory to write to is created. Waits for an unavailable bucket are logged.
     /// A bucket to write to gets [`Startup::Wait`], and any other [`Startup::FailFast`].
     ///
     /// # Errors
-    /// If it is none, or is not there.
+    /// If the address is invalid, or the directory does not exist.
     pub fn open(text: &str, is_written: bool) -> Result<Self> {
         let startup = if is_written { Startup::Wait } else { Startup::FailFast };
         Self::open_with_reporter(text, is_written, startup, |message| tracing::warn!("{message}"))
@@ -119,7 +119,7 @@ impl Target {
         report: impl Fn(&str) + Send + Sync + 'static,
     ) -> Result<Self> {
         let name: Arc<str> = Arc::from(text);
-        let folder = match Address::parse(text)? {
+        let directory = match Address::parse(text)? {
             Address::Bucket(bucket, prefix) => {
                 let settings = S3Settings::of_process().map_err(BackupError::Target)?;
                 let subject = Arc::clone(&name);
@@ -128,15 +128,15 @@ impl Target {
                 let store = store.map_err(|why| BackupError::Target(format!("s3://{bucket}: {why}")))?;
                 return Ok(Self { store, local: None, prefix, name });
             }
-            Address::Directory(folder) => folder,
+            Address::Directory(directory) => directory,
         };
-        if folder.exists() && !folder.is_dir() {
-            return Err(BackupError::Target(format!("{text} is a file, not a folder")));
+        if directory.exists() && !directory.is_dir() {
+            return Err(BackupError::Target(format!("{text} is a file, not a directory")));
         }
-        let made = if is_written { local::create_directory(folder) } else { std::fs::metadata(folder).map(drop) };
-        made.map_err(|error| BackupError::Target(format!("folder {text}: {error}")))?;
-        let store = LocalFileSystem::new_with_prefix(folder).doing(|| format!("open {text}"))?.with_fsync(true);
-        // Folders that are left empty would look like backups.
+        let made = if is_written { local::create_directory(directory) } else { std::fs::metadata(directory).map(drop) };
+        made.map_err(|error| BackupError::Target(format!("directory {text}: {error}")))?;
+        let store = LocalFileSystem::new_with_prefix(directory).doing(|| format!("open {text}"))?.with_fsync(true);
+        // Leftover empty directories would look like backups.
         let store = Arc::new(store.with_automatic_cleanup(true));
         Ok(Self { local: Some(Arc::clone(&store)), store, prefix: Path::default(), name })
     }
@@ -183,7 +183,7 @@ impl Target {
         })
     }
 
-    /// Writes a file, in place of one of that name.
+    /// Writes a file, replacing any file of that name.
     pub(crate) async fn write(&self, file: &str, bytes: Bytes) -> Result<()> {
         self.put(file, bytes, PutMode::Overwrite).await.doing(|| format!("write {file}"))
     }
@@ -207,12 +207,12 @@ impl Target {
         }
     }
 
-    /// All of a file; None if there is none.
+    /// Reads a file. Returns `None` if it does not exist.
     pub(crate) async fn read_if_there(&self, file: &str) -> Result<Option<Bytes>> {
         self.get(file, GetOptions::default()).await
     }
 
-    /// The last bytes of a file; None if there is none.
+    /// Reads the last bytes of a file. Returns `None` if it does not exist.
     async fn read_tail(&self, file: &str, bytes: u64) -> Result<Option<Bytes>> {
         match self.get(file, GetOptions { range: Some(GetRange::Suffix(bytes)), ..GetOptions::default() }).await {
             // Some stores reject a range that is longer than the file.
@@ -224,15 +224,15 @@ impl Target {
         }
     }
 
-    /// What a file holds, as its end says; None if there is no file, or it is cut short or was changed.
-    pub(crate) async fn read_end(&self, file: &str) -> Result<Option<End>> {
-        let mut wanted = END_BYTES;
+    /// Reads a file's footer. Returns `None` if the file is missing, truncated or corrupt.
+    pub(crate) async fn read_footer(&self, file: &str) -> Result<Option<Footer>> {
+        let mut wanted = FOOTER_READ_BYTES;
         loop {
             let Some(tail) = self.read_tail(file, wanted).await? else { return Ok(None) };
-            match end_bytes(&tail) {
-                // A position of many shards takes more.
+            match footer_bytes(&tail) {
+                // A footer with the watch position of many shards is larger.
                 Some(bytes) if bytes > wanted && tail.len() as u64 == wanted => wanted = bytes,
-                Some(_) | None => return Ok(read_end(&tail)),
+                Some(_) | None => return Ok(read_footer(&tail)),
             }
         }
     }
@@ -246,10 +246,10 @@ impl Target {
         }
     }
 
-    /// All files below a folder, by name.
-    pub(crate) async fn files(&self, folder: &str) -> Result<Vec<File>> {
+    /// Lists all files below a directory, sorted by name.
+    pub(crate) async fn files(&self, directory: &str) -> Result<Vec<File>> {
         let found: Vec<_> =
-            self.store.list(Some(&self.at(folder))).try_collect().await.doing(|| format!("list {folder}"))?;
+            self.store.list(Some(&self.at(directory))).try_collect().await.doing(|| format!("list {directory}"))?;
         let own = |meta: object_store::ObjectMeta| {
             let parts = meta.location.prefix_match(&self.prefix)?;
             let name = parts.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>().join("/");
@@ -260,17 +260,17 @@ impl Target {
         Ok(files)
     }
 
-    /// Names of the folders in a folder, in their order.
-    pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>> {
-        let found = self.store.list_with_delimiter(Some(&self.at(folder))).await;
-        let found = found.doing(|| format!("list {folder}"))?.common_prefixes;
+    /// Lists the subdirectories of a directory, sorted by name.
+    pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>> {
+        let found = self.store.list_with_delimiter(Some(&self.at(directory))).await;
+        let found = found.doing(|| format!("list {directory}"))?.common_prefixes;
         let mut names: Vec<_> =
             found.iter().filter_map(|path| path.parts().next_back().map(|part| part.as_ref().to_owned())).collect();
         names.sort();
         Ok(names)
     }
 
-    /// Whether a directory that [`Self::folders`] returned is only a remnant: a bucket with versioning may list a prefix whose
+    /// Whether a directory that [`Self::directories`] returned is only a remnant: a bucket with versioning may list a prefix whose
     /// files are all deleted.
     pub(crate) async fn is_deleted_prefix(&self, directory: &str) -> Result<bool> {
         if self.local.is_some() {
@@ -280,7 +280,7 @@ impl Target {
         Ok(first.doing(|| format!("list {directory}"))?.is_none())
     }
 
-    /// Deletes a file; one that is gone already is no fault.
+    /// Deletes a file. A missing file is not an error.
     pub(crate) async fn delete(&self, file: &str) -> Result<()> {
         match self.store.delete(&self.at(file)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -302,11 +302,11 @@ mod tests {
     #[tokio::test]
     async fn a_folder_is_made_when_it_is_written_to_and_holds_what_was_written() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("new folder/a#b");
-        let name = folder.to_str().unwrap();
-        assert!(Target::open(name, false).unwrap_err().to_string().contains("No such file") && !folder.exists());
+        let directory = dir.path().join("new folder/a#b");
+        let name = directory.to_str().unwrap();
+        assert!(Target::open(name, false).unwrap_err().to_string().contains("No such file") && !directory.exists());
         let target = Target::open(name, true).unwrap();
-        assert_eq!((target.files("x").await.unwrap(), target.folders("x").await.unwrap()), (vec![], vec![]));
+        assert_eq!((target.files("x").await.unwrap(), target.directories("x").await.unwrap()), (vec![], vec![]));
         assert!(target.read_if_there("x/1/a").await.unwrap().is_none());
         target.write("x/2/b", "two".into()).await.unwrap();
         assert!(target.write_new("x/1/a", "one".into()).await.unwrap());
@@ -316,8 +316,8 @@ mod tests {
         assert_eq!(target.read_tail("x/1/a", 20).await.unwrap().as_deref(), Some(b"one".as_slice()));
         let file = |name: &str| File { name: name.to_owned(), bytes: 3 };
         assert_eq!(target.files("x").await.unwrap(), [file("x/1/a"), file("x/2/b")]);
-        assert_eq!(target.folders("x").await.unwrap(), ["1", "2"]);
-        assert_eq!(std::fs::read(folder.join("x/2/b")).unwrap(), b"two");
+        assert_eq!(target.directories("x").await.unwrap(), ["1", "2"]);
+        assert_eq!(std::fs::read(directory.join("x/2/b")).unwrap(), b"two");
         target.delete("x/2/b").await.unwrap();
         target.delete("x/2/b").await.unwrap();
         assert_eq!(target.files("x").await.unwrap(), [file("x/1/a")]);
@@ -373,11 +373,11 @@ mod tests {
         for length in [0, 10, 100_000] {
             let (file, end) = crate::part::PartWriter::new().finish(vec![7; length].into());
             target.write("part", file.clone()).await.unwrap();
-            assert_eq!(target.read_end("part").await.unwrap(), Some(end));
+            assert_eq!(target.read_footer("part").await.unwrap(), Some(end));
             target.write("part", file.slice(..file.len() - 1)).await.unwrap();
-            assert_eq!(target.read_end("part").await.unwrap(), None);
+            assert_eq!(target.read_footer("part").await.unwrap(), None);
         }
-        assert_eq!(target.read_end("none").await.unwrap(), None);
+        assert_eq!(target.read_footer("none").await.unwrap(), None);
     }
 
     #[test]

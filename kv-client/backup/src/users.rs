@@ -1,11 +1,11 @@
-//! Users with the hashes of their passwords and keys, roles and tenants, in a file beside the keyspaces of a backup.
+//! Backs up and restores roles, tenants, and users with the hashes of their passwords and API keys.
 //!
-//! A role is granted keyspaces by their ids. So a grant follows its keyspace: to what was restored of it, under whatever name, or to itself if
-//! it is still there.
+//! Grants refer to keyspaces by ID. A restored grant applies to the original keyspace if that still exists, and
+//! otherwise to its restored copy, under whatever name.
 //!
-//! Invariants: nobody gets a right to a keyspace that is not the one it was of.
+//! Invariants: a grant is never transferred to an unrelated keyspace.
 //!
-//! Not here: the keys of sealed tenants, which no backup holds.
+//! Not here: the encryption keys of tenants, which no backup contains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use kv_client::{Admin, Client};
 use kv_proto::timestamp::now_ms;
 use prost::Message;
 
-use crate::error::{BackupError, Doing as _, Result};
+use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::listing::file;
 use crate::manifest::Manifest;
 use crate::target::Target;
@@ -31,38 +31,41 @@ const USERS: &str = "users";
 /// The role that every cluster has.
 const ADMIN: &str = "admin";
 
-/// See the module.
+/// The access control data of a backup.
 #[derive(Clone, PartialEq, Message)]
 pub struct Users {
-    /// With their hashes.
+    /// The users, with their password and API key hashes.
     #[prost(message, repeated, tag = "1")]
     pub users: Vec<User>,
-    /// Without the one that every cluster has.
+    /// The roles, except the built-in admin role.
     #[prost(message, repeated, tag = "2")]
     pub roles: Vec<Role>,
-    /// Without their keys.
+    /// The tenants, without their encryption keys.
     #[prost(message, repeated, tag = "3")]
     pub tenants: Vec<Tenant>,
-    /// As they were called, and whose they were.
+    /// The keyspaces at the time of the backup, for their names and tenants.
     #[prost(message, repeated, tag = "4")]
     pub keyspaces: Vec<Keyspace>,
-    /// Of these.
+    /// The ID of the cluster that was backed up.
     #[prost(string, tag = "5")]
     pub cluster_id: String,
 }
 
-/// What became of users and roles.
+/// The result of restoring users and roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Returned {
-    /// Names of users that are as they were then.
+pub struct RestoredUsers {
+    /// The names of the restored users.
     pub users: Vec<String>,
-    /// The same of roles.
+    /// The names of the restored roles.
     pub roles: Vec<String>,
-    /// Users and roles that were there, and were left alone.
+    /// The users and roles that already existed and were left unchanged.
     pub kept: Vec<String>,
-    /// Roles with the keyspaces that they were granted and that were not restored.
+    /// The grants, as role and keyspace names, that were dropped because the keyspace was not restored.
     pub without: Vec<(String, String)>,
 }
+
+#[doc(hidden)]
+pub use self::RestoredUsers as Returned;
 
 impl Users {
     pub(crate) async fn collect(client: &Client) -> Result<Self> {
@@ -78,7 +81,7 @@ impl Users {
         })
     }
 
-    /// The checksum by which the manifest knows the file.
+    /// Writes the file and returns its checksum for the manifest.
     pub(crate) async fn write(&self, target: &Target, id: &str) -> Result<u32> {
         let bytes = Bytes::from(self.encode_to_vec());
         let checksum = crc32c::crc32c(&bytes);
@@ -86,38 +89,39 @@ impl Users {
         Ok(checksum)
     }
 
-    /// Those of a backup.
+    /// Reads the access control data of a backup.
     ///
     /// # Errors
-    /// If it has none, or they are damaged.
+    /// If the backup has none, or the file is damaged.
     pub async fn read(target: &Target, manifest: &Manifest) -> Result<Self> {
         let name = file(&manifest.id, USERS);
         let checksum = manifest.users.ok_or_else(|| {
             let why = format!("backup {} has no users", manifest.id);
-            BackupError::refused(why, "`kvctl backup create --users` makes one that does")
+            BackupError::refused(why, "`kvctl backup create --users` includes them")
         })?;
         let damaged = |why: &str| BackupError::damaged(format!("{name} {why}"));
         let bytes = target.read_if_there(&name).await?.ok_or_else(|| damaged("is missing"))?;
         if crc32c::crc32c(&bytes) != checksum {
-            return Err(damaged("was changed: its checksum is wrong"));
+            return Err(damaged("is corrupt: its checksum is wrong"));
         }
         Self::decode(bytes).map_err(|_| damaged("cannot be read"))
     }
 
-    /// Whose a keyspace was.
+    /// Returns the name of the tenant that owned a keyspace, unless it was erased.
     pub(crate) fn tenant_of(&self, keyspace_id: u32) -> Option<&str> {
         let keyspace = self.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id)?;
         let tenant = self.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id && !tenant.is_erased);
         tenant.map(|tenant| tenant.name.as_str())
     }
 
-    /// Tenants come before their keyspaces. One that is sealed gets new keys: its old ones were no part of this.
-    pub(crate) async fn return_tenants(&self, client: &Client, overwrite: bool) -> Result<()> {
+    /// Restores the tenants, which must exist before their keyspaces. A recreated encrypted tenant gets new keys, since
+    /// backups contain none.
+    pub(crate) async fn restore_tenants(&self, client: &Client, overwrite: bool) -> Result<()> {
         let admin = client.admin().latest();
-        let there = admin.list_tenants(ListTenantsRequest {}).await.doing(|| "read tenants".to_owned())?.tenants;
-        let there: Vec<_> = there.into_iter().filter_map(|listing| listing.tenant).collect();
+        let existing = admin.list_tenants(ListTenantsRequest {}).await.doing(|| "read tenants".to_owned())?.tenants;
+        let existing: Vec<_> = existing.into_iter().filter_map(|listing| listing.tenant).collect();
         for tenant in self.tenants.iter().filter(|tenant| !tenant.is_erased) {
-            let known = there.iter().find(|known| known.name == tenant.name);
+            let known = existing.iter().find(|known| known.name == tenant.name);
             if known.is_some_and(|known| !overwrite || known.is_erased) {
                 continue;
             }
@@ -134,52 +138,52 @@ impl Users {
         Ok(())
     }
 
-    /// Brings back roles and users, once the keyspaces are there; `restored` has the new names of those that were, by their old ones. Others that are
-    /// there stay, unless they may be written over.
+    /// Restores roles and users, after the keyspaces. `restored` maps the old names of restored keyspaces to their new
+    /// names. Existing roles and users are kept unless `overwrite` is set.
     ///
     /// # Errors
-    /// If the cluster fails; then some are there, and writing over them completes it.
+    /// If the cluster fails. Another call with `overwrite` completes the restore.
     pub async fn restore(
         &self,
         client: &Client,
         restored: &BTreeMap<String, String>,
         overwrite: bool,
-    ) -> Result<Returned> {
+    ) -> Result<RestoredUsers> {
         let admin = client.admin().latest();
         let now = keyspaces(&admin).await?;
         let is_same = client.cluster_id() == Some(&self.cluster_id);
-        let names = present(&self.keyspaces, restored, if is_same { &now } else { &[] });
-        let there = roles(&admin).await?;
-        let mut returned = Returned::default();
+        let names = current_names(&self.keyspaces, restored, if is_same { &now } else { &[] });
+        let existing = roles(&admin).await?;
+        let mut result = RestoredUsers::default();
         for role in &self.roles {
-            let known = there.iter().find(|known| known.name == role.name);
+            let known = existing.iter().find(|known| known.name == role.name);
             if known.is_some() && !overwrite {
-                returned.kept.push(format!("role {}", role.name));
+                result.kept.push(format!("role {}", role.name));
                 continue;
             }
             let (add, lost) = named(&role.grants, &names);
-            let lost = lost.into_iter().map(|id| (role.name.clone(), called(&self.keyspaces, id)));
-            returned.without.extend(lost);
+            let lost = lost.into_iter().map(|id| (role.name.clone(), keyspace_name(&self.keyspaces, id)));
+            result.without.extend(lost);
             let now = now.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
             let remove = known.map(|known| named(&known.grants, &now).0).unwrap_or_default();
             let request = SaveRoleRequest { name: role.name.clone(), create: known.is_none(), add, remove };
             admin.save_role(request).await.doing(|| format!("restore role {}", role.name))?;
-            returned.roles.push(role.name.clone());
+            result.roles.push(role.name.clone());
         }
-        let there = admin.list_users(ListUsersRequest {}).await.doing(|| "read users".to_owned())?.users;
+        let existing = admin.list_users(ListUsersRequest {}).await.doing(|| "read users".to_owned())?.users;
         for user in &self.users {
-            let known = there.iter().find(|known| known.name == user.name);
+            let known = existing.iter().find(|known| known.name == user.name);
             if known.is_some() && !overwrite {
-                returned.kept.push(format!("user {}", user.name));
+                result.kept.push(format!("user {}", user.name));
                 continue;
             }
-            self.return_user(&admin, user, known).await?;
-            returned.users.push(user.name.clone());
+            self.restore_user(&admin, user, known).await?;
+            result.users.push(user.name.clone());
         }
-        Ok(returned)
+        Ok(result)
     }
 
-    async fn return_user(&self, admin: &Admin<Latest>, user: &User, known: Option<&User>) -> Result<()> {
+    async fn restore_user(&self, admin: &Admin<Latest>, user: &User, known: Option<&User>) -> Result<()> {
         let doing = || format!("restore user {}", user.name);
         let tenant = self.tenants.iter().find(|tenant| tenant.tenant_id == user.tenant_id && !tenant.is_erased);
         let mut surplus = known.map(|known| known.roles.clone()).unwrap_or_default();
@@ -229,19 +233,20 @@ async fn keyspaces(admin: &Admin<Latest>) -> Result<Vec<Keyspace>> {
     Ok(listed.into_iter().filter_map(|listing| listing.keyspace).collect())
 }
 
-fn called(keyspaces: &[Keyspace], id: u32) -> String {
+fn keyspace_name(keyspaces: &[Keyspace], id: u32) -> String {
     let found = keyspaces.iter().find(|keyspace| keyspace.keyspace_id == id);
     found.map_or_else(|| id.to_string(), |keyspace| keyspace.name.clone())
 }
 
-/// What keyspaces are called now, by the ids that they had: `same` are those of their own cluster.
-fn present(then: &[Keyspace], restored: &BTreeMap<String, String>, same: &[Keyspace]) -> BTreeMap<u32, String> {
+/// Maps the keyspace IDs of the backup to current names. `same` lists the current keyspaces if this is the original
+/// cluster.
+fn current_names(then: &[Keyspace], restored: &BTreeMap<String, String>, same: &[Keyspace]) -> BTreeMap<u32, String> {
     let restored = then.iter().filter_map(|old| Some((old.keyspace_id, restored.get(&old.name)?.clone())));
     let same = same.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone()));
     restored.chain(same).collect()
 }
 
-/// Grants by the names of their keyspaces, and the keyspaces that have none.
+/// Converts grants from keyspace IDs to names. Also returns the IDs that have no name.
 fn named(grants: &[Grant], names: &BTreeMap<u32, String>) -> (Vec<NamedGrant>, BTreeSet<u32>) {
     let mut known = Vec::new();
     let mut lost = BTreeSet::new();
@@ -270,7 +275,7 @@ mod tests {
         let grant = |keyspace_id| Grant { verbs: vec![1], keyspace_id, ..Grant::default() };
         let grants = [0, 2, 5, 6].map(grant);
         let names = |same: &[Keyspace]| {
-            let (known, lost) = named(&grants, &present(&then, &restored, same));
+            let (known, lost) = named(&grants, &current_names(&then, &restored, same));
             (known.into_iter().map(|grant| grant.keyspace).collect::<Vec<_>>().join(","), lost)
         };
         // Another cluster has a keyspace of each name too, which are none of these.

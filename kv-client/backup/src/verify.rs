@@ -1,10 +1,10 @@
-//! Reads all files of a backup, and says which are missing or not what was written.
+//! Verifies a backup: reads all its files and reports those that are missing or corrupt.
 //!
-//! Not here: whether what was written is what the cluster held, which only a restore shows.
+//! Not here: whether the files match the cluster's data, which only a restore shows.
 
 use futures::{StreamExt as _, stream};
 
-use crate::encryption::{Opener, opened};
+use crate::encryption::{Decryptor, decrypted};
 use crate::error::{BackupError, Result};
 use crate::listing::file;
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing};
@@ -12,47 +12,47 @@ use crate::part::Part;
 use crate::progress::Progress;
 use crate::target::Target;
 
-/// Files that are read at once.
-const AT_ONCE: usize = 4;
+/// The number of files that are read concurrently.
+const CONCURRENT_READS: usize = 4;
 
-/// Checks all files of these backups' keyspaces that are asked for.
+/// Verifies the files of every keyspace in `chain` that `wants` accepts.
 ///
 /// # Errors
-/// With all files that are not whole, by name.
+/// [`BackupError::Damaged`], naming every missing or corrupt file.
 pub async fn verify(
     target: &Target,
     chain: &[Manifest],
     wants: impl Fn(&str) -> bool,
     progress: &Progress,
 ) -> Result<()> {
-    verify_opened(target, chain, wants, |_, _| None, progress).await
+    verify_decrypting(target, chain, wants, |_, _| None, progress).await
 }
 
-/// The same, and opens sealed files of keyspaces that there is somebody to open them for.
-pub(crate) async fn verify_opened<'o>(
+/// Like [`verify`], and also decrypts the files of each keyspace that has a decryptor.
+pub(crate) async fn verify_decrypting<'o>(
     target: &Target,
     chain: &[Manifest],
     wants: impl Fn(&str) -> bool,
-    opener: impl Fn(&str, &KeyspaceBackup) -> Option<&'o Opener>,
+    decryptor: impl Fn(&str, &KeyspaceBackup) -> Option<&'o Decryptor>,
     progress: &Progress,
 ) -> Result<()> {
     let mut parts = Vec::new();
     for manifest in chain {
         for (name, keyspace) in manifest.keyspaces.iter().filter(|(name, _)| wants(name)) {
-            let is_sealed = keyspace.sealed_for.is_some();
-            let opener = opener(name, keyspace);
-            let wanted = |listed| Wanted {
+            let is_encrypted = keyspace.sealed_for.is_some();
+            let decryptor = decryptor(name, keyspace);
+            let expected = |listed| ExpectedFile {
                 name: file(&manifest.id, &PartListing::clone(listed).file),
                 listed,
-                is_sealed,
-                opener,
+                is_encrypted,
+                decryptor,
             };
-            parts.extend(keyspace.parts.iter().map(wanted));
+            parts.extend(keyspace.parts.iter().map(expected));
         }
     }
     progress.begin(chain.iter().map(Manifest::bytes).sum());
-    let checks = parts.iter().map(|wanted| check(target, wanted, progress));
-    let mut checks = stream::iter(checks).buffered(AT_ONCE);
+    let checks = parts.iter().map(|expected| check(target, expected, progress));
+    let mut checks = stream::iter(checks).buffered(CONCURRENT_READS);
     let mut damages = Vec::new();
     while let Some(checked) = checks.next().await {
         damages.extend(checked?);
@@ -61,37 +61,37 @@ pub(crate) async fn verify_opened<'o>(
 }
 
 /// A file to check.
-struct Wanted<'a> {
+struct ExpectedFile<'a> {
     name: String,
     listed: &'a PartListing,
-    is_sealed: bool,
-    opener: Option<&'a Opener>,
+    is_encrypted: bool,
+    decryptor: Option<&'a Decryptor>,
 }
 
-/// What is wrong with a file.
-async fn check(target: &Target, wanted: &Wanted<'_>, progress: &Progress) -> Result<Option<String>> {
-    let Wanted { name, listed, is_sealed, opener } = wanted;
+/// Returns a description of the file's damage, if any.
+async fn check(target: &Target, expected: &ExpectedFile<'_>, progress: &Progress) -> Result<Option<String>> {
+    let ExpectedFile { name, listed, is_encrypted, decryptor } = expected;
     let Some(bytes) = target.read_if_there(name).await? else { return Ok(Some(format!("{name} is missing"))) };
     progress.paced(bytes.len() as u64).await;
     let part = match Part::read(&bytes) {
-        Ok(part) if is_listed(&part, listed) && part.lock().is_some() == *is_sealed => part,
-        Ok(_) => return Ok(Some(format!("{name} {OTHER}"))),
+        Ok(part) if is_listed(&part, listed) && part.key_header().is_some() == *is_encrypted => part,
+        Ok(_) => return Ok(Some(format!("{name} {MANIFEST_MISMATCH}"))),
         Err(why) => return Ok(Some(format!("{name} {why}"))),
     };
     progress.add(part.end.entries, part.end.bytes);
-    match opener {
-        Some(_) => match opened(*opener, name, part).await {
+    match decryptor {
+        Some(_) => match decrypted(*decryptor, name, part).await {
             Err(BackupError::Damaged { damages }) => Ok(Some(damages.join("\n"))),
-            opened => opened.map(|_| None),
+            decrypted => decrypted.map(|_| None),
         },
         None => Ok(None),
     }
 }
 
-/// What is wrong with a file that is whole, and another one.
-pub(crate) const OTHER: &str = "is not the file that was written";
+/// The error for an intact file that differs from its manifest entry.
+pub(crate) const MANIFEST_MISMATCH: &str = "is not the file that was written";
 
-/// Whether a file is the one that was listed.
+/// Returns whether a file matches its manifest entry.
 pub(crate) fn is_listed(part: &Part, listed: &PartListing) -> bool {
     (part.end.checksum, part.end.entries) == (listed.checksum, listed.entries)
 }

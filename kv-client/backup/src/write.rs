@@ -1,11 +1,11 @@
-//! Writes entries of files into a keyspace, by ordinary requests.
+//! Writes the entries of backup and archive files into a keyspace with ordinary requests.
 //!
-//! The newest files come first: what they tell of a key is what becomes of it, and older ones are not asked. So each key is written once, as it
-//! was at the end, and whatever else is in the keyspace stays.
+//! Files are processed newest first, and the first entry for a key wins. Each key is therefore written once, in its
+//! final state. Other keys in the keyspace are left unchanged.
 //!
-//! The rows of a large Redis value are not written as they are: they replace their key together (`redis_values`).
+//! The rows of a large Redis value are not written individually: they replace their key together (`redis_values`).
 //!
-//! Not here: which files (restore, forward).
+//! Not here: choosing the files (`restore`, `forward`).
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -22,29 +22,29 @@ use kv_proto::timestamp::now_ms;
 use parking_lot::Mutex;
 
 use crate::bookmark::is_bookmark;
-use crate::error::{Doing as _, Result};
+use crate::error::{ErrorContext as _, Result};
 use crate::key_counts::{is_claim_key, is_user_key};
 use crate::part::Entry;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};
 
-/// Requests that are on their way at once.
-const REQUESTS: usize = 8;
+/// The number of groups in flight.
+const CONCURRENT_GROUPS: usize = 8;
 
 /// The size limit of a group, which is also the unit of rate limiting.
-const BYTES: usize = BATCH_BYTES_MAX / 4;
+const GROUP_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
-/// For a request, with whatever elections there are.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of one group, including any leader elections.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What was written of some entries. Only users' keys are counted.
+/// The numbers of restored and skipped keys. Only users' keys are counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// Keys that are there now.
+    /// Keys that were written.
     pub entries: u64,
-    /// Left out, since their time is over.
+    /// Keys that were skipped because they have expired.
     pub expired: u64,
-    /// Left out, since their lease is over.
+    /// Keys that were skipped because they were attached to a lease.
     pub leased: u64,
 }
 
@@ -72,7 +72,7 @@ impl<'a> Writer<'a> {
         Self { keyspace, progress, known: Mutex::default(), only_counts: false, values: None }
     }
 
-    /// Writes nothing, and tells what it would.
+    /// Creates a writer for a dry run, which only counts.
     pub(crate) fn counting(keyspace: &'a Keyspace, progress: &'a Progress) -> Self {
         Self { only_counts: true, ..Self::new(keyspace, progress) }
     }
@@ -98,7 +98,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes entries of which each key is there once. Older files may still tell of them, unless these are the last.
+    /// Writes entries with distinct keys. The keys are remembered to mask older files, unless `is_last` says that none
+    /// follow.
     pub(crate) async fn write(&self, entries: impl Iterator<Item = Result<Entry>>, is_last: bool) -> Result<Written> {
         let mut result = Written::default();
         let now_ms = now_ms();
@@ -110,23 +111,25 @@ impl<'a> Writer<'a> {
                 continue;
             }
             let keys = u64::from(is_user_key(&entry, self.values.is_some()));
-            match End::of(&entry, now_ms) {
-                End::Stays | End::Expires(_) if self.values.is_some() && needs_assembly(&entry.key, &entry.value) => {
+            match Lifetime::of(&entry, now_ms) {
+                Lifetime::Permanent | Lifetime::Expires(_)
+                    if self.values.is_some() && needs_assembly(&entry.key, &entry.value) =>
+                {
                     parts.push(entry);
                 }
-                End::Stays | End::Expires(_) => {
+                Lifetime::Permanent | Lifetime::Expires(_) => {
                     result.entries += keys;
                     if !self.only_counts {
                         puts.push(entry);
                     }
                 }
-                End::Expired => result.expired += keys,
-                End::Leased => result.leased += keys,
-                End::Deleted => {}
+                Lifetime::Expired => result.expired += keys,
+                Lifetime::Leased => result.leased += keys,
+                Lifetime::Deleted => {}
             }
         }
         let groups = stream::iter(groups(puts)).map(|group| self.put(group));
-        groups.buffer_unordered(REQUESTS).try_collect::<()>().await?;
+        groups.buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await?;
         result.entries += self.write_values(parts).await?;
         Ok(result)
     }
@@ -177,11 +180,13 @@ impl<'a> Writer<'a> {
         self.progress.paced(bytes).await;
         self.progress.write();
         let batch =
-            group.into_writes().into_iter().fold(self.keyspace.batch(), |batch, entry| match End::of(&entry, 0) {
-                End::Expires(moment) => batch.put_expiring(entry.key, entry.value, moment),
-                End::Stays | End::Expired | End::Leased | End::Deleted => batch.put(entry.key, entry.value),
+            group.into_writes().into_iter().fold(self.keyspace.batch(), |batch, entry| match Lifetime::of(&entry, 0) {
+                Lifetime::Expires(time) => batch.put_expiring(entry.key, entry.value, time),
+                Lifetime::Permanent | Lifetime::Expired | Lifetime::Leased | Lifetime::Deleted => {
+                    batch.put(entry.key, entry.value)
+                }
             });
-        let report = bulk::send(batch.spread().timeout(TIMEOUT)).await;
+        let report = bulk::send(batch.spread().timeout(WRITE_TIMEOUT)).await;
         if let Some(failure) = report.failure {
             return Err(failure.error).doing(|| self.writing());
         }
@@ -190,23 +195,23 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What becomes of an entry by itself.
+/// Whether a stored entry is still live, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    Stays,
+enum Lifetime {
+    Permanent,
     Expires(SystemTime),
     Expired,
     Leased,
     Deleted,
 }
 
-impl End {
+impl Lifetime {
     fn of(entry: &Entry, now_ms: u64) -> Self {
         match entry {
             Entry { deleted: true, .. } => Self::Deleted,
             Entry { lease_id: 1.., .. } => Self::Leased,
             Entry { expires_ms: 0, .. } if is_lock_claim(entry) => Self::Leased,
-            Entry { expires_ms: 0, .. } => Self::Stays,
+            Entry { expires_ms: 0, .. } => Self::Permanent,
             Entry { expires_ms, .. } if *expires_ms <= now_ms => Self::Expired,
             Entry { expires_ms, .. } => Self::Expires(UNIX_EPOCH + Duration::from_millis(*expires_ms)),
         }
@@ -221,9 +226,9 @@ fn is_lock_claim(entry: &Entry) -> bool {
         && ["exclusive ", "shared ", "among:"].iter().any(|mode| entry.value.starts_with(mode.as_bytes()))
 }
 
-/// Cuts entries into requests.
+/// Splits entries into groups, each of which is sent as one bulk write.
 fn groups(entries: Vec<Entry>) -> Vec<WriteGroup<Entry>> {
-    WriteGroup::split(entries, BYTES, Entry::bytes)
+    WriteGroup::split(entries, GROUP_BYTES_MAX, Entry::bytes)
 }
 
 #[cfg(test)]
@@ -232,19 +237,19 @@ mod tests {
 
     #[test]
     fn what_is_over_does_not_come_back() {
-        let end = |entry: Entry| End::of(&entry, 1000);
-        assert_eq!(end(Entry::default()), End::Stays);
-        let later = End::Expires(UNIX_EPOCH + Duration::from_millis(1500));
+        let end = |entry: Entry| Lifetime::of(&entry, 1000);
+        assert_eq!(end(Entry::default()), Lifetime::Permanent);
+        let later = Lifetime::Expires(UNIX_EPOCH + Duration::from_millis(1500));
         assert_eq!(end(Entry { expires_ms: 1500, ..Entry::default() }), later);
-        assert_eq!(end(Entry { expires_ms: 1000, ..Entry::default() }), End::Expired);
-        assert_eq!(end(Entry { lease_id: 7, expires_ms: 1500, ..Entry::default() }), End::Leased);
-        assert_eq!(end(Entry { deleted: true, ..Entry::default() }), End::Deleted);
+        assert_eq!(end(Entry { expires_ms: 1000, ..Entry::default() }), Lifetime::Expired);
+        assert_eq!(end(Entry { lease_id: 7, expires_ms: 1500, ..Entry::default() }), Lifetime::Leased);
+        assert_eq!(end(Entry { deleted: true, ..Entry::default() }), Lifetime::Deleted);
     }
 
     #[test]
     fn a_lock_claim_in_an_older_backup_does_not_come_back() {
         let end = |key: &'static str, value: &'static str| {
-            End::of(&Entry { key: key.into(), value: value.into(), ..Entry::default() }, 1000)
+            Lifetime::of(&Entry { key: key.into(), value: value.into(), ..Entry::default() }, 1000)
         };
         for (key, value) in [
             ("lock:{nightly}:00000000000000a7", "exclusive worker 7"),
@@ -252,7 +257,7 @@ mod tests {
             ("consumer:{mails}:members:00000000000000a7", "shared worker 7"),
             ("consumer:{mails}:reader:3:00000000000000a7", "exclusive worker 7"),
         ] {
-            assert_eq!(end(key, value), End::Leased, "{key}");
+            assert_eq!(end(key, value), Lifetime::Leased, "{key}");
         }
         for (key, value) in [
             ("lock:{door}:00000000000000a7", "open"),
@@ -260,7 +265,7 @@ mod tests {
             ("offer:00000000000000a7", "exclusive deal"),
             ("consumer:{mails}", "8 order/"),
         ] {
-            assert_eq!(end(key, value), End::Stays, "{key}");
+            assert_eq!(end(key, value), Lifetime::Permanent, "{key}");
         }
     }
 
@@ -268,7 +273,7 @@ mod tests {
     fn requests_are_bounded_and_hold_everything_in_order() {
         let entry =
             |at: usize, bytes: usize| Entry { version: at as u64, value: vec![0; bytes].into(), ..Entry::default() };
-        let sizes = [1, BYTES, 1, 1, 2 * BYTES, 1];
+        let sizes = [1, GROUP_BYTES_MAX, 1, 1, 2 * GROUP_BYTES_MAX, 1];
         let cut = groups(sizes.into_iter().enumerate().map(|(at, bytes)| entry(at, bytes)).collect());
         assert_eq!(cut.iter().map(|group| group.writes().len()).collect::<Vec<_>>(), [1, 1, 2, 1, 1]);
         assert_eq!(groups((0..5000).map(|at| entry(at, 1)).collect()).len(), 3);

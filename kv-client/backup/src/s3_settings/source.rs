@@ -138,7 +138,7 @@ impl Chain<'_> {
             }
             (Some(Setting { origin, value }), None) => self
                 .of_profile(&value, depth + 1)?
-                .ok_or_else(|| format!("{origin} is {value:?}, which is no profile with credentials")),
+                .ok_or_else(|| format!("{origin} is {value:?}, which is not a profile with credentials")),
             (None, Some(setting)) => self.named_source(&setting),
             (None, None) | (Some(_), Some(_)) => {
                 Err(format!("profile {profile} has a role_arn: give it either source_profile or credential_source"))
