@@ -1,9 +1,10 @@
-//! Makes all keys of a keyspace what they were in the source at one moment, a range after the other: the first copy, and what helps once the
-//! source does not know any more what changed.
+//! Full resynchronisation: compares a standby keyspace with a snapshot of its primary, range by range, and produces the
+//! writes that make them equal. Used for the initial copy, and after the primary has compacted changes that the standby
+//! needs.
 //!
-//! Invariants: only what differs is written.
+//! Invariants: only keys that differ are written.
 //!
-//! Not here: what changes meanwhile (follower).
+//! Not here: changes that are committed meanwhile (`follower`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,80 +18,80 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use tokio::time::Instant;
 
-use crate::error::{Doing as _, Result};
+use crate::error::{ErrorContext as _, Result};
 use crate::pieces::{Put, Write, is_leased};
 use crate::state;
 
-/// As many as fit into a batch, most of the time.
-const PAGE: usize = 4000;
+/// About as many entries as usually fit into one batch.
+const PAGE_ENTRIES: usize = 4000;
 
 /// The tolerance between remaining TTLs, where a cluster reports no expiry time.
-const SAME_MS: u64 = 2000;
+const TTL_TOLERANCE_MS: u64 = 2000;
 
-/// A range that was compared.
-pub(crate) struct Compared {
-    /// What makes the copy equal.
+/// The result of comparing one range.
+pub(crate) struct RangeDiff {
+    /// The writes that make the standby equal to the primary.
     pub(crate) writes: Vec<Write>,
-    /// Its last key; None: there are no others behind it.
+    /// The last key of the range; `None` if the range reaches the end of the keyspace.
     pub(crate) up_to: Option<Bytes>,
 }
 
-fn place(layout: Layout, key: &[u8]) -> Bytes {
+fn sort_key(layout: Layout, key: &[u8]) -> Bytes {
     keys::encode(KeyspaceId(0), layout, key)
 }
 
-/// The encoded keys behind one; all if that is empty, which is the first of all.
-fn behind(keyspace: KeyspaceId, layout: Layout, key: &Bytes) -> Option<KeyRange> {
+/// Returns the range of encoded keys after `key`, or the whole keyspace if `key` is empty.
+fn range_after(keyspace: KeyspaceId, layout: Layout, key: &Bytes) -> Option<KeyRange> {
     let all = keys::keyspace_range(keyspace);
     if key.is_empty() {
         return Some(all);
     }
-    // The next one that there can be.
+    // Appending a zero byte gives the smallest greater key.
     let mut next = keys::encode(keyspace, layout, key).to_vec();
     next.push(0);
     KeyRange::new(next, all.end().clone())
 }
 
-/// A keyspace and where its keys lie.
+/// A keyspace with its routing table.
 #[derive(Clone, Debug)]
-pub(crate) struct Side {
+pub(crate) struct RoutedKeyspace {
     pub(crate) keyspace: Keyspace,
     pub(crate) routes: Arc<Routes>,
 }
 
-impl Side {
+impl RoutedKeyspace {
     pub(crate) async fn of(keyspace: &Keyspace) -> Result<Self> {
         let routes = keyspace.routes().await.doing(|| format!("find keyspace {}", keyspace.name()))?;
         Ok(Self { keyspace: keyspace.clone(), routes })
     }
 
-    /// Where a key stands in a scan, the same in both clusters.
-    pub(crate) fn place(&self, key: &[u8]) -> Bytes {
-        place(self.routes.layout(), key)
+    /// Returns the value by which a key sorts in a scan. It is the same in both clusters.
+    pub(crate) fn sort_key(&self, key: &[u8]) -> Bytes {
+        sort_key(self.routes.layout(), key)
     }
 
-    /// The shard of a key, as far as is known.
+    /// Returns a key's shard according to the cached routes.
     pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
         self.routes.shard_of(key).map_or(ShardId(0), |route| route.shard())
     }
 }
 
-/// Entries in their order, and whether there may be others behind them.
+/// Entries in scan order, and whether more may follow.
 type Page<'p> = (&'p mut Vec<KeyValue>, bool);
 
-/// A keyspace that is read on and on. To begin costs a look at all keys of a shard before that.
+/// One continuous scan. Starting a new one would pass over all earlier keys of the shard again.
 #[derive(Debug)]
 struct Reader<'a> {
-    side: &'a Side,
+    side: &'a RoutedKeyspace,
     at: Option<Timestamp>,
-    /// Where it goes on; None at the end.
+    /// The remaining range and its cursor; `None` at the end.
     rest: Option<(KeyRange, Option<Cursor>)>,
     entries: Vec<KeyValue>,
 }
 
 impl<'a> Reader<'a> {
-    fn new(side: &'a Side, at: Option<Timestamp>, after: &Bytes) -> Self {
-        let range = behind(side.routes.keyspace(), side.routes.layout(), after);
+    fn new(side: &'a RoutedKeyspace, at: Option<Timestamp>, after: &Bytes) -> Self {
+        let range = range_after(side.routes.keyspace(), side.routes.layout(), after);
         Self { side, at, rest: range.map(|range| (range, None)), entries: Vec::new() }
     }
 
@@ -101,9 +102,10 @@ impl<'a> Reader<'a> {
             && let Some((range, cursor)) = self.rest.take()
         {
             let scan = self.at.map_or_else(|| keyspace.scan(), |at| keyspace.as_of(at).scan());
-            let page = scan.within(range.clone()).page_size(PAGE).page(cursor).in_full().await;
+            let page = scan.within(range.clone()).page_size(PAGE_ENTRIES).page(cursor).in_full().await;
             let (entries, next) = page.doing(|| format!("read keyspace {}", keyspace.name()))?;
-            (self.entries, self.rest) = (entries, next.map(|next| (range, Some(next))));
+            self.entries = entries;
+            self.rest = next.map(|next| (range, Some(next)));
         }
         Ok(())
     }
@@ -113,7 +115,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Compares the keys behind one with those that the source had at a moment.
+/// Compares the standby's keys, from a given key on, with a snapshot of the primary.
 #[derive(Debug)]
 pub(crate) struct Comparison<'a> {
     source: Reader<'a>,
@@ -122,10 +124,10 @@ pub(crate) struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// `keeps_others`: what only the target has stays.
+    /// Starts after the key `after`. With `keeps_others`, keys that only the standby has are not deleted.
     pub(crate) fn new(
-        (source, at): (&'a Side, Timestamp),
-        target: &'a Side,
+        (source, at): (&'a RoutedKeyspace, Timestamp),
+        target: &'a RoutedKeyspace,
         after: &Bytes,
         keeps_others: bool,
     ) -> Self {
@@ -134,8 +136,8 @@ impl<'a> Comparison<'a> {
         Self { source, target, keeps_others }
     }
 
-    /// The next range.
-    pub(crate) async fn next(&mut self) -> Result<Compared> {
+    /// Compares the next range.
+    pub(crate) async fn next(&mut self) -> Result<RangeDiff> {
         try_join(self.source.fill(), self.target.fill()).await?;
         let layout = self.target.side.routes.layout();
         let mut compared = difference(layout, self.source.page(), self.target.page(), Instant::now());
@@ -146,36 +148,37 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// What makes the second page the first one, as far as both reach. What is behind that stays in them.
-fn difference(layout: Layout, wanted: Page<'_>, there: Page<'_>, now: Instant) -> Compared {
-    let end = |(entries, goes_on): &Page<'_>| entries.last().filter(|_| *goes_on).map(|last| last.key.clone());
-    let up_to = [end(&wanted), end(&there)].into_iter().flatten().min_by_key(|key| place(layout, key));
-    let last = up_to.as_ref().map(|key| place(layout, key));
-    let is_in = |entry: &KeyValue| last.as_ref().is_none_or(|last| place(layout, &entry.key) <= *last);
+/// Returns the writes that turn `actual` into `wanted` over the range that both pages cover. Later entries stay in the
+/// pages.
+fn difference(layout: Layout, wanted: Page<'_>, actual: Page<'_>, now: Instant) -> RangeDiff {
+    let end = |(entries, has_more): &Page<'_>| entries.last().filter(|_| *has_more).map(|last| last.key.clone());
+    let up_to = [end(&wanted), end(&actual)].into_iter().flatten().min_by_key(|key| sort_key(layout, key));
+    let last = up_to.as_ref().map(|key| sort_key(layout, key));
+    let is_in = |entry: &KeyValue| last.as_ref().is_none_or(|last| sort_key(layout, &entry.key) <= *last);
     let taken = |(entries, _): Page<'_>| -> BTreeMap<Bytes, KeyValue> {
         let taken = entries.drain(..entries.partition_point(is_in)).filter(|entry| entry.key != state::KEY);
         taken.map(|entry| (entry.key.clone(), entry)).collect()
     };
     let wanted = taken(wanted);
-    let mut there = taken(there);
+    let mut actual = taken(actual);
     let mut writes = Vec::new();
     for (key, entry) in wanted {
-        let before = there.remove(&key);
+        let before = actual.remove(&key);
         if is_leased(&entry) {
-            // What lives as long as a lease does not come along, and takes the place of what was there.
+            // A leased key is not replicated, but it has replaced the value that the standby holds.
             writes.extend(before.map(|_| Write { key, put: None }));
         } else if !before.is_some_and(|before| is_same(&before, &entry)) {
             writes.push(Write { key, put: Some(Put::of(entry, now)) });
         }
     }
-    writes.extend(there.into_keys().map(|key| Write { key, put: None }));
-    Compared { writes, up_to }
+    writes.extend(actual.into_keys().map(|key| Write { key, put: None }));
+    RangeDiff { writes, up_to }
 }
 
 fn is_same(one: &KeyValue, other: &KeyValue) -> bool {
     let ends_so = match (one.ttl_ms, other.ttl_ms) {
         _ if one.expires_ms != 0 && other.expires_ms != 0 => one.expires_ms == other.expires_ms,
-        (Some(one), Some(other)) => one.abs_diff(other) < SAME_MS,
+        (Some(one), Some(other)) => one.abs_diff(other) < TTL_TOLERANCE_MS,
         (one, other) => one == other,
     };
     one.value == other.value && ends_so
@@ -195,12 +198,12 @@ mod tests {
     }
 
     /// What is written, up to where, and what is left of both.
-    fn compared(wanted: (&str, bool), there: (&str, bool)) -> String {
+    fn compared(wanted: (&str, bool), actual: (&str, bool)) -> String {
         let mut one = entries(wanted.0);
-        let mut other = entries(there.0);
+        let mut other = entries(actual.0);
         let wanted = (&mut one, wanted.1);
-        let there = (&mut other, there.1);
-        let Compared { writes, up_to } = difference(Layout::Range, wanted, there, Instant::now());
+        let actual = (&mut other, actual.1);
+        let RangeDiff { writes, up_to } = difference(Layout::Range, wanted, actual, Instant::now());
         let sign = |write: &Write| if write.put.is_some() { "+" } else { "-" };
         let mut told: Vec<_> =
             writes.iter().map(|write| format!("{}{}", sign(write), String::from_utf8_lossy(&write.key))).collect();
@@ -219,9 +222,9 @@ mod tests {
 
     #[test]
     fn the_keys_behind_one_begin_with_the_next_that_there_can_be() {
-        let range = behind(KeyspaceId(7), Layout::Hash, &"k".into()).unwrap();
+        let range = range_after(KeyspaceId(7), Layout::Hash, &"k".into()).unwrap();
         let has = |key: &[u8]| range.contains(&keys::encode(KeyspaceId(7), Layout::Hash, key));
         assert!(!has(b"k") && range.contains(&[&*keys::encode(KeyspaceId(7), Layout::Hash, b"k"), b"\0"].concat()));
-        assert_eq!(behind(KeyspaceId(7), Layout::Hash, &Bytes::new()), Some(keys::keyspace_range(KeyspaceId(7))));
+        assert_eq!(range_after(KeyspaceId(7), Layout::Hash, &Bytes::new()), Some(keys::keyspace_range(KeyspaceId(7))));
     }
 }

@@ -1,46 +1,49 @@
-//! Why a keyspace cannot follow another one, or take over.
+//! The errors of replication to a standby cluster, of switchover and of failover.
 
 use kv_backup::error::BackupError;
 
-/// See the module.
+/// Why a replication operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MirrorError {
-    /// A cluster did not do what it was asked for.
+    /// A request to one of the clusters failed.
     #[error("{doing}: {error}")]
     Cluster {
-        /// What.
+        /// The operation that failed.
         doing: String,
-        /// What it said.
+        /// The client's error.
         error: Box<kv_client::Error>,
     },
-    /// What was asked for cannot be done.
+    /// The operation is not possible as requested.
     #[error("{why}")]
     Refused {
-        /// Why.
+        /// The reason.
         why: String,
-        /// What to do instead; may be empty.
+        /// The suggested remedy; may be empty.
         advice: String,
     },
-    /// It cannot be done yet: something else has to happen before.
+    /// A precondition does not hold yet. A retry may succeed.
     #[error("{0}")]
     NotYet(String),
-    /// Another process brings the changes now.
-    #[error("another process brings the changes of keyspace {0}")]
+    /// Another process has taken over the replication of this keyspace.
+    #[error("another process is replicating keyspace {0}")]
     Overtaken(String),
 }
 
-/// Of everything here.
+/// The result of a replication operation.
 pub type Result<T> = std::result::Result<T, MirrorError>;
 
-/// By which clusters refuse what they would refuse again.
-const LASTING: [&str; 5] = ["PERMISSION_DENIED", "UNAUTHENTICATED", "CLUSTER_MISMATCH", "REFUSED", "INVALID_REQUEST"];
+/// The error reasons for which a retry does not help.
+const PERMANENT_REASONS: [&str; 5] =
+    ["PERMISSION_DENIED", "UNAUTHENTICATED", "CLUSTER_MISMATCH", "REFUSED", "INVALID_REQUEST"];
 
 impl MirrorError {
-    /// Whether another try may help: clusters are away, nodes restart.
+    /// Returns whether the error is transient, as when a cluster is unreachable or a node restarts.
     #[must_use]
     pub fn is_passing(&self) -> bool {
         match self {
-            Self::Cluster { error, .. } => error.service().is_none_or(|error| !LASTING.contains(&error.reason())),
+            Self::Cluster { error, .. } => {
+                error.service().is_none_or(|error| !PERMANENT_REASONS.contains(&error.reason()))
+            }
             Self::Overtaken(_) | Self::NotYet(_) => true,
             Self::Refused { .. } => false,
         }
@@ -56,12 +59,12 @@ impl MirrorError {
         Self::Refused { why: why.into(), advice: advice.into() }
     }
 
-    /// Whether a cluster does not do it as things are there.
+    /// Returns whether a cluster refused the request because of its current state.
     pub(crate) fn is_refused(&self) -> bool {
         matches!(self, Self::Cluster { error, .. } if error.service().is_some_and(|error| error.reason() == "REFUSED"))
     }
 
-    /// Whether the source does not know any more what changed since the copy was as it was.
+    /// Returns whether the primary has compacted changes that the standby has not received.
     pub(crate) fn is_gap(&self) -> bool {
         matches!(self, Self::Cluster { error, .. } if error.is_position_collected())
     }
@@ -80,12 +83,12 @@ impl From<BackupError> for MirrorError {
     }
 }
 
-/// Says what failed.
-pub(crate) trait Doing<T> {
+/// Converts a client error to a [`MirrorError`] that names the failed operation.
+pub(crate) trait ErrorContext<T> {
     fn doing(self, doing: impl FnOnce() -> String) -> Result<T>;
 }
 
-impl<T> Doing<T> for kv_client::Result<T> {
+impl<T> ErrorContext<T> for kv_client::Result<T> {
     fn doing(self, doing: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|error| MirrorError::Cluster { doing: doing(), error: Box::new(error) })
     }

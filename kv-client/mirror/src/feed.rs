@@ -1,9 +1,10 @@
-//! What changes in a keyspace, from one moment to the next.
+//! Buffers the changes of a keyspace and returns them in *windows*, each of which advances a copy from one consistent
+//! snapshot to the next.
 //!
-//! Shards tell of their changes each by itself. A moment is closed by a snapshot that keeps nothing: once the watch is past it, every
-//! transaction has ended that may have committed before.
+//! Invariants: a complete window has every change that was committed after the previous window and up to its own
+//! timestamp, and no other.
 //!
-//! Invariants: a whole window has all that was committed after the last one and up to its own moment, and nothing else.
+//! Not here: deciding when all changes up to a timestamp have arrived (kv-client, `changefeed`).
 
 use std::time::Duration;
 
@@ -13,95 +14,98 @@ use kv_client::{Keyspace, Result, Timestamp, WatchPosition};
 use prost::Message;
 use tokio::time::Instant;
 
-/// Between two looks at how far the watch is, while nothing comes.
+/// How often the feed checks whether a window is complete.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// While nothing changes moments are closed this often: each costs every shard an entry.
-const IDLE: Duration = Duration::from_secs(10);
+/// The interval between windows while nothing changes. Each window costs every shard a log entry.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whoever is further behind than this gets changes that are not whole, until it has caught up; unless it has more room.
-const ROOM: usize = 32 << 20;
+/// The default size of the buffer. A reader that is further behind gets incomplete windows until it has caught up.
+const BUFFER_BYTES_MAX: usize = 32 << 20;
 
-/// Once one part in so many of the room is taken a moment is closed, however soon that is: before it is too much to be held.
-const DUE_PART: usize = 4;
+/// A window is closed early once a quarter of the buffer is used, so that it completes before the buffer overflows.
+const EARLY_CLOSE_FRACTION: usize = 4;
 
-/// Where a copy has come to.
+/// The progress of a copy, from which a [`Feed`] can resume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
-    /// All that was committed up to this moment is there.
+pub struct Checkpoint {
+    /// The copy has every change that was committed up to this timestamp.
     pub reached: Timestamp,
-    /// Before anything that came later.
+    /// A watch position before every change that the copy lacks.
     position: WatchPosition,
 }
 
+#[doc(hidden)]
+pub use self::Checkpoint as Place;
+
 #[derive(Clone, PartialEq, Message)]
-struct Stored {
+struct StoredCheckpoint {
     #[prost(uint64, tag = "1")]
     reached: u64,
     #[prost(bytes = "vec", tag = "2")]
     position: Vec<u8>,
 }
 
-impl Place {
-    /// Before all that is committed from now on, and that a snapshot taken after this does not have.
+impl Checkpoint {
+    /// Returns a checkpoint before every change that a snapshot taken afterwards would lack.
     ///
     /// # Errors
-    /// If the cluster does not answer.
+    /// If the cluster does not respond.
     pub async fn now(keyspace: &Keyspace) -> Result<Self> {
         let position = keyspace.watch().keys_only().await?.position();
         Ok(Self { reached: Timestamp(0), position })
     }
 
-    /// The same, for whoever has copied all keys as they were at a moment.
+    /// Returns the checkpoint for a copy that has every change up to `reached`.
     #[must_use]
     pub fn with_all_up_to(self, reached: Timestamp) -> Self {
         Self { reached, ..self }
     }
 
-    /// To be stored with what was copied.
+    /// Encodes the checkpoint, to be stored with the copied data.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        Stored { reached: self.reached.0, position: self.position.to_bytes() }.encode_to_vec()
+        StoredCheckpoint { reached: self.reached.0, position: self.position.to_bytes() }.encode_to_vec()
     }
 
-    /// From bytes that [`Place::to_bytes`] gave; None for others.
+    /// Decodes the result of [`Checkpoint::to_bytes`]. Returns `None` for other bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let Stored { reached, position } = Stored::decode(bytes).ok()?;
+        let StoredCheckpoint { reached, position } = StoredCheckpoint::decode(bytes).ok()?;
         Some(Self { reached: Timestamp(reached), position: WatchPosition::from_bytes(position)? })
     }
 }
 
-/// Changes to be taken over together, in their order.
+/// Changes to apply together, in order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Window {
-    /// By when they were committed, which the version of their entry tells; what one transaction did stands together. Keys may be there
-    /// several times.
+    /// The changes. A complete window sorts them by commit timestamp, so those of one transaction are adjacent. A key
+    /// may occur more than once.
     pub changes: Vec<KeyChange>,
-    /// To be stored once they are taken over.
-    pub place: Place,
-    /// Whether nothing is missing that was committed up to the place's moment. Otherwise so much is to be caught up with that it comes in
-    /// pieces, which show no moment: each key has an order, and transactions come apart.
+    /// The checkpoint to store once the changes are applied.
+    pub place: Checkpoint,
+    /// Whether applying the window yields the snapshot at the checkpoint's timestamp. If not, the buffer overflowed
+    /// while catching up: each key's changes are still in order, but transactions may be partial.
     pub is_whole: bool,
 }
 
-/// What came and was not given yet.
+/// Changes that were received but not yet returned in a window.
 #[derive(Debug, Default)]
-struct Held {
-    changes: Vec<Told>,
+struct ChangeBuffer {
+    changes: Vec<BufferedChange>,
     bytes: usize,
 }
 
-/// A change, and when it was told.
+/// A change and the time of its arrival.
 #[derive(Debug)]
-struct Told {
+struct BufferedChange {
     change: KeyChange,
     at: Instant,
 }
 
-impl Told {
-    /// As it would be told now: its key ends at the same moment.
-    fn now(mut self) -> KeyChange {
+impl BufferedChange {
+    /// Returns the change with its TTL reduced by the time that it was buffered, so that its expiry time is unchanged.
+    fn into_change(mut self) -> KeyChange {
         if let Some(ttl) = self.change.entry.as_mut().and_then(|entry| entry.ttl_ms.as_mut()) {
             *ttl = ttl.saturating_sub(u64::try_from(self.at.elapsed().as_millis()).unwrap_or(u64::MAX));
         }
@@ -113,85 +117,87 @@ fn committed(change: &KeyChange) -> Timestamp {
     Timestamp(change.entry.as_ref().map_or(0, |entry| entry.commit_timestamp))
 }
 
-impl Held {
-    fn take_in(&mut self, changes: Vec<KeyChange>, reached: Timestamp) {
+impl ChangeBuffer {
+    fn extend(&mut self, changes: Vec<KeyChange>, reached: Timestamp) {
         let at = Instant::now();
         for change in changes.into_iter().filter(|change| committed(change) > reached) {
             self.bytes += change.encoded_len();
-            self.changes.push(Told { change, at });
+            self.changes.push(BufferedChange { change, at });
         }
     }
 
-    /// What was committed up to a moment, in that order.
+    /// Removes and returns the changes up to `at`, sorted by commit timestamp.
     fn up_to(&mut self, at: Timestamp) -> Vec<KeyChange> {
-        let is_in = |told: &Told| committed(&told.change) <= at;
-        let (given, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes).into_iter().partition(is_in);
-        self.bytes = kept.iter().map(|told| told.change.encoded_len()).sum();
+        let is_in = |buffered: &BufferedChange| committed(&buffered.change) <= at;
+        let (ready, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes).into_iter().partition(is_in);
+        self.bytes = kept.iter().map(|buffered| buffered.change.encoded_len()).sum();
         self.changes = kept;
-        let mut given: Vec<_> = given.into_iter().map(Told::now).collect();
-        // The order of what a key became is kept.
-        given.sort_by_key(committed);
-        given
+        let mut ready: Vec<_> = ready.into_iter().map(BufferedChange::into_change).collect();
+        // The sort is stable, which preserves the order of each key's changes.
+        ready.sort_by_key(committed);
+        ready
     }
 
-    /// All of it, as it came.
-    fn given(self) -> Vec<KeyChange> {
-        self.changes.into_iter().map(Told::now).collect()
+    /// Returns all changes in order of arrival.
+    fn into_changes(self) -> Vec<KeyChange> {
+        self.changes.into_iter().map(BufferedChange::into_change).collect()
     }
 }
 
-/// Changes of a keyspace.
+/// The changes of a keyspace as a sequence of [`Window`]s.
 pub struct Feed {
     source: ChangeFeed,
     interval: Duration,
     reached: Timestamp,
-    held: Held,
-    room: usize,
-    /// When the last moment was given; None if the next one is to be closed at once.
-    given: Option<Instant>,
+    buffer: ChangeBuffer,
+    buffer_bytes_max: usize,
+    /// When the last complete window was returned; `None` if the next one is due immediately.
+    last_window: Option<Instant>,
 }
 
 impl Feed {
-    /// All that comes after a place. While something changes, moments are as far apart as the interval.
+    /// Opens a feed after a checkpoint. While keys change, it closes one window per `interval`.
     ///
     /// # Errors
-    /// If the cluster does not answer, or does not know any more what changed since: see [`kv_client::Error::is_position_collected`].
-    pub async fn open(keyspace: Keyspace, place: Place, interval: Duration) -> Result<Self> {
+    /// If the cluster does not respond, or has compacted the checkpoint: see
+    /// [`kv_client::Error::is_position_collected`].
+    pub async fn open(keyspace: Keyspace, place: Checkpoint, interval: Duration) -> Result<Self> {
         let source = ChangeFeed::open(keyspace, place.position).await?;
         Ok(Self {
             source,
             interval,
             reached: place.reached,
-            held: Held::default(),
-            room: ROOM,
-            given: Some(Instant::now()),
+            buffer: ChangeBuffer::default(),
+            buffer_bytes_max: BUFFER_BYTES_MAX,
+            last_window: Some(Instant::now()),
         })
     }
 
-    /// Holds so many bytes of changes, so that it gives whole windows to whoever is that far behind.
+    /// Sets the size of the buffer in bytes. A reader that is no further behind gets only complete windows.
     #[must_use]
-    pub fn with_room(self, room: usize) -> Self {
-        Self { room, ..self }
+    pub fn with_room(self, buffer_bytes_max: usize) -> Self {
+        Self { buffer_bytes_max, ..self }
     }
 
-    /// Has the next whole window reach at least up to now, and come as soon as it can.
+    /// Makes the next complete window end no earlier than now, and closes it as soon as possible.
     pub fn hurry(&mut self) {
-        self.given = None;
+        self.last_window = None;
         self.source.clear_barrier();
     }
 
-    /// Waits for the next moment; nothing may have changed. Nothing is lost if it is not waited for to the end.
+    /// Waits for the next window, which may be empty. Cancel safe.
     ///
     /// # Errors
-    /// If changes are not known any more. What was not given comes again from a feed that is opened at the last place.
+    /// If the changes have been compacted, or the cluster refuses a request. A feed that is opened at the last
+    /// checkpoint repeats the changes that were not returned.
     pub async fn next(&mut self) -> Result<Window> {
         self.close(BARRIER_LIFETIME_MIN).await
     }
 
-    /// The moment of now, at which everything can be read for so long if the window is whole.
+    /// Closes a window now. If it is complete, the snapshot at its timestamp stays readable for `keep`.
     ///
     /// # Errors
-    /// As [`Feed::next`].
+    /// As for [`Feed::next`].
     pub async fn now(&mut self, keep: Duration) -> Result<Window> {
         self.hurry();
         self.close(keep).await
@@ -202,27 +208,28 @@ impl Feed {
             if !self.source.has_barrier() && self.is_due() {
                 self.source.request_barrier(keep);
             }
-            self.source.poll(FEED_POLL_INTERVAL, |changes| self.held.take_in(changes, self.reached)).await?;
+            self.source.poll(FEED_POLL_INTERVAL, |changes| self.buffer.extend(changes, self.reached)).await?;
             if let Some(Resolved { timestamp, position }) = self.source.resolved() {
                 self.source.clear_barrier();
                 self.reached = timestamp;
-                self.given = Some(Instant::now());
-                let place = Place { reached: timestamp, position };
-                return Ok(Window { changes: self.held.up_to(place.reached), place, is_whole: true });
+                self.last_window = Some(Instant::now());
+                let place = Checkpoint { reached: timestamp, position };
+                return Ok(Window { changes: self.buffer.up_to(place.reached), place, is_whole: true });
             }
-            if self.held.bytes > self.room {
-                let changes = std::mem::take(&mut self.held).given();
-                // What was given is past it already.
+            if self.buffer.bytes > self.buffer_bytes_max {
+                let changes = std::mem::take(&mut self.buffer).into_changes();
+                // The returned changes may already be later than the barrier.
                 self.source.clear_barrier();
-                let place = Place { reached: self.reached, position: self.source.position() };
+                let place = Checkpoint { reached: self.reached, position: self.source.position() };
                 return Ok(Window { changes, place, is_whole: false });
             }
         }
     }
 
     fn is_due(&self) -> bool {
-        let rest = if self.held.changes.is_empty() { IDLE.max(self.interval) } else { self.interval };
-        self.held.bytes > self.room / DUE_PART || self.given.is_none_or(|given| given.elapsed() >= rest)
+        let rest = if self.buffer.changes.is_empty() { IDLE_INTERVAL.max(self.interval) } else { self.interval };
+        self.buffer.bytes > self.buffer_bytes_max / EARLY_CLOSE_FRACTION
+            || self.last_window.is_none_or(|at| at.elapsed() >= rest)
     }
 }
 
@@ -245,19 +252,19 @@ mod tests {
 
     #[test]
     fn a_moment_has_what_was_committed_by_then_and_what_is_later_comes_with_the_next() {
-        let mut held = Held::default();
+        let mut buffer = ChangeBuffer::default();
         let keys = |changes: Vec<KeyChange>| -> String {
             changes.into_iter().map(|change| String::from_utf8(change.entry.unwrap().key.to_vec()).unwrap()).collect()
         };
         // Two shards, of which the second one is ahead, and a transaction that ended late in the first one.
-        held.take_in(
+        buffer.extend(
             vec![change("a", 10), change("b", 30), change("c", 20), change("d", 40), change("e", 20)],
             Timestamp(10),
         );
-        assert_eq!(keys(held.up_to(Timestamp(25))), "ce", "what was there before does not come again");
-        held.take_in(vec![change("f", 25), change("b", 35)], Timestamp(25));
-        assert_eq!(keys(held.up_to(Timestamp(50))), "bbd");
-        assert_eq!((held.bytes, held.changes.len()), (0, 0));
+        assert_eq!(keys(buffer.up_to(Timestamp(25))), "ce", "what was there before does not come again");
+        buffer.extend(vec![change("f", 25), change("b", 35)], Timestamp(25));
+        assert_eq!(keys(buffer.up_to(Timestamp(50))), "bbd");
+        assert_eq!((buffer.bytes, buffer.changes.len()), (0, 0));
     }
 
     #[test]
@@ -265,9 +272,9 @@ mod tests {
         let reached =
             WatchStarted { positions: vec![PositionOfRange { start: "a".into(), end: "c".into(), place: 7 }] };
         let position = WatchPosition::from_bytes(reached.encode_to_vec()).unwrap();
-        let place = Place { reached: Timestamp(5), position };
-        assert_eq!(Place::from_bytes(&place.to_bytes()), Some(place));
-        assert_eq!(Place::from_bytes(b"x"), None);
-        assert_eq!(Place::from_bytes(&[]), None);
+        let place = Checkpoint { reached: Timestamp(5), position };
+        assert_eq!(Checkpoint::from_bytes(&place.to_bytes()), Some(place));
+        assert_eq!(Checkpoint::from_bytes(b"x"), None);
+        assert_eq!(Checkpoint::from_bytes(&[]), None);
     }
 }

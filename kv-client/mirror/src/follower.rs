@@ -1,11 +1,13 @@
-//! Brings a keyspace what changes in the one of another cluster that it follows.
+//! Asynchronously replicates one keyspace from a primary cluster to a standby cluster.
 //!
-//! All keys are compared first, a range after the other, each as of a moment; what has changed since of the ranges before it comes with it. So a
-//! first copy goes on where it was cut short, and the source has to remember changes for no longer than a range takes.
+//! The initial copy compares the keyspaces range by range, each against a recent snapshot, and applies new changes to
+//! the ranges that are already copied. An interrupted copy therefore resumes where it stopped, and the primary must
+//! retain changes only for as long as one round of ranges takes.
 //!
-//! Invariants: of several processes one at a time writes; the keyspace shows a moment that the source had, or its state says that it does not.
+//! Invariants: only one process writes at a time; the standby is a consistent snapshot of the primary, or its
+//! replication state says that it is not.
 //!
-//! Not here: which keyspaces follow (pair), and the end of that (switch).
+//! Not here: choosing the keyspaces (`pair`); switchover (`switch`).
 
 use std::time::Duration;
 
@@ -14,23 +16,23 @@ use futures::future::try_join;
 use kv_client::{Keyspace, Timestamp};
 use tokio::time::Instant;
 
-use crate::chain::Chain;
-use crate::compare::{Compared, Comparison, Side};
-use crate::error::{Doing as _, MirrorError, Result};
-use crate::feed::{Feed, Place, Window};
-use crate::pieces::{Write, loose, pieces};
+use crate::compare::{Comparison, RangeDiff, RoutedKeyspace};
+use crate::error::{ErrorContext as _, MirrorError, Result};
+use crate::feed::{Checkpoint, Feed, Window};
+use crate::pieces::{Write, pieces, unaligned_pieces};
 use crate::state::{Phase, State};
+use crate::writer::FencedWriter;
 
-/// Ranges are compared for so long before what changed meanwhile is taken in, which the source has to remember until then.
-const ROUND: Duration = Duration::from_secs(10);
+/// Ranges are compared for this long before new changes are applied. The primary must retain the changes until then.
+const COMPARISON_ROUND: Duration = Duration::from_secs(10);
 
-/// How long the source keeps a moment that ranges are compared with: also the last of a round is read in time.
-const KEPT: Duration = Duration::from_secs(60);
+/// How long the snapshot of a comparison round stays readable: long enough for the round's last range.
+const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Changes that are held until they are whole: a copy that shows no moment is worth little when it has to take over.
-const ROOM: usize = 256 << 20;
+/// The buffer is large, because an inconsistent standby is of little use in a failover.
+const BUFFER_BYTES_MAX: usize = 256 << 20;
 
-/// A keyspace that follows another one.
+/// Replicates one keyspace to a standby cluster.
 #[derive(Clone, Debug)]
 pub struct Follower {
     source: Keyspace,
@@ -38,31 +40,34 @@ pub struct Follower {
     target: Keyspace,
     /// The number of the target's link.
     link: u64,
-    /// The target is written by others as well.
+    /// Whether the standby also accepts local writes.
     merges: bool,
     owner: u64,
 }
 
-/// What there is to tell.
+/// A progress report from [`Follower::follow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum News {
-    /// Another process brings the changes; this one goes on if that does not.
+pub enum FollowerEvent {
+    /// Another process is replicating the keyspace. This one takes over if that process stops.
     Waits,
-    /// What the keyspace shows, and the moment that it has come to.
+    /// The standby's phase, and the timestamp that it has reached.
     Shows(Phase, Timestamp),
 }
 
-/// Changes as they come, and the one who writes them.
-pub(crate) struct Bringing<'a> {
+#[doc(hidden)]
+pub use self::FollowerEvent as News;
+
+/// A running replication: the primary's change feed and the standby's writer.
+pub(crate) struct Replication<'a> {
     follower: &'a Follower,
-    source: Side,
-    target: Side,
+    source: RoutedKeyspace,
+    target: RoutedKeyspace,
     feed: Feed,
-    pub(crate) chain: Chain,
+    pub(crate) writer: FencedWriter,
 }
 
 impl Follower {
-    /// Of a keyspace with this id in its own cluster, and of the one that follows it, with the number of its link.
+    /// Creates a follower from the primary's keyspace with its ID, and the standby's keyspace with its link number.
     #[must_use]
     pub fn new((source, source_id): (Keyspace, u32), (target, link): (&Keyspace, u64), merges: bool) -> Self {
         Self { source, source_id, target: target.following(link), link, merges, owner: rand::random() }
@@ -74,103 +79,117 @@ impl Follower {
         self.source.name()
     }
 
-    /// The id of the one that it follows.
+    /// Returns the keyspace's ID in the primary cluster.
     pub(crate) fn source_id(&self) -> u32 {
         self.source_id
     }
 
-    /// The number of the link that it writes under.
+    /// Returns the number of the link under which the follower writes.
     #[must_use]
     pub fn link(&self) -> u64 {
         self.link
     }
 
-    /// Brings changes for ever, at moments so far apart; tells how far it is.
+    /// Replicates changes once per `interval` until the future is dropped, and reports the progress.
     ///
     /// # Errors
-    /// If a cluster fails. Called again it goes on where it was.
-    pub async fn follow(&self, interval: Duration, told: impl Fn(News)) -> Result<()> {
+    /// If a cluster fails. Another call resumes from the stored checkpoint.
+    pub async fn follow(&self, interval: Duration, report: impl Fn(FollowerEvent)) -> Result<()> {
         loop {
-            let chain = Chain::await_turn(&self.target, self.owner, || told(News::Waits)).await?;
-            match self.bring(chain, interval, &told).await {
+            let writer = FencedWriter::acquire(&self.target, self.owner, || report(FollowerEvent::Waits)).await?;
+            match self.replicate(writer, interval, &report).await {
                 Err(MirrorError::Overtaken(_)) => {}
                 ended => return ended,
             }
         }
     }
 
-    /// Lets another process go on at once, after [`Follower::follow`] was dropped.
+    /// Lets another process take over immediately. Call it after dropping [`Follower::follow`].
     ///
     /// # Errors
-    /// If the cluster fails; then the other one goes on once this one has been silent for long enough.
+    /// If the cluster fails. The other process then takes over once this one's heartbeats have timed out.
     pub async fn resign(&self) -> Result<()> {
-        Chain::resign(&self.target, self.owner).await
+        FencedWriter::resign(&self.target, self.owner).await
     }
 
-    async fn bring(&self, chain: Option<Chain>, interval: Duration, told: &impl Fn(News)) -> Result<()> {
-        let mut bringing = self.begin(chain, interval).await?;
+    async fn replicate(
+        &self,
+        writer: Option<FencedWriter>,
+        interval: Duration,
+        report: &impl Fn(FollowerEvent),
+    ) -> Result<()> {
+        let mut replication = self.begin(writer, interval).await?;
         loop {
-            let brought = if bringing.chain.state.compared.is_some() {
-                bringing.compare_some().await
+            let result = if replication.writer.state.compared.is_some() {
+                replication.compare_some().await
             } else {
-                bringing.next().await
+                replication.next().await
             };
-            match brought {
+            match result {
                 Err(error) if error.is_gap() => {
-                    let state = self.begun_anew(&bringing.chain.state).await?;
-                    bringing.chain.write(Vec::new(), state).await?;
-                    bringing = self.begin(Some(bringing.chain), interval).await?;
+                    let state = self.resync_state(&replication.writer.state).await?;
+                    replication.writer.write(Vec::new(), state).await?;
+                    replication = self.begin(Some(replication.writer), interval).await?;
                 }
-                brought => brought?,
+                result => result?,
             }
-            let state = &bringing.chain.state;
-            told(News::Shows(state.phase(), state.place.reached));
+            let state = &replication.writer.state;
+            report(FollowerEvent::Shows(state.phase(), state.place.reached));
         }
     }
 
-    /// Takes over from whoever brings changes now. Its link has just replaced the one of this number, under which the copy was brought so far.
-    pub(crate) async fn take_over(&self, replaced: u64) -> Result<Bringing<'_>> {
-        let mut chain = Chain::take(&self.target, self.owner).await?;
-        if let Some(chain) = chain.as_mut().filter(|chain| chain.state.link == replaced) {
-            chain.state.link = self.link;
-            chain.beat().await?;
+    /// Takes over from the current process for a switchover. This follower's link has just replaced link number
+    /// `replaced`, whose progress it inherits.
+    pub(crate) async fn take_over(&self, replaced: u64) -> Result<Replication<'_>> {
+        let mut writer = FencedWriter::take(&self.target, self.owner).await?;
+        if let Some(writer) = writer.as_mut().filter(|writer| writer.state.link == replaced) {
+            writer.state.link = self.link;
+            writer.heartbeat().await?;
         }
-        self.begin(chain, Duration::ZERO).await
+        self.begin(writer, Duration::ZERO).await
     }
 
-    /// Goes on where the keyspace is, or compares all keys if the source does not know what changed since.
-    async fn begin(&self, chain: Option<Chain>, interval: Duration) -> Result<Bringing<'_>> {
-        let source = Side::of(&self.source).await?;
-        let target = Side::of(&self.target).await?;
-        let mut chain = match chain {
-            Some(chain) => chain,
-            None => Chain::begin(&self.target, self.begun_anew(&State::default()).await?).await?,
+    /// Resumes from the stored checkpoint, or starts a full comparison if that checkpoint is unusable.
+    async fn begin(&self, writer: Option<FencedWriter>, interval: Duration) -> Result<Replication<'_>> {
+        let source = RoutedKeyspace::of(&self.source).await?;
+        let target = RoutedKeyspace::of(&self.target).await?;
+        let mut writer = match writer {
+            Some(writer) => writer,
+            None => FencedWriter::begin(&self.target, self.resync_state(&State::default()).await?).await?,
         };
-        if !self.is_of(&chain.state) {
-            let state = self.begun_anew(&chain.state).await?;
-            chain.write(Vec::new(), state).await?;
+        if !self.is_of(&writer.state) {
+            let state = self.resync_state(&writer.state).await?;
+            writer.write(Vec::new(), state).await?;
         }
         loop {
-            let opened = Feed::open(self.source.clone(), chain.state.place.clone(), interval).await;
+            let opened = Feed::open(self.source.clone(), writer.state.place.clone(), interval).await;
             match opened.doing(|| self.reading()) {
-                Ok(feed) => return Ok(Bringing { follower: self, source, target, feed: feed.with_room(ROOM), chain }),
+                Ok(feed) => {
+                    return Ok(Replication {
+                        follower: self,
+                        source,
+                        target,
+                        feed: feed.with_room(BUFFER_BYTES_MAX),
+                        writer,
+                    });
+                }
                 Err(error) if error.is_gap() => {
-                    let state = self.begun_anew(&chain.state).await?;
-                    chain.write(Vec::new(), state).await?;
+                    let state = self.resync_state(&writer.state).await?;
+                    writer.write(Vec::new(), state).await?;
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Whether a state tells of this copy, and of nobody else's writes.
+    /// Returns whether a state belongs to this primary keyspace and link, so that no other writes can have intervened.
     fn is_of(&self, state: &State) -> bool {
         (state.source, state.link) == (self.source_id, self.link)
     }
 
-    async fn begun_anew(&self, before: &State) -> Result<State> {
-        let place = Place::now(&self.source).await.doing(|| self.reading())?;
-        // That of another copy says nothing of this one.
+    async fn resync_state(&self, before: &State) -> Result<State> {
+        let place = Checkpoint::now(&self.source).await.doing(|| self.reading())?;
+        // The last consistent timestamp of a different copy does not apply to this one.
         let whole = if self.is_of(before) { before.whole } else { Timestamp(0) };
         let source = self.source_id;
         let link = self.link;
@@ -179,81 +198,87 @@ impl Follower {
     }
 
     fn reading(&self) -> String {
-        format!("read what changes in keyspace {} of the source", self.source.name())
+        format!("read the changes of keyspace {} from the primary", self.source.name())
     }
 }
 
-impl Bringing<'_> {
+impl Replication<'_> {
     /// The keyspace's name.
     pub(crate) fn name(&self) -> &str {
         self.follower.name()
     }
 
-    /// Brings what the next moment has; nothing may have changed.
+    /// Applies the next window, which may be empty.
     async fn next(&mut self) -> Result<()> {
-        let window = self.chain.beating(self.feed.next()).await?;
-        self.take_in(window.doing(|| self.follower.reading())?).await
+        let window = self.writer.with_heartbeats(self.feed.next()).await?;
+        self.apply(window.doing(|| self.follower.reading())?).await
     }
 
-    /// Brings all that was committed until now, as far as it comes at once.
-    pub(crate) async fn come_to_now(&mut self) -> Result<()> {
-        let window = self.chain.beating(self.feed.now(Duration::from_millis(1))).await?;
-        self.take_in(window.doing(|| self.follower.reading())?).await
+    /// Applies all changes up to now, or as many as fit into the feed's buffer.
+    pub(crate) async fn catch_up(&mut self) -> Result<()> {
+        let window = self.writer.with_heartbeats(self.feed.now(Duration::from_millis(1))).await?;
+        self.apply(window.doing(|| self.follower.reading())?).await
     }
 
-    /// Compares some ranges, and brings those before them to the same moment.
+    /// Compares the next ranges, after advancing the earlier ones to the same timestamp.
     async fn compare_some(&mut self) -> Result<()> {
-        let window = self.chain.beating(self.feed.now(KEPT)).await?.doing(|| self.follower.reading())?;
+        let window =
+            self.writer.with_heartbeats(self.feed.now(SNAPSHOT_LIFETIME)).await?.doing(|| self.follower.reading())?;
         let is_whole = window.is_whole;
         let at = window.place.reached;
-        self.take_in(window).await?;
-        let Some(after) = self.chain.state.compared.clone().filter(|_| is_whole) else { return Ok(()) };
+        self.apply(window).await?;
+        let Some(after) = self.writer.state.compared.clone().filter(|_| is_whole) else { return Ok(()) };
         let source = &self.source;
         let target = &self.target;
-        let chain = &mut self.chain;
+        let writer = &mut self.writer;
         let mut comparison = Comparison::new((source, at), target, &after, self.follower.merges);
         let mut compared = Some(comparison.next().await?);
-        let until = Instant::now() + ROUND;
-        while let Some(Compared { writes, up_to }) = compared.take() {
+        let until = Instant::now() + COMPARISON_ROUND;
+        while let Some(RangeDiff { writes, up_to }) = compared.take() {
             // The next range is read while this one is written.
-            let goes_on = up_to.is_some() && Instant::now() < until;
-            let next = async { if goes_on { comparison.next().await.map(Some) } else { Ok(None) } };
-            compared = try_join(next, write_range(chain, target, (writes, up_to))).await?.0;
+            let has_more = up_to.is_some() && Instant::now() < until;
+            let next = async { if has_more { comparison.next().await.map(Some) } else { Ok(None) } };
+            compared = try_join(next, write_range(writer, target, (writes, up_to))).await?.0;
         }
         Ok(())
     }
 
-    /// Writes changes of the keys that were compared already: others are read later.
-    async fn take_in(&mut self, Window { changes, place, is_whole }: Window) -> Result<()> {
-        let compared = self.chain.state.compared.clone();
-        let end = compared.map(|last| if last.is_empty() { Bytes::new() } else { self.target.place(&last) });
-        let is_here = |write: &Write| end.as_ref().is_none_or(|end| self.target.place(&write.key) <= *end);
+    /// Applies a window to the keys that are already compared. The comparison reads the others later.
+    async fn apply(&mut self, Window { changes, place, is_whole }: Window) -> Result<()> {
+        let compared = self.writer.state.compared.clone();
+        let end = compared.map(|last| if last.is_empty() { Bytes::new() } else { self.target.sort_key(&last) });
+        let is_here = |write: &Write| end.as_ref().is_none_or(|end| self.target.sort_key(&write.key) <= *end);
         let now = Instant::now();
         let written = changes.into_iter().filter_map(|change| Write::of(change, now));
         let written: Vec<_> = written.filter(|(_, write)| is_here(write)).collect();
         let shard_of = |key: &[u8]| self.target.shard_of(key);
-        let state = &self.chain.state;
+        let state = &self.writer.state;
         let was_torn = state.is_torn;
-        let room = state.room().min(State { place: place.clone(), ..state.clone() }.room());
+        let batch_capacity =
+            state.batch_capacity().min(State { place: place.clone(), ..state.clone() }.batch_capacity());
         let mut pieces = if is_whole {
-            pieces(written, room, shard_of)
+            pieces(written, batch_capacity, shard_of)
         } else {
-            loose(written.into_iter().map(|(_, write)| write), room, shard_of)
+            unaligned_pieces(written.into_iter().map(|(_, write)| write), batch_capacity, shard_of)
         };
         let last = pieces.pop().unwrap_or_default();
-        self.chain.write_all(pieces, |state, piece| state.nearer(piece.reached, was_torn)).await?;
-        let state = &self.chain.state;
+        self.writer.write_all(pieces, |state, piece| state.after_piece(piece.reached, was_torn)).await?;
+        let state = &self.writer.state;
         let state = if is_whole { state.at(place) } else { State { place, is_torn: true, ..state.clone() } };
-        self.chain.write(last.writes, state).await
+        self.writer.write(last.writes, state).await
     }
 }
 
-/// Writes what makes a range equal, and that it is.
-async fn write_range(chain: &mut Chain, target: &Side, (writes, up_to): (Vec<Write>, Option<Bytes>)) -> Result<()> {
-    let mut pieces = loose(writes, chain.state.room(), |key| target.shard_of(key));
+/// Writes the differences of a range, and records the range as compared.
+async fn write_range(
+    writer: &mut FencedWriter,
+    target: &RoutedKeyspace,
+    (writes, up_to): (Vec<Write>, Option<Bytes>),
+) -> Result<()> {
+    let mut pieces = unaligned_pieces(writes, writer.state.batch_capacity(), |key| target.shard_of(key));
     let last = pieces.pop().unwrap_or_default();
-    chain.write_all(pieces, |state, _| state.clone()).await?;
-    let state = State { compared: up_to, ..chain.state.clone() };
+    writer.write_all(pieces, |state, _| state.clone()).await?;
+    let state = State { compared: up_to, ..writer.state.clone() };
     let state = state.at(state.place.clone());
-    chain.write(last.writes, state).await
+    writer.write(last.writes, state).await
 }

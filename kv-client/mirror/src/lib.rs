@@ -1,11 +1,13 @@
-//! Copies of keyspaces that follow them: what somebody else holds is what the keyspace was at one moment, and soon after at the next.
+//! Asynchronous replication of keyspaces: to a standby cluster for disaster recovery, and to PostgreSQL tables for
+//! queries. A copy advances from one consistent snapshot of its source to the next.
 //!
-//! A keyspace of another cluster is such a copy. It holds one key more, which says as of which moment it is ([`state`]), and is written in the
-//! same batches as the changes.
+//! A standby keyspace stores its progress in one extra key ([`state`]), which is written in the same batches as the
+//! changes.
 //!
-//! Invariants: no moment is shown that was not, as long as a copy keeps up: whatever a transaction did comes together.
+//! Invariants: as long as a copy keeps up, it shows only states that the source had: transactions are applied
+//! atomically.
 //!
-//! Not here: copies of moments that stay (kv-backup).
+//! Not here: backups (kv-backup).
 
 pub mod postgres;
 pub mod switch;
@@ -13,7 +15,7 @@ pub mod standby;
 pub mod pair;
 pub mod follower;
 mod compare;
-mod chain;
+mod writer;
 mod pieces;
 pub mod state;
 pub mod feed;

@@ -1,7 +1,8 @@
-//! Cuts what is to be written into batches, each of which is applied as one. Pure.
+//! Splits replicated writes into *pieces*: atomic batches within the cluster's limits on writes, bytes and shards. Does
+//! no I/O.
 //!
-//! Invariants: a batch ends between two commits, and then shows all up to a moment; only a commit that is larger than any batch comes in pieces,
-//! and these say so.
+//! Invariants: a piece ends between two commits, so that the standby is consistent after it. Only a commit that is too
+//! large for one batch is split, and its pieces are marked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,15 +15,15 @@ use tokio::time::Instant;
 
 use crate::state;
 
-/// What a batch holds beside the state, whose key may be in a shard of its own.
+/// A batch also holds the replication state, whose key may be in a shard of its own.
 const WRITES_MAX: usize = BATCH_OPERATIONS_MAX - 1;
 const SHARDS_MAX: usize = TRANSACTION_SHARDS_MAX - 1;
 
-/// What becomes of a key.
+/// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Write {
     pub(crate) key: Bytes,
-    /// None: it is deleted.
+    /// `None` deletes the key.
     pub(crate) put: Option<Put>,
 }
 
@@ -30,12 +31,12 @@ pub(crate) struct Write {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Put {
     pub(crate) value: Bytes,
-    pub(crate) ends: Option<Ends>,
+    pub(crate) expiry: Option<Expiry>,
 }
 
 /// When a replicated key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ends {
+pub(crate) enum Expiry {
     /// At the time that the source has stored.
     At(SystemTime),
     /// When its remaining TTL has passed, if the source reports no stored time.
@@ -43,14 +44,14 @@ pub(crate) enum Ends {
 }
 
 impl Put {
-    /// Of an entry that was told now.
+    /// Converts an entry whose TTL was current at `now`.
     pub(crate) fn of(entry: KeyValue, now: Instant) -> Self {
-        // What lives longer than can be counted does not end.
-        let ends = match entry.expires_ms {
-            0 => entry.ttl_ms.and_then(|ttl| now.checked_add(Duration::from_millis(ttl))).map(Ends::After),
-            at => UNIX_EPOCH.checked_add(Duration::from_millis(at)).map(Ends::At),
+        // An expiry that overflows is treated as none.
+        let expiry = match entry.expires_ms {
+            0 => entry.ttl_ms.and_then(|ttl| now.checked_add(Duration::from_millis(ttl))).map(Expiry::After),
+            at => UNIX_EPOCH.checked_add(Duration::from_millis(at)).map(Expiry::At),
         };
-        Self { value: entry.value, ends }
+        Self { value: entry.value, expiry }
     }
 }
 
@@ -60,7 +61,8 @@ pub(crate) fn is_leased(entry: &KeyValue) -> bool {
 }
 
 impl Write {
-    /// None for the state, which is not the source's to change. What lives as long as a lease does not come along: nobody renews it here.
+    /// Converts a change. A leased key becomes a delete, since no client renews it on the standby. Returns `None` for
+    /// the replication state's key, which the primary must not overwrite.
     pub(crate) fn of(change: KeyChange, now: Instant) -> Option<(Timestamp, Self)> {
         let entry = change.entry.filter(|entry| entry.key != state::KEY)?;
         let is_there = !change.deleted && !is_leased(&entry);
@@ -74,39 +76,39 @@ impl Write {
     }
 }
 
-/// What one batch does.
+/// The writes of one atomic batch.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub(crate) writes: Vec<Write>,
-    /// All is there that was committed up to this moment; None in the middle of a commit.
+    /// The timestamp up to which this piece completes the standby; `None` in the middle of a commit.
     pub(crate) reached: Option<Timestamp>,
 }
 
-/// A batch as it fills. Of a key only what it is at the end counts.
+/// A piece under construction. Only the last write of each key is kept.
 #[derive(Debug, Default)]
-struct Filling {
+struct PieceBuilder {
     writes: BTreeMap<Bytes, Write>,
     shards: BTreeSet<ShardId>,
     bytes: usize,
     reached: Option<Timestamp>,
 }
 
-impl Filling {
-    fn has_room(&self, more: &Self, bytes_max: usize) -> bool {
+impl PieceBuilder {
+    fn can_hold(&self, more: &Self, bytes_max: usize) -> bool {
         let new = more.writes.keys().filter(|key| !self.writes.contains_key(*key)).count();
         self.writes.len() + new <= WRITES_MAX
             && self.bytes + more.bytes <= bytes_max
             && self.shards.union(&more.shards).count() <= SHARDS_MAX
     }
 
-    /// A batch of one.
+    /// Creates a piece with a single write.
     fn of(write: Write, shard: ShardId) -> Self {
         let bytes = write.bytes();
         let shards = BTreeSet::from([shard]);
         Self { writes: BTreeMap::from([(write.key.clone(), write)]), shards, bytes, reached: None }
     }
 
-    fn take_in(&mut self, more: Self) {
+    fn absorb(&mut self, more: Self) {
         for write in more.writes.into_values() {
             self.bytes += write.bytes();
             if let Some(before) = self.writes.insert(write.key.clone(), write) {
@@ -122,45 +124,45 @@ impl Filling {
     }
 }
 
-/// Cuts commits that are in their order into batches of so many bytes.
+/// Splits writes, sorted by commit timestamp, into pieces of at most `bytes_max` bytes.
 pub(crate) fn pieces(
     writes: Vec<(Timestamp, Write)>,
     bytes_max: usize,
     shard_of: impl Fn(&[u8]) -> ShardId,
 ) -> Vec<Piece> {
     let mut done = Vec::new();
-    let mut filling = Filling::default();
+    let mut builder = PieceBuilder::default();
     for commit in writes.chunk_by(|(one, _), (other, _)| one == other) {
         let mut parts = parts(commit, bytes_max, &shard_of);
         let Some(mut last) = parts.pop() else { continue };
         last.reached = commit.first().map(|(at, _)| *at);
-        // One that comes in pieces begins in a batch of its own, so that what is before it is shown whole.
-        if !parts.is_empty() || !filling.has_room(&last, bytes_max) {
-            done.push(std::mem::take(&mut filling));
+        // A commit that must be split starts a new piece, so that the state before it is consistent.
+        if !parts.is_empty() || !builder.can_hold(&last, bytes_max) {
+            done.push(std::mem::take(&mut builder));
         }
         done.extend(parts);
-        filling.take_in(last);
+        builder.absorb(last);
     }
-    done.push(filling);
-    done.into_iter().filter(|filling| !filling.writes.is_empty()).map(Filling::done).collect()
+    done.push(builder);
+    done.into_iter().filter(|builder| !builder.writes.is_empty()).map(PieceBuilder::done).collect()
 }
 
-/// Cuts writes wherever a batch is full: whoever reads meanwhile is told that no moment is shown.
-pub(crate) fn loose(
+/// Splits writes wherever a batch is full, ignoring commit boundaries. The standby is inconsistent after each piece.
+pub(crate) fn unaligned_pieces(
     writes: impl IntoIterator<Item = Write>,
     bytes_max: usize,
     shard_of: impl Fn(&[u8]) -> ShardId,
 ) -> Vec<Piece> {
     let writes: Vec<_> = writes.into_iter().map(|write| (Timestamp(0), write)).collect();
-    parts(&writes, bytes_max, &shard_of).into_iter().map(Filling::done).collect()
+    parts(&writes, bytes_max, &shard_of).into_iter().map(PieceBuilder::done).collect()
 }
 
-fn parts(commit: &[(Timestamp, Write)], bytes_max: usize, shard_of: &impl Fn(&[u8]) -> ShardId) -> Vec<Filling> {
-    let mut parts = Vec::<Filling>::new();
+fn parts(commit: &[(Timestamp, Write)], bytes_max: usize, shard_of: &impl Fn(&[u8]) -> ShardId) -> Vec<PieceBuilder> {
+    let mut parts = Vec::<PieceBuilder>::new();
     for (_, write) in commit {
-        let one = Filling::of(write.clone(), shard_of(&write.key));
-        match parts.last_mut().filter(|last| last.has_room(&one, bytes_max)) {
-            Some(last) => last.take_in(one),
+        let one = PieceBuilder::of(write.clone(), shard_of(&write.key));
+        match parts.last_mut().filter(|last| last.can_hold(&one, bytes_max)) {
+            Some(last) => last.absorb(one),
             None => parts.push(one),
         }
     }
@@ -172,7 +174,7 @@ mod tests {
     use super::*;
 
     fn write(at: u64, key: impl Into<Bytes>, bytes: usize) -> (Timestamp, Write) {
-        (Timestamp(at), Write { key: key.into(), put: Some(Put { value: vec![0; bytes].into(), ends: None }) })
+        (Timestamp(at), Write { key: key.into(), put: Some(Put { value: vec![0; bytes].into(), expiry: None }) })
     }
 
     fn cut(writes: Vec<(Timestamp, Write)>) -> Vec<(usize, Option<u64>)> {
@@ -208,14 +210,14 @@ mod tests {
         let entry = |key: &'static [u8]| KeyValue { key: key.into(), commit_timestamp: 3, ..KeyValue::default() };
         let put = |entry| of(entry, false).unwrap().1.put;
         assert_eq!(
-            put(KeyValue { ttl_ms: Some(5), ..entry(b"a") }).unwrap().ends,
-            Some(Ends::After(now + Duration::from_millis(5)))
+            put(KeyValue { ttl_ms: Some(5), ..entry(b"a") }).unwrap().expiry,
+            Some(Expiry::After(now + Duration::from_millis(5)))
         );
         assert_eq!(
-            put(KeyValue { ttl_ms: Some(5), expires_ms: 1500, ..entry(b"a") }).unwrap().ends,
-            Some(Ends::At(UNIX_EPOCH + Duration::from_millis(1500)))
+            put(KeyValue { ttl_ms: Some(5), expires_ms: 1500, ..entry(b"a") }).unwrap().expiry,
+            Some(Expiry::At(UNIX_EPOCH + Duration::from_millis(1500)))
         );
-        assert_eq!(put(entry(b"a")).unwrap().ends, None);
+        assert_eq!(put(entry(b"a")).unwrap().expiry, None);
         assert_eq!(put(KeyValue { lease_id: 7, ..entry(b"a") }), None, "it takes the place of what was there");
         assert_eq!(
             put(KeyValue { lease_owner: Some(0), ..entry(b"lock:{a}:7") }),

@@ -1,12 +1,12 @@
-//! A table in PostgreSQL that follows a keyspace.
+//! Mirrors a keyspace into a PostgreSQL table (change data capture).
 //!
-//! All keys are read while what changes meanwhile is taken over: a key that changed is not written from what was read. That needs no
-//! state of the past, however long it takes.
+//! The initial copy scans all keys while it applies concurrent changes, and skips scanned keys that have changed. It
+//! therefore needs no pinned snapshot, however long it takes.
 //!
-//! Invariants: a reader of the table sees the keyspace as of one timestamp, which only advances. The only exceptions are keys
-//! that PostgreSQL cannot store, which are reported.
+//! Invariants: a reader of the table sees the keyspace as of one timestamp, which only advances. The only exceptions
+//! are keys that PostgreSQL cannot store, which are reported.
 //!
-//! Not here: when it is tried again (kvctl).
+//! Not here: retrying after a failure (kvctl).
 
 mod table;
 mod reader;
@@ -33,7 +33,7 @@ use kv_proto::redis_rows::database;
 use tokio::time::sleep;
 
 use self::table::{Source, Table};
-use crate::feed::{Feed, Place};
+use crate::feed::{Checkpoint, Feed};
 
 pub use self::error::{Result, TableError};
 pub use self::name::{NoTableName, TableName};
@@ -42,39 +42,42 @@ pub use self::row::{KEY_TEXT_MAX, Values};
 pub use self::server::Server;
 pub use self::table::{Counts, Rejection};
 
-/// As many as fit into an answer if they are small.
-const PAGE: usize = 5000;
+/// As many small entries as fit into one response.
+const PAGE_ENTRIES: usize = 5000;
 
-/// Between two tries to have the table.
-const TURN: Duration = Duration::from_secs(1);
+/// How often a waiting process tries to take the table's lock.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A keyspace, and the table that is to hold it.
+/// The configuration of one mirror: a keyspace and its destination table.
 #[derive(Clone, Debug)]
 pub struct Mirror {
-    /// What is mirrored.
+    /// The keyspace to mirror.
     pub keyspace: Keyspace,
-    /// Where to.
+    /// The destination database.
     pub server: Server,
-    /// Created if there is none.
+    /// The destination table, which is created if it does not exist.
     pub table: TableName,
-    /// What the values are; None: as they are in the table, or text in a new one.
+    /// The type of the value column. `None` means that of the existing table, or text for a new one.
     pub values: Option<Values>,
-    /// Moments are so far apart.
+    /// The interval between updates of the table.
     pub interval: Duration,
 }
 
-/// What there is to tell.
+/// A progress report from [`Mirror::follow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum News {
-    /// Another process writes the table; this one goes on once that has ended.
+pub enum MirrorEvent {
+    /// Another process is writing the table. This one takes over when that process ends.
     Waits,
-    /// Everything is copied, since it is not known what changed after what is there.
+    /// The changes after the table's checkpoint have been compacted, so a full copy starts.
     Anew,
-    /// Everything is being copied.
+    /// A full copy is in progress.
     Copies(Counts),
-    /// The table is what the keyspace was at this moment.
+    /// The table matches the keyspace as of this timestamp.
     Reached(Timestamp, Counts),
 }
+
+#[doc(hidden)]
+pub use self::MirrorEvent as News;
 
 /// A problem that does not stop the mirror.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,19 +89,19 @@ pub enum Warning {
 }
 
 impl Mirror {
-    /// Has the table follow the keyspace for ever; tells how far it is.
+    /// Keeps the table up to date until the future is dropped, and reports the progress.
     ///
     /// # Errors
-    /// If the cluster or the database fails. Called again it goes on where it was.
-    pub async fn follow(&self, told: impl Fn(News)) -> Result<Infallible> {
-        self.follow_reporting(told, drop).await
+    /// If the cluster or the database fails. Another call resumes from the stored checkpoint.
+    pub async fn follow(&self, report: impl Fn(MirrorEvent)) -> Result<Infallible> {
+        self.follow_reporting(report, drop).await
     }
 
     /// Like [`Mirror::follow`], and passes each warning to `warn`.
     ///
     /// # Errors
     /// As [`Mirror::follow`].
-    pub async fn follow_reporting(&self, told: impl Fn(News), warn: impl Fn(Warning)) -> Result<Infallible> {
+    pub async fn follow_reporting(&self, report: impl Fn(MirrorEvent), warn: impl Fn(Warning)) -> Result<Infallible> {
         let rejected = |rejection| warn(Warning::Rejected(rejection));
         let routes = self.keyspace.routes().await?;
         let cluster = routes.cluster_id().to_owned();
@@ -110,46 +113,46 @@ impl Mirror {
         let mut waits = false;
         while !table.lock().await? {
             if !std::mem::replace(&mut waits, true) {
-                told(News::Waits);
+                report(MirrorEvent::Waits);
             }
-            sleep(TURN).await;
+            sleep(LOCK_POLL_INTERVAL).await;
         }
-        let mut place = table.place(&source).await?;
-        self.see_all().await?;
+        let mut checkpoint = table.checkpoint(&source).await?;
+        self.check_all_shards().await?;
         loop {
-            match self.take_over(&mut table, &source, place.take(), &told, &rejected).await {
+            match self.replicate(&mut table, &source, checkpoint.take(), &report, &rejected).await {
                 Err(TableError::Cluster(error)) if error.is_position_collected() => {
-                    table.give_up().await?;
-                    self.see_all().await?;
-                    told(News::Anew);
+                    table.roll_back().await?;
+                    self.check_all_shards().await?;
+                    report(MirrorEvent::Anew);
                 }
                 Err(error) if error.row_fault().is_some() && !table.isolates_rows => {
-                    table.give_up().await?;
+                    table.roll_back().await?;
                     table.isolates_rows = true;
-                    place = table.place(&source).await?;
+                    checkpoint = table.checkpoint(&source).await?;
                 }
                 ended => return ended,
             }
         }
     }
 
-    /// Fails unless all shards can be written: what some nodes do not know, others may that are away.
-    async fn see_all(&self) -> Result<()> {
+    /// Fails unless every shard accepts writes. Unreachable nodes may still have changes that the reachable ones lack.
+    async fn check_all_shards(&self) -> Result<()> {
         self.keyspace.snapshot().keep(Duration::from_millis(1)).await?;
         Ok(())
     }
 
-    async fn take_over(
+    async fn replicate(
         &self,
         table: &mut Table,
         source: &Source,
-        place: Option<Place>,
-        told: &impl Fn(News),
+        checkpoint: Option<Checkpoint>,
+        report: &impl Fn(MirrorEvent),
         rejected: &impl Fn(Rejection),
     ) -> Result<Infallible> {
-        let mut feed = match place {
-            Some(place) => Feed::open(self.keyspace.clone(), place, self.interval).await?,
-            None => self.copy(table, told, rejected).await?,
+        let mut feed = match checkpoint {
+            Some(checkpoint) => Feed::open(self.keyspace.clone(), checkpoint, self.interval).await?,
+            None => self.copy(table, report, rejected).await?,
         };
         loop {
             let window = feed.next().await?;
@@ -158,20 +161,25 @@ impl Mirror {
                 table.change(&changes).await?;
                 table.rejections.drain(..).for_each(rejected);
             }
-            // What is not whole is shown with what makes it so.
+            // An incomplete window stays uncommitted until a complete one follows.
             if window.is_whole {
                 table.save(&window.place, source).await?;
-                told(News::Reached(window.place.reached, table.counts));
+                report(MirrorEvent::Reached(window.place.reached, table.counts));
             }
         }
     }
 
-    /// Writes all keys. What comes next makes a moment of them.
-    async fn copy(&self, table: &mut Table, told: &impl Fn(News), rejected: &impl Fn(Rejection)) -> Result<Feed> {
-        // First: whoever reads no changes for long may not be told them any more.
+    /// Copies all keys, uncommitted. The next complete window of the returned feed makes them a consistent snapshot.
+    async fn copy(
+        &self,
+        table: &mut Table,
+        report: &impl Fn(MirrorEvent),
+        rejected: &impl Fn(Rejection),
+    ) -> Result<Feed> {
+        // Clear the table before opening the feed: changes that go unread for long may be compacted.
         table.clear().await?;
-        let place = Place::now(&self.keyspace).await?;
-        let mut feed = Feed::open(self.keyspace.clone(), place, self.interval).await?;
+        let checkpoint = Checkpoint::now(&self.keyspace).await?;
+        let mut feed = Feed::open(self.keyspace.clone(), checkpoint, self.interval).await?;
         let mut pages = pin!(self.pages());
         let mut changed = HashSet::new();
         loop {
@@ -187,7 +195,7 @@ impl Mirror {
                 }
             }
             table.rejections.drain(..).for_each(rejected);
-            told(News::Copies(table.counts));
+            report(MirrorEvent::Copies(table.counts));
         }
         feed.hurry();
         Ok(feed)
@@ -196,7 +204,7 @@ impl Mirror {
     fn pages(&self) -> impl Stream<Item = kv_client::Result<Vec<KeyValue>>> + '_ {
         stream::try_unfold(Some(None), |cursor| async {
             let Some(cursor) = cursor else { return Ok(None) };
-            let (entries, next) = self.keyspace.scan().page_size(PAGE).page(cursor).in_full().await?;
+            let (entries, next) = self.keyspace.scan().page_size(PAGE_ENTRIES).page(cursor).in_full().await?;
             let entries =
                 if self.is_database() { entries.into_iter().filter_map(strings::entry).collect() } else { entries };
             Ok(Some((entries, next.map(Some))))

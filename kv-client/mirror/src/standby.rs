@@ -1,8 +1,8 @@
-//! Copies that stand by, and what they become without their source: keyspaces of their own.
+//! The status of standby keyspaces, and failover: promoting a standby to accept writes without contacting its primary.
 //!
-//! Invariants: nothing is opened that is not whole, unless somebody says so.
+//! Invariants: a standby that is not a consistent snapshot is promoted only if the caller forces it.
 //!
-//! Not here: taking over by agreement with the source (switch).
+//! Not here: a planned switchover, which loses no writes (`switch`).
 
 use std::time::Duration;
 
@@ -10,57 +10,58 @@ use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole};
 use kv_client::{Client, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::chain::{Chain, read};
-use crate::error::{Doing as _, MirrorError, Result};
-use crate::pair::{COPIES, keyspaces, tie};
+use crate::error::{ErrorContext as _, MirrorError, Result};
+use crate::pair::{STANDBY_ROLES, keyspaces, set_link};
 use crate::state::{KEY, Phase, State};
+use crate::writer::{FencedWriter, read};
 
-/// For a cluster to do what has to be done: it may elect leaders, or have nodes that have not heard yet what others know.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// How long transient errors are retried. A cluster may be electing leaders, or some nodes may have an old catalog.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay between retries.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A keyspace that follows, or did.
+/// A keyspace that is or was part of a replication.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Standby {
-    /// Its name, in both clusters.
+    /// The keyspace's name in both clusters.
     pub name: String,
-    /// What it is tied to, and how.
+    /// The other cluster, and this keyspace's role.
     pub link: KeyspaceLink,
-    /// How far it is; None before anything came, and of one that does not follow.
+    /// The replication state; `None` before replication starts, and if the keyspace is not a standby now.
     pub state: Option<State>,
 }
 
 impl Standby {
-    /// Whether it follows.
+    /// Returns whether the keyspace is a standby now.
     #[must_use]
     pub fn follows(&self) -> bool {
-        COPIES.contains(&self.link.role())
+        STANDBY_ROLES.contains(&self.link.role())
     }
 
-    /// Whether it shows all that the source had at a moment, and nothing later.
+    /// Returns whether the keyspace is a consistent snapshot of the primary.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.phase() == Phase::Following)
     }
 
-    /// The moment that changes have come up to, whether or not it is whole; None before anything came.
+    /// Returns the timestamp up to which changes were applied, even if the copy is inconsistent; `None` before
+    /// replication starts.
     #[must_use]
     pub fn reached(&self) -> Option<Timestamp> {
         self.state.as_ref().map(|state| state.place.reached)
     }
 
-    /// The same as of a state that is there, if it is one of this link.
+    /// Returns a copy with the given state, which is ignored unless it belongs to the current link.
     fn with(&self, state: Option<State>) -> Self {
         Self { state: state.filter(|state| state.link == self.link.number), ..self.clone() }
     }
 }
 
-/// All keyspaces of a cluster that are tied to another one's: those that are named, or all.
+/// Returns the keyspaces that are linked to another cluster: those in `only`, or all if that is empty.
 ///
 /// # Errors
-/// If one that is named is none, or the cluster does not answer.
+/// If a named keyspace is missing or not linked, or the cluster does not respond.
 pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> {
     let mut found = Vec::new();
     for Keyspace { name, link, .. } in keyspaces(client).await? {
@@ -72,62 +73,64 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
         found.push(standby);
     }
     if let Some(name) = only.iter().find(|name| !found.iter().any(|standby| standby.name == **name)) {
-        let why = format!("keyspace {name:?} is not there, or has nothing to do with another cluster");
-        return Err(MirrorError::refused(why, "kvctl replicate status shows those that have"));
+        let why = format!("keyspace {name:?} does not exist, or is not linked to another cluster");
+        return Err(MirrorError::refused(why, "kvctl replicate status shows the linked keyspaces"));
     }
     Ok(found)
 }
 
-/// Opens a keyspace without its source, or takes one back that was handed over; tells how far it had come. `force`: also if it is no whole copy.
+/// Makes a standby writable without contacting its primary, and returns its last replication state. Also makes a former
+/// primary writable again after a switchover.
 ///
 /// # Errors
-/// If it is none, or if the cluster does not answer; asked again it goes on.
+/// If the standby is inconsistent and `force` is not set, or the cluster does not respond. The call can be repeated.
 pub async fn promote(client: &Client, standby: &Standby, force: bool) -> Result<Option<State>> {
     let Standby { name, link, .. } = standby;
     if !standby.follows() {
-        tie(client, name, KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() }).await?;
+        set_link(client, name, KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() }).await?;
         return Ok(None);
     }
-    // Whoever still brings changes does not any more when the last state is read.
-    let chain = Chain::take(&client.keyspace(name).following(link.number), rand::random()).await?;
-    let last = standby.with(chain.map(|chain| chain.state));
+    // Fence off any replicating process, so that the state read here is final.
+    let writer = FencedWriter::take(&client.keyspace(name).following(link.number), rand::random()).await?;
+    let last = standby.with(writer.map(|writer| writer.state));
     if !last.is_whole() && !force {
-        let why = format!("keyspace {name} is no whole copy any more");
-        return Err(MirrorError::refused(why, "kvctl replicate status shows what it is; --force has it take over"));
+        let why = format!("keyspace {name} is no longer a consistent copy");
+        return Err(MirrorError::refused(why, "check kvctl replicate status; --force promotes it anyway"));
     }
-    open(client, name, link).await?;
+    make_writable(client, name, link).await?;
     Ok(last.state)
 }
 
-/// Has a copy take the writes of everybody, if its link is still this one.
-pub(crate) async fn open(client: &Client, name: &str, link: &KeyspaceLink) -> Result<()> {
+/// Makes a standby accept writes from all clients, provided that its link is still `link`.
+pub(crate) async fn make_writable(client: &Client, name: &str, link: &KeyspaceLink) -> Result<()> {
     let link = KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() };
-    patiently(|| tie(client, name, link.clone())).await?;
+    with_retries(|| set_link(client, name, link.clone())).await?;
     tidy_up(client, name).await.map(drop)
 }
 
-/// Deletes what said how far a keyspace was that has taken over; whether that was still there.
+/// Deletes the replication state of a promoted keyspace. Returns whether it still existed.
 ///
 /// # Errors
-/// If the cluster does not do it.
+/// If the cluster fails.
 pub async fn tidy_up(client: &Client, name: &str) -> Result<bool> {
     let keyspace = client.keyspace(name);
-    let left = keyspace.get(KEY).await.doing(|| format!("look into keyspace {name}"))?;
-    // Anybody may have a key of that name now.
+    let left = keyspace.get(KEY).await.doing(|| format!("read the replication state of keyspace {name}"))?;
+    // The key is no longer reserved, so it may be a user's.
     if left.is_none_or(|entry| State::from_bytes(&entry.value).is_none()) {
         return Ok(false);
     }
-    let delete = || async { keyspace.delete(KEY).await.doing(|| format!("tidy up keyspace {name}")) };
-    patiently(delete).await?;
+    let delete =
+        || async { keyspace.delete(KEY).await.doing(|| format!("delete the replication state of keyspace {name}")) };
+    with_retries(delete).await?;
     Ok(true)
 }
 
-/// Tries for a while, as long as that may help.
-pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(doing: impl Fn() -> F) -> Result<T> {
-    let until = Instant::now() + PATIENCE;
+/// Runs an operation, retrying transient errors for up to [`RETRY_TIMEOUT`].
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(doing: impl Fn() -> F) -> Result<T> {
+    let until = Instant::now() + RETRY_TIMEOUT;
     loop {
         match doing().await {
-            Err(error) if error.is_passing() && Instant::now() < until => sleep(PAUSE).await,
+            Err(error) if error.is_passing() && Instant::now() < until => sleep(RETRY_BACKOFF).await,
             ended => return ended,
         }
     }

@@ -1,8 +1,9 @@
-//! How far a keyspace has come that follows one of another cluster, as it stands in that keyspace itself.
+//! The replication state of a standby keyspace: its checkpoint, its writer, and whether it is consistent. The state is
+//! stored under a reserved key of that keyspace.
 //!
-//! Invariants: it is written in one batch with the changes that it tells of.
+//! Invariants: the state is written in the same atomic batch as the changes that it describes.
 //!
-//! Not here: who may write it (chain).
+//! Not here: which process may write it (`writer`).
 
 use bytes::Bytes;
 pub(crate) use kv_backup::bookmark::KEY;
@@ -11,46 +12,47 @@ use kv_client::Timestamp;
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
 use prost::Message;
 
-use crate::feed::Place;
+use crate::feed::Checkpoint;
 
-/// The owner of a state whose process was stopped: the next one need not wait for it.
-pub(crate) const NOBODY: u64 = 0;
+/// The owner after a process has resigned. The next process need not wait.
+pub(crate) const NO_OWNER: u64 = 0;
 
-/// See the module.
+/// The replication state of a standby keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The keyspace's id in its own cluster: another one of the same name is another one.
+    /// The keyspace's ID in the primary cluster, which distinguishes it from a recreated keyspace of the same name.
     pub source: u32,
-    /// The number of the link that it is written under: what others wrote under another one, or without any, it does not know of.
+    /// The number of the link under which the state was written. It says nothing about writes under another link or
+    /// none.
     pub link: u64,
-    /// The process that writes it, a number drawn at random.
+    /// The random ID of the replicating process.
     pub owner: u64,
-    /// What is there, and where the changes go on.
-    pub place: Place,
-    /// While all keys are compared with the source's: those up to this one are as of the place, and the others as they were before. In the order
-    /// of a scan; empty: none yet.
+    /// The checkpoint from which replication resumes.
+    pub place: Checkpoint,
+    /// Set during a full comparison: the last compared key in scan order, or empty at the start. Keys up to it are as
+    /// of the checkpoint, and later keys are unchanged.
     pub compared: Option<Bytes>,
-    /// Parts are there of what was committed after the place's moment.
+    /// Whether some changes from after the checkpoint's timestamp have been applied.
     pub is_torn: bool,
-    /// The last moment that the whole keyspace was shown at; 0: none yet.
+    /// The last timestamp at which the whole keyspace was consistent; 0 if it never was.
     pub whole: Timestamp,
 }
 
-/// What the keyspace shows.
+/// The consistency of a standby keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Its first copy is being made: keys are missing.
+    /// The initial copy is in progress, so keys are missing.
     Copying,
-    /// It is being compared with the source, which did not know any more what had changed: some keys are older than others.
+    /// The primary has compacted needed changes, so all keys are being compared. Some keys are older than others.
     Comparing,
-    /// So much is to be caught up with that transactions come in pieces.
+    /// The standby is so far behind that transactions are applied in parts.
     CatchingUp,
-    /// The source, as it was at one moment.
+    /// The standby is a consistent snapshot of the primary.
     Following,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Stored {
+struct StoredState {
     #[prost(uint32, tag = "1")]
     source: u32,
     #[prost(fixed64, tag = "2")]
@@ -68,7 +70,7 @@ struct Stored {
 }
 
 impl State {
-    /// What the keyspace shows now.
+    /// Returns the current phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         match self {
@@ -79,22 +81,22 @@ impl State {
         }
     }
 
-    /// The same once the keyspace shows all that the source had at a place's moment.
-    pub(crate) fn at(&self, place: Place) -> Self {
+    /// Returns the state after a complete window that ends at this checkpoint.
+    pub(crate) fn at(&self, place: Checkpoint) -> Self {
         let whole = if self.compared.is_none() { place.reached } else { self.whole };
         Self { place, whole, is_torn: false, ..self.clone() }
     }
 
-    /// The same once more of what is being brought is there: all up to a moment, or a part of what came later. What was torn before stays so until
-    /// all is there: it has parts of moments that are still to come.
-    pub(crate) fn nearer(&self, reached: Option<Timestamp>, was_torn: bool) -> Self {
+    /// Returns the state after one piece of a window, which ends at `reached` or in the middle of a commit. A state
+    /// that was torn stays torn until the window ends, since it has parts of later commits.
+    pub(crate) fn after_piece(&self, reached: Option<Timestamp>, was_torn: bool) -> Self {
         let Some(at) = reached else { return Self { is_torn: true, ..self.clone() } };
         let place = self.place.clone().with_all_up_to(at);
         if was_torn { Self { place, ..self.clone() } } else { self.at(place) }
     }
 
-    /// Bytes of changes that fit into a batch beside it, whichever key it names then.
-    pub(crate) fn room(&self) -> usize {
+    /// Returns how many bytes of changes fit into a batch with this state, whichever key `compared` holds by then.
+    pub(crate) fn batch_capacity(&self) -> usize {
         BATCH_BYTES_MAX.saturating_sub(self.to_bytes().len() + KEY.len() + 2 * KEY_BYTES_MAX)
     }
 
@@ -102,15 +104,15 @@ impl State {
         let Self { source, link, owner, compared, is_torn, .. } = self.clone();
         let place = self.place.to_bytes();
         let whole = self.whole.0;
-        [MAGIC, &Stored { source, owner, place, compared, is_torn, whole, link }.encode_to_vec()].concat()
+        [MAGIC, &StoredState { source, owner, place, compared, is_torn, whole, link }.encode_to_vec()].concat()
     }
 
-    /// None for what is none.
+    /// Decodes a stored state. Returns `None` for other bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let Stored { source, owner, place, compared, is_torn, whole, link } =
-            Stored::decode(bytes.strip_prefix(MAGIC)?).ok()?;
-        let place = Place::from_bytes(&place)?;
+        let StoredState { source, owner, place, compared, is_torn, whole, link } =
+            StoredState::decode(bytes.strip_prefix(MAGIC)?).ok()?;
+        let place = Checkpoint::from_bytes(&place)?;
         let whole = Timestamp(whole);
         Some(Self { source, link, owner, place, compared, is_torn, whole })
     }
@@ -133,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_copy_is_whole_once_all_keys_were_compared_and_stays_known_as_such() {
-        let place = |at| Place::default().with_all_up_to(Timestamp(at));
+        let place = |at| Checkpoint::default().with_all_up_to(Timestamp(at));
         let copying = State { compared: Some(Bytes::new()), ..State::default() };
         assert_eq!((copying.phase(), copying.at(place(5)).whole), (Phase::Copying, Timestamp(0)));
         let following = State { compared: None, ..copying }.at(place(7));
@@ -146,24 +148,27 @@ mod tests {
 
     #[test]
     fn what_has_parts_of_later_moments_shows_none_until_these_are_there() {
-        let whole = State::default().at(Place::default().with_all_up_to(Timestamp(5)));
+        let whole = State::default().at(Checkpoint::default().with_all_up_to(Timestamp(5)));
         let torn = State { is_torn: true, ..whole.clone() };
         let shown = |state: &State| (state.phase(), state.place.reached.0, state.whole.0);
-        let nearer = torn.nearer(Some(Timestamp(7)), true);
-        assert_eq!(shown(&nearer), (Phase::CatchingUp, 7, 5));
-        assert_eq!(shown(&nearer.at(nearer.place.clone().with_all_up_to(Timestamp(9)))), (Phase::Following, 9, 9));
+        let after_piece = torn.after_piece(Some(Timestamp(7)), true);
+        assert_eq!(shown(&after_piece), (Phase::CatchingUp, 7, 5));
+        assert_eq!(
+            shown(&after_piece.at(after_piece.place.clone().with_all_up_to(Timestamp(9)))),
+            (Phase::Following, 9, 9)
+        );
         // A commit that is larger than a batch tears only itself.
-        let within = whole.nearer(None, false);
+        let within = whole.after_piece(None, false);
         assert_eq!(shown(&within), (Phase::CatchingUp, 5, 5));
-        assert_eq!(shown(&within.nearer(Some(Timestamp(7)), false)), (Phase::Following, 7, 7));
+        assert_eq!(shown(&within.after_piece(Some(Timestamp(7)), false)), (Phase::Following, 7, 7));
     }
 
     #[test]
     fn a_state_is_stored_and_read() {
         let position = data::WatchPosition { start: "a".into(), end: "b".into(), place: 6 };
         let position = data::WatchStarted { positions: vec![position] }.encode_to_vec();
-        let place = Place::from_bytes(&StoredPlace { reached: 5, position }.encode_to_vec()).unwrap();
-        assert_eq!(Place::from_bytes(&place.to_bytes()), Some(place.clone()));
+        let place = Checkpoint::from_bytes(&StoredPlace { reached: 5, position }.encode_to_vec()).unwrap();
+        assert_eq!(Checkpoint::from_bytes(&place.to_bytes()), Some(place.clone()));
         let state = State {
             source: 1,
             link: 2,

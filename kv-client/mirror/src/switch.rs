@@ -1,12 +1,17 @@
-//! A copy takes over by agreement with its source.
+//! Planned switchover: a standby takes over from its primary without losing a write.
 //!
-//! The source takes no more writes, on any node; a moment after that is brought over; then the copy is opened. Until then all of it is taken back if
-//! anything fails, and done again by whoever asks again. Of several that switch, the last one to begin has the copy under a new link, so that the
-//! others cannot open it; and each ends only what it closed itself.
+//! 1. The primary's keyspaces are frozen: every node refuses writes to them.
+//! 2. The standby replicates up to a later timestamp.
+//! 3. The standby becomes writable.
 //!
-//! Invariants: never do both take writes; what the source has acknowledged is in the copy when that is opened.
+//! A failure before the last step unfreezes the primary, and the command can be repeated. Each switchover gives the
+//! standby a new link number, which acts as a fencing token: of concurrent switchovers only the last can make the
+//! standby writable, and each undoes only its own freeze.
 //!
-//! Not here: which writes a keyspace takes (kv-node, catalog, links); taking over alone (standby).
+//! Invariants: the clusters never both accept writes; the standby has every write that the primary acknowledged before
+//! it becomes writable.
+//!
+//! Not here: refusing writes (kv-node's catalog); failover without the primary (`standby`).
 
 use std::time::Duration;
 
@@ -18,117 +23,128 @@ use kv_client::{Client, Timestamp};
 use tokio::sync::Barrier;
 use tokio::time::{Instant, sleep};
 
-use crate::chain::read;
-use crate::error::{Doing as _, MirrorError, Result};
-use crate::follower::{Bringing, Follower};
-use crate::pair::{COPIES, Pair, is_tied, keyspaces, tie};
-use crate::standby::{open, patiently};
+use crate::error::{ErrorContext as _, MirrorError, Result};
+use crate::follower::{Follower, Replication};
+use crate::pair::{Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
+use crate::standby::{make_writable, with_retries};
 use crate::state::{Phase, State};
+use crate::writer::read;
 
-/// For all nodes of the source to know that it takes no more writes, and for what it has to come over then.
-const WITHIN: Duration = Duration::from_secs(60);
+/// The time for all of the primary's nodes to learn of the freeze, and for the standby to catch up afterwards.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For all nodes of the source to answer before that.
-const ANSWER: Duration = Duration::from_secs(5);
+/// The time for all of the primary's nodes to respond before the switchover starts.
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two looks at what nodes know.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often the nodes' catalog versions are checked.
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What helps if the source was left closed.
-const AGAIN: &str =
-    "the same command again goes on; kvctl replicate promote --only, asked of the source, takes it back";
+/// The advice if the primary may have been left frozen.
+const FROZEN_ADVICE: &str =
+    "run the same command again to continue, or undo it with kvctl replicate promote --only on the primary";
 
-/// A copy that is to take over.
-struct Heir {
+/// A standby keyspace that is about to take over.
+struct Successor {
     follower: Follower,
     link: KeyspaceLink,
-    /// The number of the link before.
+    /// The number of its previous link.
     replaced: u64,
 }
 
-/// A keyspace of the source that takes no more writes.
-struct Closed {
+/// A keyspace of the primary that this switchover has frozen.
+struct FrozenKeyspace {
     name: String,
     number: u64,
-    /// What it is tied by if it is taken back.
+    /// The link to restore if the switchover is rolled back.
     before: KeyspaceLink,
 }
 
-/// Has copies take over from the source, which takes no more writes; tells as of which moment. `frozen` is told when that begins. `force`: also if
-/// nodes of the source do not answer, which then may still acknowledge writes that are lost.
+/// Switches keyspaces over to the standby, and returns the final timestamp of each. Calls `on_freeze` when the primary is
+/// about to refuse writes.
+///
+/// `force` ignores unreachable nodes of the primary. Writes that they still acknowledge are lost.
 ///
 /// # Errors
-/// If one of them is not complete or does not follow, or if a cluster does not answer. Then the source takes writes again, if it can be told;
-/// if not, the error says so.
+/// If a keyspace is not a standby or its copy is incomplete, or if a cluster does not respond. The primary then accepts
+/// writes again, unless the error says otherwise.
 pub async fn switch(
     pair: &Pair,
     sources: &[Keyspace],
     force: bool,
-    frozen: impl Fn(),
+    on_freeze: impl Fn(),
 ) -> Result<Vec<(String, Timestamp)>> {
     let source = &pair.source.client;
     let target = &pair.target.client;
-    await_nodes(source, &[], (Instant::now() + ANSWER, force)).await?;
-    let heirs = heirs(pair, sources).await?;
-    // Most of it comes while the source still takes writes.
-    let all = Barrier::new(heirs.len());
-    let mut copies = try_join_all(heirs.iter().map(|heir| take_over(heir, &all))).await?;
-    frozen();
-    let mut closed = Vec::new();
-    if let Err(error) = hand_over(pair, &mut copies, &mut closed, force).await {
-        return Err(take_back(source, &closed, error).await);
+    await_nodes(source, &[], (Instant::now() + PREFLIGHT_TIMEOUT, force)).await?;
+    let successors = successors(pair, sources).await?;
+    // Catch up while the primary still accepts writes, to keep the freeze short.
+    let all = Barrier::new(successors.len());
+    let mut copies = try_join_all(successors.iter().map(|successor| take_over(successor, &all))).await?;
+    on_freeze();
+    let mut frozen = Vec::new();
+    if let Err(error) = hand_over(pair, &mut copies, &mut frozen, force).await {
+        return Err(roll_back(source, &frozen, error).await);
     }
-    let opening = heirs.iter().map(|heir| open(target, heir.follower.name(), &heir.link));
-    let names = heirs.iter().map(|heir| heir.follower.name());
+    let opening = successors.iter().map(|successor| make_writable(target, successor.follower.name(), &successor.link));
+    let names = successors.iter().map(|successor| successor.follower.name());
     if let Some((names, error)) = failed(names.zip(join_all(opening).await)) {
-        let why = format!("{error}; keyspaces that may take no writes in either cluster now: {names}");
-        return Err(MirrorError::refused(why, "the same command again goes on"));
+        let why = format!("{error}; these keyspaces may now refuse writes in both clusters: {names}");
+        return Err(MirrorError::refused(why, "run the same command again to continue"));
     }
-    let reached = |copy: Bringing<'_>| copy.chain.state.place.reached;
-    Ok(heirs.iter().map(|heir| heir.follower.name().to_owned()).zip(copies.into_iter().map(reached)).collect())
+    let reached = |copy: Replication<'_>| copy.writer.state.place.reached;
+    Ok(successors
+        .iter()
+        .map(|successor| successor.follower.name().to_owned())
+        .zip(copies.into_iter().map(reached))
+        .collect())
 }
 
-/// The names of those that failed, and why one of them did.
+/// Returns the names of the keyspaces that failed, and one of their errors.
 fn failed<'a, T>(ended: impl Iterator<Item = (&'a str, Result<T>)>) -> Option<(String, MirrorError)> {
     let (names, mut errors): (Vec<_>, Vec<_>) = ended.filter_map(|(name, ended)| Some((name, ended.err()?))).unzip();
     errors.pop().map(|error| (names.join(", "), error))
 }
 
-/// The copies of these keyspaces, each under a new link.
-async fn heirs(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Heir>> {
+/// Checks the standbys of these keyspaces, and gives each a new link.
+async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>> {
     let target = &pair.target.client;
     let id = pair.source.id().await?;
-    let there = keyspaces(target).await?;
+    let listed = keyspaces(target).await?;
     let mut following = Vec::new();
     for keyspace in sources {
         let name = &keyspace.name;
-        let tied = there.iter().find(|other| other.name == *name);
-        match tied.filter(|tied| is_tied(tied, &COPIES, &id)).and_then(|tied| tied.link.clone()) {
+        let linked = listed.iter().find(|other| other.name == *name);
+        match linked.filter(|linked| is_linked(linked, &STANDBY_ROLES, &id)).and_then(|linked| linked.link.clone()) {
             Some(link) => {
                 let state = read(&target.keyspace(name)).await?.map(|(state, _)| state);
                 refuse_partial(name, state.as_ref())?;
                 following.push((keyspace, link));
             }
-            None if is_done(keyspace, tied) => {}
+            None if is_done(keyspace, linked) => {}
             None => {
-                let why = format!("keyspace {name} does not follow the one of the source");
+                let why = format!("keyspace {name} is not a standby of the primary");
                 return Err(MirrorError::refused(
                     why,
-                    "kvctl replicate run has it follow within half a minute; --only switches others without it",
+                    "kvctl replicate run starts replicating it within 30 seconds; use --only to switch over \
+                     without it",
                 ));
             }
         }
     }
-    let mut heirs = Vec::new();
+    let mut successors = Vec::new();
     for (keyspace, link) in following {
         let replaced = link.number;
-        let tied = tie(target, &keyspace.name, link).await?;
-        heirs.push(Heir { follower: pair.follower(keyspace, &tied), link: tied.link.unwrap_or_default(), replaced });
+        let linked = set_link(target, &keyspace.name, link).await?;
+        successors.push(Successor {
+            follower: pair.follower(keyspace, &linked),
+            link: linked.link.unwrap_or_default(),
+            replaced,
+        });
     }
-    Ok(heirs)
+    Ok(successors)
 }
 
-/// Whether somebody has switched before, and was not told.
+/// Returns whether an earlier switchover succeeded, perhaps without its caller learning of it.
 fn is_done(source: &Keyspace, target: Option<&Keyspace>) -> bool {
     let role = |keyspace: &Keyspace| keyspace.link.as_ref().map(KeyspaceLink::role);
     role(source) == Some(LinkRole::HandedOver) && target.and_then(role) == Some(LinkRole::TookOver)
@@ -139,57 +155,62 @@ fn refuse_partial(name: &str, state: Option<&State>) -> Result<()> {
         return Ok(());
     }
     let why = format!("the copy of keyspace {name} is not complete yet");
-    Err(MirrorError::refused(why, "kvctl replicate run completes it, and replicate status shows how far it is"))
+    Err(MirrorError::refused(why, "kvctl replicate run completes it, and replicate status shows the progress"))
 }
 
-/// Brings a copy to now, and keeps it until all are there.
-async fn take_over<'a>(heir: &'a Heir, all: &Barrier) -> Result<Bringing<'a>> {
-    // Nodes of the copy may not have heard of the new link yet.
-    let mut copy = patiently(|| heir.follower.take_over(heir.replaced)).await?;
-    refuse_partial(heir.follower.name(), Some(&copy.chain.state))?;
-    copy.come_to_now().await?;
-    copy.chain.beating(all.wait()).await?;
+/// Catches a standby up, then sends heartbeats until all others have caught up.
+async fn take_over<'a>(successor: &'a Successor, all: &Barrier) -> Result<Replication<'a>> {
+    // The standby's nodes may not have learned of the new link yet.
+    let mut copy = with_retries(|| successor.follower.take_over(successor.replaced)).await?;
+    refuse_partial(successor.follower.name(), Some(&copy.writer.state))?;
+    copy.catch_up().await?;
+    copy.writer.with_heartbeats(all.wait()).await?;
     Ok(copy)
 }
 
-/// Has the source take no more writes, and brings over what it has.
-async fn hand_over(pair: &Pair, copies: &mut [Bringing<'_>], closed: &mut Vec<Closed>, force: bool) -> Result<()> {
+/// Freezes the primary and replicates its last changes.
+async fn hand_over(
+    pair: &Pair,
+    copies: &mut [Replication<'_>],
+    frozen: &mut Vec<FrozenKeyspace>,
+    force: bool,
+) -> Result<()> {
     let source = &pair.source.client;
-    close(pair, copies, closed).await?;
-    let until = Instant::now() + WITHIN;
+    freeze(pair, copies, frozen).await?;
+    let until = Instant::now() + HANDOVER_TIMEOUT;
     let known = Barrier::new(copies.len() + 1);
     let all = Barrier::new(copies.len());
     let knowing = async {
-        await_nodes(source, closed, (until, force)).await?;
+        await_nodes(source, frozen, (until, force)).await?;
         known.wait().await;
         Ok(())
     };
     let finishing = copies.iter_mut().map(|copy| finish(copy, (&known, &all), until));
     try_join(knowing, try_join_all(finishing)).await?;
-    // Somebody may have taken it back meanwhile.
-    let there = keyspaces(source).await?;
-    closed.iter().try_for_each(|one| one.check(&there))
+    // Another process may have unfrozen the primary meanwhile.
+    let listed = keyspaces(source).await?;
+    frozen.iter().try_for_each(|one| one.check(&listed))
 }
 
-/// Notes in `closed` what takes no more writes, also if others fail.
-async fn close(pair: &Pair, copies: &[Bringing<'_>], closed: &mut Vec<Closed>) -> Result<()> {
+/// Freezes the primary's keyspaces. Records each success in `frozen`, even if others fail.
+async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<FrozenKeyspace>) -> Result<()> {
     let source = &pair.source.client;
     let link = pair.target.link(LinkRole::HandedOver).await?;
-    let there = keyspaces(source).await?;
+    let listed = keyspaces(source).await?;
     let link = &link;
-    let tied = copies.iter().map(|copy| patiently(move || tie(source, copy.name(), link.clone())));
+    let linked = copies.iter().map(|copy| with_retries(move || set_link(source, copy.name(), link.clone())));
     let mut ended = Ok(());
-    for (copy, tied) in copies.iter().zip(join_all(tied).await) {
+    for (copy, linked) in copies.iter().zip(join_all(linked).await) {
         let name = copy.name().to_owned();
-        let before = there.iter().find(|keyspace| keyspace.name == name).and_then(|keyspace| keyspace.link.clone());
-        match tied {
-            Ok(tied) => {
-                let number = tied.link.unwrap_or_default().number;
-                closed.push(Closed { name, number, before: given_back(before) });
+        let before = listed.iter().find(|keyspace| keyspace.name == name).and_then(|keyspace| keyspace.link.clone());
+        match linked {
+            Ok(linked) => {
+                let number = linked.link.unwrap_or_default().number;
+                frozen.push(FrozenKeyspace { name, number, before: rollback_link(before) });
             }
             Err(error) if error.is_passing() => {
-                let why = format!("{error}; keyspace {name} of the source may take no writes now");
-                ended = Err(MirrorError::refused(why, AGAIN));
+                let why = format!("{error}; keyspace {name} of the primary may now refuse writes");
+                ended = Err(MirrorError::refused(why, FROZEN_ADVICE));
             }
             Err(error) => ended = ended.and(Err(error)),
         }
@@ -197,9 +218,9 @@ async fn close(pair: &Pair, copies: &[Bringing<'_>], closed: &mut Vec<Closed>) -
     ended
 }
 
-/// What a keyspace is tied by that was closed and is taken back. If it was closed before, by a switch that was cut short, it is what it becomes when
-/// somebody takes it back by hand.
-fn given_back(before: Option<KeyspaceLink>) -> KeyspaceLink {
+/// Returns the link that unfreezes a keyspace. If an interrupted switchover had already frozen it, this is the link
+/// that a manual promotion would set.
+fn rollback_link(before: Option<KeyspaceLink>) -> KeyspaceLink {
     let mut link = before.unwrap_or_default();
     if link.role() == LinkRole::HandedOver {
         link.set_role(LinkRole::TookOver);
@@ -207,79 +228,83 @@ fn given_back(before: Option<KeyspaceLink>) -> KeyspaceLink {
     link
 }
 
-/// Brings over the last that the source has, once all nodes know that it takes no more writes; and keeps the copy until all are there.
-async fn finish(copy: &mut Bringing<'_>, (known, all): (&Barrier, &Barrier), until: Instant) -> Result<()> {
-    copy.chain.beating(known.wait()).await?;
-    // What was committed before the source took no more writes is before any moment of now.
-    copy.come_to_now().await?;
-    while copy.chain.state.phase() != Phase::Following {
+/// Replicates the last changes once all of the primary's nodes know of the freeze, then sends heartbeats until all
+/// standbys are finished.
+async fn finish(copy: &mut Replication<'_>, (known, all): (&Barrier, &Barrier), until: Instant) -> Result<()> {
+    copy.writer.with_heartbeats(known.wait()).await?;
+    // Every write from before the freeze is earlier than a timestamp taken now.
+    copy.catch_up().await?;
+    while copy.writer.state.phase() != Phase::Following {
         if Instant::now() > until {
-            let why = format!("keyspace {} did not come over within {WITHIN:?}", copy.name());
+            let why = format!("keyspace {} did not catch up within {HANDOVER_TIMEOUT:?}", copy.name());
             return Err(MirrorError::refused(why, ""));
         }
-        copy.come_to_now().await?;
+        copy.catch_up().await?;
     }
-    copy.chain.beating(all.wait()).await.map(drop)
+    copy.writer.with_heartbeats(all.wait()).await.map(drop)
 }
 
-impl Closed {
-    /// Fails if it takes writes again, or was closed by somebody else since.
-    fn check(&self, there: &[Keyspace]) -> Result<()> {
-        let keyspace = there.iter().find(|keyspace| keyspace.name == self.name);
+impl FrozenKeyspace {
+    /// Fails if the keyspace has been unfrozen, or frozen again by another switchover.
+    fn check(&self, listed: &[Keyspace]) -> Result<()> {
+        let keyspace = listed.iter().find(|keyspace| keyspace.name == self.name);
         let link = keyspace.and_then(|keyspace| keyspace.link.as_ref());
         if link.is_some_and(|link| link.role() == LinkRole::HandedOver && link.number == self.number) {
             return Ok(());
         }
-        let why = format!("somebody else has switched keyspace {} meanwhile, or taken it back", self.name);
-        Err(MirrorError::refused(why, "kvctl replicate status, asked of both clusters, shows what it is"))
+        let why = format!("another process has switched over or promoted keyspace {} in the meantime", self.name);
+        Err(MirrorError::refused(why, "check kvctl replicate status on both clusters"))
     }
 }
 
-/// Waits until all nodes of the source know that these keyspaces take no writes: each judges by the catalog that it has.
-async fn await_nodes(source: &Client, closed: &[Closed], (until, force): (Instant, bool)) -> Result<()> {
+/// Waits until every node of the primary knows of the freeze, since each node admits writes by its own copy of the
+/// catalog.
+async fn await_nodes(source: &Client, frozen: &[FrozenKeyspace], (until, force): (Instant, bool)) -> Result<()> {
     let admin = source.admin().latest();
     loop {
         let catalog = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?;
         let catalog = catalog.catalog.unwrap_or_default();
         let nodes = admin.list_nodes(ListNodesRequest {}).await.doing(|| "list nodes".to_owned())?.nodes;
         let behind: Vec<_> = nodes.iter().filter_map(|node| behind(node, catalog.version, force)).collect();
-        let checked = closed.iter().try_for_each(|one| one.check(&catalog.keyspaces));
+        let checked = frozen.iter().try_for_each(|one| one.check(&catalog.keyspaces));
         if behind.is_empty() && checked.is_ok() {
             return Ok(());
         }
         if Instant::now() > until {
             checked?;
-            let why =
-                format!("nodes {behind:?} of the source may still take writes: they do not say that they know better");
-            let advice = "start them, or remove them for good; --force goes on without those that do not answer: what \
-                          they still acknowledge is lost";
+            let why = format!(
+                "nodes {behind:?} of the primary may still accept writes: they have not confirmed the latest \
+                 catalog"
+            );
+            let advice = "start or remove them; --force ignores unreachable nodes, but writes that they still acknowledge \
+             are lost";
             return Err(MirrorError::refused(why, advice));
         }
-        sleep(LOOK).await;
+        sleep(CATALOG_POLL_INTERVAL).await;
     }
 }
 
-/// The node, if it may still act by an older catalog. One that does not answer may be about to; `force`: it is taken not to.
+/// Returns the node's ID if it may have an older catalog. An unreachable node may, unless `force` is set.
 fn behind(NodeListing { node, status, .. }: &NodeListing, version: u64, force: bool) -> Option<u64> {
     let node = node.as_ref().filter(|node| !matches!(node.state(), NodeState::Removed | NodeState::Lost))?;
     let knows = status.as_ref().map_or(force, |status| status.catalog_version >= version);
     (!knows).then_some(node.node_id)
 }
 
-/// Has the source take writes again where this switch closed it.
-async fn take_back(source: &Client, closed: &[Closed], error: MirrorError) -> MirrorError {
-    let tied = closed.iter().map(|Closed { name, number, before }| {
+/// Unfreezes the keyspaces that this switchover froze, and returns the error to report.
+async fn roll_back(source: &Client, frozen: &[FrozenKeyspace], error: MirrorError) -> MirrorError {
+    let linked = frozen.iter().map(|FrozenKeyspace { name, number, before }| {
         let link = KeyspaceLink { number: *number, ..before.clone() };
-        patiently(move || tie(source, name, link.clone()))
+        with_retries(move || set_link(source, name, link.clone()))
     });
-    // What somebody else has tied anew is not this one's any more.
-    let tied = join_all(tied).await.into_iter().map(|tied| match tied {
+    // A refusal means that another process has replaced the link, which is then not ours to restore.
+    let linked = join_all(linked).await.into_iter().map(|linked| match linked {
         Err(error) if !error.is_refused() => Err(error),
         Ok(_) | Err(_) => Ok(()),
     });
-    let Some((names, _)) = failed(closed.iter().map(|one| one.name.as_str()).zip(tied)) else { return error };
-    let why = format!("{error}; and the source could not be told to take writes again of: {names}");
-    MirrorError::refused(why, AGAIN)
+    let Some((names, _)) = failed(frozen.iter().map(|one| one.name.as_str()).zip(linked)) else { return error };
+    let why = format!("{error}; and writes could not be re-enabled on the primary for: {names}");
+    MirrorError::refused(why, FROZEN_ADVICE)
 }
 
 #[cfg(test)]
@@ -306,8 +331,8 @@ mod tests {
     fn what_is_taken_back_is_as_protected_as_it_was() {
         let link =
             |role: LinkRole| KeyspaceLink { role: role.into(), cluster_id: "there".into(), ..KeyspaceLink::default() };
-        assert_eq!(given_back(None), KeyspaceLink::default());
-        assert_eq!(given_back(Some(link(LinkRole::TookOver))), link(LinkRole::TookOver));
-        assert_eq!(given_back(Some(link(LinkRole::HandedOver))), link(LinkRole::TookOver));
+        assert_eq!(rollback_link(None), KeyspaceLink::default());
+        assert_eq!(rollback_link(Some(link(LinkRole::TookOver))), link(LinkRole::TookOver));
+        assert_eq!(rollback_link(Some(link(LinkRole::HandedOver))), link(LinkRole::TookOver));
     }
 }

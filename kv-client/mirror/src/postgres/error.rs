@@ -1,6 +1,6 @@
-//! Why a table does not follow its keyspace, and whether that passes by itself.
+//! The errors of a PostgreSQL mirror, classified as transient or permanent.
 //!
-//! Not here: what is said to people (kvctl).
+//! Not here: presenting them to the user (kvctl).
 
 use std::error::Error as _;
 
@@ -23,29 +23,29 @@ const POOLER_REFUSALS: [&str; 7] = [
 
 const POOLER_REQUIRES_TLS: &str = "SSL required";
 
-/// See the module.
+/// Why mirroring or reading a table failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    /// The cluster.
+    /// A request to the cluster failed.
     #[error("{0}")]
     Cluster(Box<kv_client::Error>),
-    /// The database.
-    #[error("PostgreSQL: {}", told(.0))]
+    /// A request to PostgreSQL failed.
+    #[error("PostgreSQL: {}", describe(.0))]
     Database(tokio_postgres::Error),
-    /// Another process wrote the table, although this one had it for itself.
+    /// Another process wrote the table although this one had taken its lock.
     #[error("another process writes the same table")]
     Overtaken,
-    /// What was asked for cannot be done.
+    /// The operation is not possible as requested.
     #[error("{why}")]
     Refused {
-        /// Why.
+        /// The reason.
         why: String,
-        /// What to do instead; may be empty.
+        /// The suggested remedy; may be empty.
         advice: String,
     },
 }
 
-/// Of everything here.
+/// The result of an operation on a table.
 pub type Result<T> = std::result::Result<T, TableError>;
 
 impl From<kv_client::Error> for TableError {
@@ -60,8 +60,8 @@ impl From<tokio_postgres::Error> for TableError {
     }
 }
 
-/// All that is known of it, in one line.
-fn told(error: &tokio_postgres::Error) -> String {
+/// Describes an error and its details in one line.
+fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(rustls::Error::Other(cause)) = tls_error(error) {
         return cause.to_string();
     }
@@ -90,7 +90,7 @@ impl TableError {
 
     /// The message without the name of the system.
     pub(super) fn cause(&self) -> String {
-        self.database().map_or_else(|| self.to_string(), told)
+        self.database().map_or_else(|| self.to_string(), describe)
     }
 
     /// Whether the server or the TLS handshake rejected a login for good.
@@ -118,7 +118,7 @@ impl TableError {
         is_row_fault(error.code(), error.routine()).then(|| error.message())
     }
 
-    /// Whether the same may work later, without anybody doing something here.
+    /// Returns whether the error is transient, so that a retry may succeed without intervention.
     #[must_use]
     pub fn passes(&self) -> bool {
         match self {
@@ -138,7 +138,8 @@ impl TableError {
     }
 }
 
-/// What a server says while it starts, stops, is full, or serves as a standby; and what transactions do to each other.
+/// Returns whether a code is transient: the server is starting, stopping, out of resources or a standby, or
+/// transactions conflicted.
 fn passes(code: &SqlState) -> bool {
     const CLASSES: [&str; 4] = ["08", "40", "53", "57"];
     let class = code.code().get(..2).unwrap_or_default();

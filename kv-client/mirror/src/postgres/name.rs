@@ -1,35 +1,35 @@
-//! What a table is called.
+//! Parses and quotes the names of PostgreSQL tables.
 //!
-//! Invariants: a name is quoted wherever SQL has it, so it may hold anything.
+//! Invariants: a name is always quoted in SQL, so it may contain any character.
 //!
-//! Not here: values, which go as parameters (table).
+//! Not here: values, which are sent as parameters (`table`).
 
 use std::str::FromStr;
 
-/// A table, in a schema or where PostgreSQL looks first.
+/// A table's name with an optional schema. Without one, PostgreSQL's search path applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableName {
     schema: Option<String>,
     table: String,
 }
 
-/// It is no name of a table.
+/// The error for text that is not a valid table name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a table is TABLE or SCHEMA.TABLE, with quotes around a name that has a dot in it")]
 pub struct NoTableName;
 
 impl TableName {
-    /// Of this name, whatever is in it.
+    /// Creates a name without a schema, taking the text literally.
     pub fn new(table: impl Into<String>) -> Self {
         Self { schema: None, table: table.into() }
     }
 
-    /// Another table beside it.
+    /// Returns the name of another table in the same schema.
     pub(crate) fn beside(&self, table: &str) -> Self {
         Self { schema: self.schema.clone(), table: table.to_owned() }
     }
 
-    /// For SQL, and for people.
+    /// Returns the quoted name, for SQL and for messages.
     #[must_use]
     pub fn quoted(&self) -> String {
         let quoted = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
@@ -38,7 +38,7 @@ impl TableName {
     }
 }
 
-/// As in SQL, but that names are taken as they are written, also without quotes.
+/// Parses a name as SQL does, except that unquoted names keep their letter case.
 impl FromStr for TableName {
     type Err = NoTableName;
 

@@ -18,7 +18,7 @@ use super::name::TableName;
 use super::server::Server;
 use super::session::Session;
 
-/// The largest cell that is transferred: the largest value in hexadecimal digits, or as `jsonb` prints it with blanks.
+/// The largest cell that is transferred: the largest value in hexadecimal digits, or as `jsonb` prints it with spaces.
 const CELL_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 
 /// Fixes the text form of values, which would otherwise depend on the settings of the server and the role.
@@ -252,7 +252,7 @@ fn decode_key(text: Bytes) -> Bytes {
     decoded.map_or(text, Bytes::from)
 }
 
-/// Removes the blanks that `jsonb` prints after commas and colons. With them, a value near the size limit would exceed it.
+/// Removes the spaces that `jsonb` prints after commas and colons. With them, a value near the size limit would exceed it.
 fn compact_json(json: &[u8]) -> Bytes {
     let mut is_in_string = false;
     let mut is_escaped = false;
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn compact_json_keeps_the_blanks_in_strings() {
+    fn compact_json_keeps_the_spaces_in_strings() {
         let printed = br#"{"a b": [1, "c \" d", "e\\"], "f": " "}"#;
         assert_eq!(compact_json(printed), br#"{"a b":[1,"c \" d","e\\"],"f":" "}"#[..]);
     }

@@ -1,8 +1,9 @@
-//! What a key and its value are in a table.
+//! Converts keys and values to the rows of a PostgreSQL mirror table.
 //!
-//! Invariants: no two keys are one row; a value is in its column, or byte for byte in `raw`.
+//! Invariants: distinct keys map to distinct rows; a value is stored in the typed column `value`, or byte for byte in
+//! `raw`.
 //!
-//! Not here: the table (table).
+//! Not here: writing the rows (`table`).
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -11,28 +12,30 @@ use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_proto::limits::EXPIRES_MS_MAX;
 use serde_json::Value;
 
-/// Keys that are no text, or look like one of these, stand as this and hexadecimal digits, as PostgreSQL writes bytes.
+/// The prefix of a key in hexadecimal, as PostgreSQL prints bytes. Used for keys that are not text or begin with this
+/// prefix.
 const HEX: &str = "\\x";
 
-/// PostgreSQL indexes no text of more than 2704 bytes that cannot be packed.
+/// The longest key text in bytes. PostgreSQL cannot index incompressible text of more than 2704 bytes.
 pub const KEY_TEXT_MAX: usize = 2600;
 
-/// PostgreSQL's numbers have at most 16383 digits after the point. Longer ones than this are nobody's amounts.
+/// The longest number accepted as `jsonb`: longer than any realistic one, and well below PostgreSQL's 16383 decimal
+/// places.
 const NUMBER_MAX: usize = 1000;
 
 /// The type of the column for values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Values {
-    /// UTF-8.
+    /// UTF-8, as `text`.
     Text,
     /// JSON, as `jsonb`.
     Json,
-    /// Whatever they are.
+    /// Arbitrary bytes, as `bytea`.
     Bytes,
 }
 
 impl Values {
-    /// In SQL.
+    /// Returns the SQL type.
     pub(crate) fn column(self) -> &'static str {
         match self {
             Self::Text => "text",
@@ -41,12 +44,12 @@ impl Values {
         }
     }
 
-    /// From SQL.
+    /// Parses an SQL type.
     pub(crate) fn of_column(column: &str) -> Option<Self> {
         [Self::Text, Self::Json, Self::Bytes].into_iter().find(|values| values.column() == column)
     }
 
-    /// As text, if that is what the column takes.
+    /// Returns the value as text if the column accepts it in that form.
     fn fitting(self, value: &[u8]) -> Option<&str> {
         match self {
             Self::Text => text(value),
@@ -61,7 +64,7 @@ fn text(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
 }
 
-/// None if it is too long for an index.
+/// Returns the text of the column `key`, or `None` if it is too long to index.
 pub(crate) fn key_text(key: &[u8]) -> Option<Cow<'_, str>> {
     let text = match text(key).filter(|text| !text.starts_with(HEX)) {
         Some(text) => Cow::Borrowed(text),
@@ -70,7 +73,7 @@ pub(crate) fn key_text(key: &[u8]) -> Option<Cow<'_, str>> {
     (text.len() <= KEY_TEXT_MAX).then_some(text)
 }
 
-/// Whether PostgreSQL takes it as `jsonb`: it is stricter than JSON.
+/// Returns whether text is valid `jsonb`, which is stricter than JSON.
 fn is_jsonb(text: &str) -> bool {
     serde_json::from_str::<Value>(text).is_ok() && !has_nul(text) && numbers(text).all(is_short)
 }
@@ -84,13 +87,14 @@ fn has_nul(json: &str) -> bool {
     })
 }
 
-/// What stands outside of strings in JSON, between signs.
+/// Returns the runs of number characters outside the strings of a JSON text.
 fn numbers(json: &str) -> impl Iterator<Item = &str> {
     let mut is_string = false;
     let mut is_escaped = false;
     let words = json.split(move |c: char| {
         if is_string {
-            (is_string, is_escaped) = (is_escaped || c != '"', !is_escaped && c == '\\');
+            is_string = is_escaped || c != '"';
+            is_escaped = !is_escaped && c == '\\';
             return true;
         }
         is_string = c == '"';
@@ -110,25 +114,25 @@ fn is_short(number: &str) -> bool {
 pub(crate) struct Rows<'e> {
     pub(crate) keys: Vec<Cow<'e, str>>,
     pub(crate) texts: Vec<Option<&'e str>>,
-    /// Where there is no text.
+    /// The values that have no entry in `texts`.
     pub(crate) bytes: Vec<Option<&'e [u8]>>,
     pub(crate) versions: Vec<i64>,
-    /// In milliseconds since 1970.
+    /// Expiry times in milliseconds since the Unix epoch.
     pub(crate) ends: Vec<Option<i64>>,
     pub(crate) gone: Vec<Cow<'e, str>>,
-    /// Keys that no row can have.
+    /// The number of keys that are too long for a row.
     pub(crate) left_out: u64,
 }
 
 impl<'e> Rows<'e> {
-    /// Each key has to be there once.
+    /// Converts entries, whose keys must be distinct.
     pub(crate) fn of_entries(entries: impl Iterator<Item = &'e KeyValue>, values: Values, now_ms: u64) -> Self {
         let mut rows = Self::default();
         entries.for_each(|entry| rows.put(entry, values, now_ms));
         rows
     }
 
-    /// What all changes together have come to.
+    /// Converts changes, keeping only the last change of each key.
     pub(crate) fn of_changes(changes: &'e [KeyChange], values: Values, now_ms: u64) -> Self {
         let mut rows = Self::default();
         let mut seen = HashSet::new();
@@ -156,7 +160,7 @@ impl<'e> Rows<'e> {
         self.ends.push(entry.expiry_time_ms(now_ms).and_then(|at| i64::try_from(at.min(EXPIRES_MS_MAX)).ok()));
     }
 
-    /// Values that are not what the column holds.
+    /// Counts the values that do not fit the column's type.
     pub(crate) fn unfit(&self, values: Values) -> u64 {
         if values == Values::Bytes { 0 } else { self.bytes.iter().flatten().count() as u64 }
     }

@@ -1,5 +1,5 @@
-//! What a table holds of a Redis database: its strings. A collection is spread over rows that only the Redis commands can read, so it
-//! has no row in the table.
+//! Selects the keys of a Redis database that a PostgreSQL mirror contains: its strings. A collection is stored as
+//! internal rows that only Redis commands can read, so it is not mirrored.
 
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_proto::redis_rows::{string, user_key};

@@ -1,11 +1,11 @@
-//! A table that holds a keyspace, and beside it the table `kv_mirrors`, which says of each up to where all is there.
+//! Writes a mirror's PostgreSQL table, and its checkpoint in the table `kv_mirrors` of the same schema.
 //!
 //! Invariants:
-//! - nothing is written but into tables that were created here, by the one process that has the table's lock;
-//! - rows and the place that they have come to are committed together;
-//! - no state of a session is used through a pooler: statements are unnamed, and the lock belongs to a transaction.
+//! - only tables that a mirror created are written, and only by the process that holds the table's advisory lock;
+//! - rows and their checkpoint are committed together;
+//! - no session state is used through a pooler: statements are unnamed, and the lock belongs to a transaction.
 //!
-//! Not here: which rows (row), and when (postgres).
+//! Not here: converting entries to rows (`row`); when to write and commit (`postgres`).
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -20,12 +20,12 @@ use super::error::{Result, TableError};
 use super::name::TableName;
 use super::row::{Rows, Values};
 use super::session::Session;
-use crate::feed::Place;
+use crate::feed::Checkpoint;
 
-/// Says of each mirror where it is.
+/// The table that stores each mirror's source and checkpoint.
 const MIRRORS: &str = "kv_mirrors";
 
-/// Locks are numbers: this, and a table's own number.
+/// The key of a table's advisory lock is this number plus the table's OID.
 const LOCK: i64 = 0x6b76_0000_0000;
 
 /// Each statement must see what the previous holder of the lock committed, whatever the database's default is.
@@ -46,12 +46,12 @@ pub(crate) struct Source {
     pub(crate) id: KeyspaceId,
 }
 
-/// How many rows were written, and what was peculiar.
+/// The counters of a mirror.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Rows written or deleted.
     pub rows: u64,
-    /// Values that are in `raw`, since they are not what the column holds.
+    /// Values that are stored in `raw` because they do not fit the column's type.
     pub unfit: u64,
     /// Keys without a row: PostgreSQL could not index them.
     pub left_out: u64,
@@ -69,27 +69,27 @@ pub struct Rejection {
     pub has_row: bool,
 }
 
-/// See the module.
+/// An open mirror table.
 pub(crate) struct Table {
     session: Session,
     name: String,
     mirrors: String,
-    /// PostgreSQL's number of it.
+    /// The table's object identifier.
     oid: u32,
     values: Values,
     is_in_transaction: bool,
     /// Whether rows are written under savepoints. It is off until a row is refused, because a transaction with more than 64
     /// savepoints slows down all other sessions of the server.
     pub(crate) isolates_rows: bool,
-    /// Not reported yet.
+    /// The rejections that the caller has not reported yet.
     pub(crate) rejections: Vec<Rejection>,
-    /// As it was read or written last.
-    place: Option<Vec<u8>>,
+    /// The encoded checkpoint as last read or written.
+    checkpoint: Option<Vec<u8>>,
     pub(crate) counts: Counts,
 }
 
 impl Table {
-    /// Creates it if there is none.
+    /// Opens the table, creating it if it does not exist.
     pub(crate) async fn open(
         session: Session,
         name: &TableName,
@@ -102,11 +102,11 @@ impl Table {
         let encoding: String = client.query_typed_one("SELECT getdatabaseencoding()::text", &[]).await?.get(0);
         if encoding != "UTF8" {
             return Err(TableError::refused(
-                format!("the database holds {encoding}, not UTF8"),
-                "take another database",
+                format!("the database's encoding is {encoding}, not UTF8"),
+                "use a database with the encoding UTF8",
             ));
         }
-        // Two that begin at once would create the same.
+        // The lock keeps two mirrors that start together from both creating the tables.
         client.batch_execute(&format!("{}; SELECT pg_advisory_xact_lock({LOCK})", session.begin(ISOLATION))).await?;
         let number = "SELECT to_regclass($1)::oid";
         if client.query_typed_one(number, &[(&mirrors, Type::TEXT)]).await?.get::<_, Option<u32>>(0).is_none() {
@@ -114,7 +114,7 @@ impl Table {
         }
         if client.query_typed_one(number, &[(&name, Type::TEXT)]).await?.get::<_, Option<u32>>(0).is_none() {
             client.batch_execute(&create(&name, values.unwrap_or(Values::Text))).await?;
-            // Their numbers may be given to other tables.
+            // Forget dropped tables, since their OIDs may be reused.
             let dropped = format!("DELETE FROM {mirrors} WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = mirror)");
             client.batch_execute(&dropped).await?;
             let note = format!(
@@ -134,10 +134,13 @@ impl Table {
                 .await?;
         }
         let oid: u32 = client.query_typed_one(number, &[(&name, Type::TEXT)]).await?.get(0);
-        let found = known(&session, &mirrors, (&name, oid), source).await?;
+        let found = check_mirror(&session, &mirrors, (&name, oid), source).await?;
         if let Some(wanted) = values.filter(|wanted| *wanted != found) {
             let why = format!("the values of table {name} are {}, not {}", found.column(), wanted.column());
-            return Err(TableError::refused(why, "--table names another one; or drop this one, and it is made anew"));
+            return Err(TableError::refused(
+                why,
+                "choose another table with --table, or drop this one to have it recreated",
+            ));
         }
         client.batch_execute("COMMIT").await?;
         Ok(Self {
@@ -149,7 +152,7 @@ impl Table {
             is_in_transaction: false,
             isolates_rows: false,
             rejections: Vec::new(),
-            place: None,
+            checkpoint: None,
             counts: Counts::default(),
         })
     }
@@ -195,36 +198,36 @@ impl Table {
         Ok(self.session.client.batch_execute(command).await?)
     }
 
-    /// Up to where all is there; None if the keyspace has to be copied.
-    pub(crate) async fn place(&mut self, source: &Source) -> Result<Option<Place>> {
-        let ask = format!("SELECT place, keyspace_id FROM {} WHERE mirror = $1", self.mirrors);
-        let Some(row) = self.session.client.query_typed_opt(&ask, &[(&self.oid, Type::OID)]).await? else {
-            return Err(TableError::refused(format!("table {} is gone", self.name), ""));
+    /// Reads the stored checkpoint. Returns `None` if the keyspace needs a full copy.
+    pub(crate) async fn checkpoint(&mut self, source: &Source) -> Result<Option<Checkpoint>> {
+        let query = format!("SELECT place, keyspace_id FROM {} WHERE mirror = $1", self.mirrors);
+        let Some(row) = self.session.client.query_typed_opt(&query, &[(&self.oid, Type::OID)]).await? else {
+            return Err(TableError::refused(format!("table {} no longer exists", self.name), ""));
         };
-        self.place = row.get(0);
+        self.checkpoint = row.get(0);
         // Another keyspace may have the name by now.
         let is_same = row.get::<_, i64>(1) == i64::from(source.id.0);
-        Ok(self.place.as_deref().filter(|_| is_same).and_then(Place::from_bytes))
+        Ok(self.checkpoint.as_deref().filter(|_| is_same).and_then(Checkpoint::from_bytes))
     }
 
-    /// Begins anew; nobody sees it before the first place is saved.
+    /// Deletes all rows. Readers do not see this until the next checkpoint is saved.
     pub(crate) async fn clear(&mut self) -> Result<()> {
         self.begin().await?;
         self.session.client.batch_execute(&format!("DELETE FROM {}", self.name)).await?;
         Ok(())
     }
 
-    /// Forgets what was written since the last place.
-    pub(crate) async fn give_up(&mut self) -> Result<()> {
+    /// Discards all writes since the last checkpoint.
+    pub(crate) async fn roll_back(&mut self) -> Result<()> {
         self.end("ROLLBACK").await
     }
 
-    /// Keys that were read, each of them once.
+    /// Writes scanned entries, whose keys must be distinct.
     pub(crate) async fn put(&mut self, entries: impl Iterator<Item = &KeyValue>) -> Result<()> {
         self.apply(&Rows::of_entries(entries, self.values, now_ms())).await
     }
 
-    /// What changed.
+    /// Applies changes.
     pub(crate) async fn change(&mut self, changes: &[KeyChange]) -> Result<()> {
         self.apply(&Rows::of_changes(changes, self.values, now_ms())).await
     }
@@ -339,30 +342,30 @@ impl Table {
         Ok(())
     }
 
-    /// Shows what was written, and where that has come to.
-    pub(crate) async fn save(&mut self, place: &Place, source: &Source) -> Result<()> {
+    /// Commits all writes together with their checkpoint.
+    pub(crate) async fn save(&mut self, checkpoint: &Checkpoint, source: &Source) -> Result<()> {
         self.begin().await?;
-        let new = place.to_bytes();
+        let new = checkpoint.to_bytes();
         let save = format!(
             "UPDATE {} SET place = $2, reached = to_timestamp($3::int8 / 1000.0), keyspace_id = $4
              WHERE mirror = $1 AND place IS NOT DISTINCT FROM $5",
             self.mirrors
         );
-        let reached = millis(place.reached);
+        let reached = millis(checkpoint.reached);
         let id = i64::from(source.id.0);
         let parameters: [(&(dyn ToSql + Sync), Type); 5] = [
             (&self.oid, Type::OID),
             (&new, Type::BYTEA),
             (&reached, Type::INT8),
             (&id, Type::INT8),
-            (&self.place, Type::BYTEA),
+            (&self.checkpoint, Type::BYTEA),
         ];
         let saved = self.session.client.execute_typed(&save, &parameters).await?;
         if saved != 1 {
             return Err(TableError::Overtaken);
         }
         self.end("COMMIT").await?;
-        self.place = Some(new);
+        self.checkpoint = Some(new);
         Ok(())
     }
 }
@@ -371,28 +374,29 @@ fn millis(at: Timestamp) -> i64 {
     i64::try_from(at.millis()).unwrap_or(i64::MAX)
 }
 
-/// What the values of a table are, which has to be a mirror of this keyspace.
-async fn known(
+/// Checks that a table mirrors this keyspace, and returns the type of its values.
+async fn check_mirror(
     Session { client, .. }: &Session,
     mirrors: &str,
     (name, oid): (&str, u32),
     source: &Source,
 ) -> Result<Values> {
-    let other = "--table names another one";
-    let ask = format!("SELECT cluster, keyspace FROM {mirrors} WHERE mirror = $1");
-    let Some(row) = client.query_typed_opt(&ask, &[(&oid, Type::OID)]).await? else {
-        let why = format!("there is a table {name} already, which is no mirror");
+    let other = "choose another table with --table";
+    let query = format!("SELECT cluster, keyspace FROM {mirrors} WHERE mirror = $1");
+    let Some(row) = client.query_typed_opt(&query, &[(&oid, Type::OID)]).await? else {
+        let why = format!("table {name} already exists and is not a mirror");
         return Err(TableError::refused(why, other));
     };
-    let (cluster, keyspace): (String, String) = (row.get(0), row.get(1));
+    let cluster: String = row.get(0);
+    let keyspace: String = row.get(1);
     if (&cluster, &keyspace) != (&source.cluster, &source.keyspace) {
         let why = format!("table {name} mirrors keyspace {keyspace} of cluster {cluster}");
-        return Err(TableError::refused(why, format!("{other}; or drop this one, and it is made anew")));
+        return Err(TableError::refused(why, format!("{other}, or drop this one to have it recreated")));
     }
-    let ask = "SELECT atttypid::regtype::text FROM pg_attribute WHERE attrelid = $1 AND attname = 'value'";
-    let column = client.query_typed_opt(ask, &[(&oid, Type::OID)]).await?.map(|row| row.get::<_, String>(0));
+    let query = "SELECT atttypid::regtype::text FROM pg_attribute WHERE attrelid = $1 AND attname = 'value'";
+    let column = client.query_typed_opt(query, &[(&oid, Type::OID)]).await?.map(|row| row.get::<_, String>(0));
     let values = column.as_deref().and_then(Values::of_column);
-    values.ok_or_else(|| TableError::refused(format!("somebody changed the column value of table {name}"), other))
+    values.ok_or_else(|| TableError::refused(format!("the column value of table {name} was altered"), other))
 }
 
 fn create_mirrors(name: &str) -> String {
@@ -409,7 +413,7 @@ fn create_mirrors(name: &str) -> String {
 }
 
 fn create(name: &str, values: Values) -> String {
-    // In the order of bytes prefixes are found by the index.
+    // With byte order as the collation, the index serves prefix searches.
     format!(
         "CREATE TABLE {name} (
             key text COLLATE \"C\" PRIMARY KEY,

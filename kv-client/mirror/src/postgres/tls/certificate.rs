@@ -1,4 +1,4 @@
-//! What a single X.509 certificate says: its names, its key and its hash for channel binding.
+//! Reads a single X.509 certificate: its names, its key and its hash for channel binding.
 //!
 //! Certificates are parsed with x509-parser, because webpki refuses those of version 1, which PostgreSQL's manual produces.
 //!

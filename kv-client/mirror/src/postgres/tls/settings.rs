@@ -49,7 +49,7 @@ const MODES: [(&str, Mode); 6] = [
 const VERSIONS: [(&str, u8); 4] = [("TLSv1", 0), ("TLSv1.1", 1), ("TLSv1.2", 2), ("TLSv1.3", 3)];
 
 impl Mode {
-    /// What tokio-postgres is asked for in an attempt with TLS. Only `prefer` continues if the server offers none.
+    /// Returns tokio-postgres's mode for an attempt with TLS. Only `prefer` continues if the server offers none.
     pub(crate) fn negotiated(self) -> SslMode {
         match self {
             Self::Disable => SslMode::Disable,
@@ -98,7 +98,7 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// What an earlier version of the files had and this one lacks.
+    /// Returns the parameter whose file was usable earlier and is not now.
     fn missing_since(&self, earlier: &Self) -> Option<&'static str> {
         let has_crls = |files: &Self| files.trust.as_ref().is_some_and(|trust| !trust.crls.is_empty());
         if earlier.has_root_file && !self.has_root_file {
@@ -204,7 +204,8 @@ impl Settings {
         Ok(Some(Trust { roots: file.read_certificates()?, crls: self.load_crls(warnings)? }))
     }
 
-    /// What is trusted without a root file: the system's CAs if the mode verifies, and otherwise every certificate.
+    /// Loads the trust that applies without a root file: the system's CAs if the mode verifies, and otherwise every
+    /// certificate.
     fn load_system_trust(&self, warnings: &mut Vec<String>) -> Result<Option<Trust>> {
         for file in [&self.crl, &self.crl_directory].into_iter().flatten().filter(|file| !file.is_default) {
             warnings.push(format!("{} is ignored: it applies only with a file in sslrootcert", file.parameter));
