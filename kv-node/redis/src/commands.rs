@@ -93,6 +93,7 @@ macro_rules! commands {
                 name: $name,
                 arity: $arity,
                 effect: kv_values::spec::Effect::None,
+                flags: &[],
                 keys: kv_values::spec::Keys::None,
                 syntax: $syntax,
                 summary: $summary,

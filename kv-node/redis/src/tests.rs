@@ -4,6 +4,7 @@ mod connections;
 mod waiting;
 mod messages;
 mod replies;
+mod reference;
 mod fake;
 
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use kv_proto::pb::v1::UserRange;
 use kv_values::commands::find;
 use kv_values::round::may_write;
 use kv_values::rows::keyspace;
-use kv_values::spec::{Effect, Spec};
+use kv_values::spec::Flag;
 
 use super::Redis;
 use crate::security::access::caller::{Caller, Standing};
@@ -49,15 +49,9 @@ impl Redis {
         let used = Use {
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
-            adds: known().any(|(spec, _)| adds(spec)),
+            adds: known().any(|(spec, _)| spec.flags.contains(&Flag::DenyOom)),
             keys: &|| known().flat_map(|(spec, words)| spec.keys.of(words)).map(|key| &key[..]).collect(),
         };
         self.server.account(caller, &view, policy, &used)
     }
-}
-
-/// Whether a command may take more space; one that is named for taking something away does not.
-fn adds(spec: &Spec) -> bool {
-    let takes_away = ["del", "unlink", "flush", "rem", "pop", "trim", "expire", "ack", "destroy"];
-    (spec.effect.writes() || spec.effect == Effect::Script) && !takes_away.iter().any(|word| spec.name.contains(word))
 }

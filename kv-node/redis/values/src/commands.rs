@@ -34,14 +34,18 @@ type Run = fn(&mut Db, Args<'_>) -> Result<Reply>;
 /// A line of a table of commands.
 type Command = (Spec, Run);
 
-/// `name arity effect keys => function, syntax, summary;`
+/// Declares a command table. Each row is `name arity effect [+ flag] keys => function, syntax, summary;`.
 macro_rules! commands {
-    ($($name:literal $arity:literal $effect:ident $keys:expr => $run:expr, $syntax:literal, $summary:literal;)+) => {
+    ($(
+        $name:literal $arity:literal $effect:ident $(+ $flag:ident)* $keys:expr
+            => $run:expr, $syntax:literal, $summary:literal;
+    )+) => {
         pub(super) const COMMANDS: &[$crate::commands::Command] = &[$((
             $crate::spec::Spec {
                 name: $name,
                 arity: $arity,
                 effect: $crate::spec::Effect::$effect,
+                flags: &[$($crate::spec::Flag::$flag),*],
                 keys: $keys,
                 syntax: $syntax,
                 summary: $summary,
@@ -109,6 +113,27 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
         Err(fault) => {
             db.fail(fault);
             ended()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::{Effect, Flag};
+
+    /// A new write command must either declare `DenyOom` or be added to this list.
+    #[test]
+    fn only_the_listed_write_commands_are_exempt_from_the_storage_quota() {
+        let exempt = "
+            blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin del evalsha_ro expire expireat flushdb getdel
+            hdel lmpop lpop lrem ltrim move pexpire pexpireat rpop rpoplpush script|exists script|flush script|help
+            script|kill spop srem swapdb unlink xack xdel xgroup|delconsumer xgroup|destroy xtrim zmpop zpopmax
+            zpopmin zrem zremrangebylex zremrangebyrank zremrangebyscore";
+        for (_, spec) in specs() {
+            let may_write = spec.effect.writes() || spec.effect == Effect::Script;
+            let is_exempt = exempt.split_whitespace().any(|name| name == spec.name);
+            assert_eq!(spec.flags.contains(&Flag::DenyOom), may_write && !is_exempt, "{}", spec.name);
         }
     }
 }

@@ -18,6 +18,8 @@ pub struct Spec {
     pub arity: i32,
     /// What it does.
     pub effect: Effect,
+    /// Properties that do not follow from the effect.
+    pub flags: &'static [Flag],
     /// Where its keys stand.
     pub keys: Keys,
     /// Its arguments as a manual shows them: `key value [NX|XX] [EX seconds]`, `key [key ...]`; `<A|B>` where one is needed.
@@ -26,7 +28,15 @@ pub struct Spec {
     pub summary: &'static str,
 }
 
-/// What a command does.
+/// A property that a command declares in its table row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flag {
+    /// The command may use more storage, so it is refused while the tenant is over its storage quota. This is the
+    /// counterpart of Redis's `denyoom`.
+    DenyOom,
+}
+
+/// How a command accesses keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Touches no key.

@@ -42,11 +42,10 @@ pub(super) fn version(name: &str, text: &str) -> Result<u64, Problem> {
 }
 
 pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Problem> {
-    if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
-        return Err(invalid(name, "has the unit M, which may mean two things: write m for minutes, or months"));
-    }
-    kv_proto::duration::parse(text.trim())
-        .map_err(|_| invalid(name, "is not a duration with a unit, as in 500ms, 30s or 2h"))
+    kv_proto::duration::parse_ttl(text.trim()).map_err(|why| {
+        // The parser's error may quote the input, which can be megabytes long.
+        invalid(name, format!("is not a duration such as 500ms, 30s or 2h: {}", kv_view::text::shorten(&why, 160)))
+    })
 }
 
 pub(super) fn millis(name: &str, text: &str) -> Result<u64, Problem> {

@@ -14,13 +14,13 @@ use crate::fault::{Result, SYNTAX, TOO_LONG, error};
 use crate::spec::Keys;
 
 commands! {
-    "setbit" 4 Writes Keys::FIRST => set, "key offset value", "Sets or clears a bit, and tells what it was.";
+    "setbit" 4 Writes + DenyOom Keys::FIRST => set, "key offset value", "Sets or clears a bit, and tells what it was.";
     "getbit" 3 Reads Keys::FIRST => get, "key offset", "Tells a bit.";
     "bitcount" -2 Reads Keys::FIRST => count, "key [start end [BYTE|BIT]]", "Counts the bits that are set.";
     "bitpos" -3 Reads Keys::FIRST => position, "key bit [start [end [BYTE|BIT]]]", "Finds the first bit that is 1, or 0.";
-    "bitop" -4 Writes Keys::Range(2, -1, 1) => combine,
+    "bitop" -4 Writes + DenyOom Keys::Range(2, -1, 1) => combine,
         "<AND|OR|XOR|NOT> destination key [key ...]", "Combines strings bit by bit, and stores the result.";
-    "bitfield" -2 Writes Keys::FIRST => fields::run,
+    "bitfield" -2 Writes + DenyOom Keys::FIRST => fields::run,
         "key [GET encoding offset|OVERFLOW <WRAP|SAT|FAIL>|SET encoding offset value|INCRBY encoding offset increment ...]",
         "Reads, sets and adds to whole numbers of any width within a string.";
     "bitfield_ro" -2 Reads Keys::FIRST => fields::run,

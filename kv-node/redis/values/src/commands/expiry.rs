@@ -20,7 +20,7 @@ commands! {
     "pttl" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::MS), "key", "Tells in how many milliseconds a key ends.";
     "expiretime" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::AT_SECONDS), "key", "Tells when a key ends, in seconds since 1970.";
     "pexpiretime" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::AT_MS), "key", "Tells when a key ends, in milliseconds since 1970.";
-    "persist" 2 Writes Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()), "key", "Has a key stay for good.";
+    "persist" 2 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()), "key", "Has a key stay for good.";
 }
 
 /// How a command counts time.

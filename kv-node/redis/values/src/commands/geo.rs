@@ -17,7 +17,7 @@ use crate::fault::{Result, SYNTAX, error};
 use crate::spec::Keys;
 
 commands! {
-    "geoadd" -5 Writes Keys::FIRST => add,
+    "geoadd" -5 Writes + DenyOom Keys::FIRST => add,
         "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]", "Adds places, or moves them.";
     "geopos" -2 Reads Keys::FIRST => positions, "key [member ...]", "Tells the longitudes and latitudes of places.";
     "geohash" -2 Reads Keys::FIRST => hashes, "key [member ...]", "Tells the geohashes of places.";
@@ -26,18 +26,18 @@ commands! {
         "key <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius <M|KM|FT|MI>|BYBOX width height \
          <M|KM|FT|MI>> [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
         "Finds the places within a circle or a box.";
-    "geosearchstore" -8 Writes Keys::TWO => |db, args| search::run(db, args, Form::SearchStore),
+    "geosearchstore" -8 Writes + DenyOom Keys::TWO => |db, args| search::run(db, args, Form::SearchStore),
         "destination source <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius <M|KM|FT|MI>|BYBOX \
          width height <M|KM|FT|MI>> [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
         "Stores the places within a circle or a box under another key.";
-    "georadius" -6 Writes Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundPoint),
+    "georadius" -6 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
         "Finds or stores the places around a point.";
     "georadius_ro" -6 Reads Keys::FIRST => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]",
         "Finds the places around a point.";
-    "georadiusbymember" -5 Writes Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundMember),
+    "georadiusbymember" -5 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundMember),
         "key member radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
         "Finds or stores the places around another one.";

@@ -14,9 +14,9 @@ use crate::value::Kind;
 use crate::value::tree::Entry;
 
 commands! {
-    "hset" -4 Writes Keys::FIRST => set, "key field value [field value ...]", "Gives fields values, and counts those that are new.";
-    "hmset" -4 Writes Keys::FIRST => |db, args| set(db, args).map(|_| Reply::OK), "key field value [field value ...]", "Gives fields values.";
-    "hsetnx" 4 Writes Keys::FIRST => set_new, "key field value", "Gives a field a value, unless it has one.";
+    "hset" -4 Writes + DenyOom Keys::FIRST => set, "key field value [field value ...]", "Gives fields values, and counts those that are new.";
+    "hmset" -4 Writes + DenyOom Keys::FIRST => |db, args| set(db, args).map(|_| Reply::OK), "key field value [field value ...]", "Gives fields values.";
+    "hsetnx" 4 Writes + DenyOom Keys::FIRST => set_new, "key field value", "Gives a field a value, unless it has one.";
     "hget" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.into()), "key field", "Tells the value of a field.";
     "hmget" -3 Reads Keys::FIRST => get_all, "key field [field ...]", "Tells the values of several fields.";
     "hexists" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.is_some().into()), "key field", "Tells whether a hash has a field.";
@@ -26,8 +26,8 @@ commands! {
     "hgetall" 2 Reads Keys::FIRST => |db, args| Ok(Reply::Map(pairs(entries(db, args)?))), "key", "Tells all fields with their values.";
     "hkeys" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(field, _)| field))), "key", "Tells all fields.";
     "hvals" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(_, value)| value))), "key", "Tells all values.";
-    "hincrby" 4 Writes Keys::FIRST => add, "key field increment", "Adds to the whole number in a field.";
-    "hincrbyfloat" 4 Writes Keys::FIRST => add_float, "key field increment", "Adds to the number in a field, which may have a fraction.";
+    "hincrby" 4 Writes + DenyOom Keys::FIRST => add, "key field increment", "Adds to the whole number in a field.";
+    "hincrbyfloat" 4 Writes + DenyOom Keys::FIRST => add_float, "key field increment", "Adds to the number in a field, which may have a fraction.";
     "hrandfield" -2 Reads Keys::FIRST => pick, "key [count [WITHVALUES]]", "Tells fields by chance; with a negative count one may come again.";
     "hscan" -3 Reads Keys::FIRST => scan, "key cursor [MATCH pattern] [COUNT count]", "Tells some fields with their values, and the cursor to go on with.";
 }

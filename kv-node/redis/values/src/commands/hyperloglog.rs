@@ -18,9 +18,9 @@ use crate::fault::Result;
 use crate::spec::Keys;
 
 commands! {
-    "pfadd" -2 Writes Keys::FIRST => add, "key [element ...]", "Has elements counted, and tells whether that changed anything.";
+    "pfadd" -2 Writes + DenyOom Keys::FIRST => add, "key [element ...]", "Has elements counted, and tells whether that changed anything.";
     "pfcount" -2 Reads Keys::ALL => count, "key [key ...]", "Estimates how many different elements the keys were given.";
-    "pfmerge" -2 Writes Keys::ALL => merge, "destination [source ...]", "Has a key count the elements of others too.";
+    "pfmerge" -2 Writes + DenyOom Keys::ALL => merge, "destination [source ...]", "Has a key count the elements of others too.";
 }
 
 fn load(db: &mut Db, key: &Bytes) -> Result<Option<Sketch>> {

@@ -25,9 +25,9 @@ commands! {
     "exists" -2 Reads Keys::ALL => count, "key [key ...]", "Counts those of these keys that exist.";
     "touch" -2 Reads Keys::ALL => count, "key [key ...]", "Counts those of these keys that exist, as EXISTS does.";
     "type" 2 Reads Keys::FIRST => kind, "key", "Tells what a key holds.";
-    "rename" 3 Writes Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK), "key newkey", "Gives a value another key, whatever that held.";
-    "renamenx" 3 Writes Keys::TWO => |db, args| rename(db, args, false).map(Reply::from), "key newkey", "Gives a value another key, unless that exists.";
-    "copy" -3 Writes Keys::TWO => copy, "source destination [DB destination-db] [REPLACE]", "Has another key of the database hold the same.";
+    "rename" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK), "key newkey", "Gives a value another key, whatever that held.";
+    "renamenx" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, false).map(Reply::from), "key newkey", "Gives a value another key, unless that exists.";
+    "copy" -3 Writes + DenyOom Keys::TWO => copy, "source destination [DB destination-db] [REPLACE]", "Has another key of the database hold the same.";
     "move" 3 Writes Keys::FIRST => |_, _| Err(OTHER_DATABASE), "key db", "Is refused: no transaction spans databases.";
     "swapdb" 3 Writes Keys::None => |_, _| Err(OTHER_DATABASE), "index1 index2", "Is refused: no transaction spans databases.";
     "keys" 2 Scans Keys::None => all, "pattern", "Tells all keys that fit a pattern.";

@@ -18,26 +18,26 @@ use crate::value::Kind;
 use crate::value::tree::Tree;
 
 commands! {
-    "lpush" -3 Writes Keys::FIRST => |db, args| ends::push(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, one after the other.";
-    "rpush" -3 Writes Keys::FIRST => |db, args| ends::push(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list.";
-    "lpushx" -3 Writes Keys::FIRST => |db, args| ends::push_if_there(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, if that exists.";
-    "rpushx" -3 Writes Keys::FIRST => |db, args| ends::push_if_there(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list, if that exists.";
+    "lpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, one after the other.";
+    "rpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list.";
+    "lpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, if that exists.";
+    "rpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list, if that exists.";
     "lpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Left), "key [count]", "Takes elements from the head of a list.";
     "rpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Right), "key [count]", "Takes elements from the tail of a list.";
     "blpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Left), "key [key ...] timeout", "Takes the head of the first list that exists, or waits for one.";
     "brpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Right), "key [key ...] timeout", "Takes the tail of the first list that exists, or waits for one.";
     "lmpop" -4 Writes Keys::Counted { before: 0, at: 1 } => |db, args| ends::pop_many(db, args, None), "numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Takes elements from the first list that exists.";
     "blmpop" -5 BlocksToWrite Keys::Counted { before: 0, at: 2 } => ends::pop_many_or_wait, "timeout numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Takes elements from the first list that exists, or waits for one.";
-    "lmove" 5 Writes Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT>", "Moves an element from an end of one list to an end of another.";
-    "blmove" 6 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT> timeout", "Moves an element from one list to another, or waits for one.";
+    "lmove" 5 Writes + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT>", "Moves an element from an end of one list to an end of another.";
+    "blmove" 6 BlocksToWrite + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT> timeout", "Moves an element from one list to another, or waits for one.";
     "rpoplpush" 3 Writes Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))), "source destination", "Moves the tail of one list to the head of another.";
     "brpoplpush" 4 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))), "source destination timeout", "Moves the tail of one list to the head of another, or waits for one.";
     "llen" 2 Reads Keys::FIRST => |db, mut args| Ok(list(db, args.take()?)?.map_or(0, |list| list.len()).into()), "key", "Counts the elements of a list.";
     "lindex" 3 Reads Keys::FIRST => get, "key index", "Tells the element at a position.";
-    "lset" 4 Writes Keys::FIRST => set, "key index element", "Replaces the element at a position.";
+    "lset" 4 Writes + DenyOom Keys::FIRST => set, "key index element", "Replaces the element at a position.";
     "lrange" 4 Reads Keys::FIRST => range, "key start stop", "Tells the elements from one position through another.";
     "ltrim" 4 Writes Keys::FIRST => trim, "key start stop", "Keeps only the elements from one position through another.";
-    "linsert" 5 Writes Keys::FIRST => insert, "key <BEFORE|AFTER> pivot element", "Adds an element beside the first one that equals another.";
+    "linsert" 5 Writes + DenyOom Keys::FIRST => insert, "key <BEFORE|AFTER> pivot element", "Adds an element beside the first one that equals another.";
     "lrem" 4 Writes Keys::FIRST => remove, "key count element", "Removes so many equal elements: from the tail if negative, all if 0.";
     "lpos" -3 Reads Keys::FIRST => find, "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", "Tells where an element stands in a list.";
 }

@@ -32,13 +32,13 @@ const NO_SCRIPT: Fault = error("NOSCRIPT No matching script. Please use EVAL.");
 const NAME_BYTES: usize = 40;
 
 commands! {
-    "eval" -3 Script KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a Lua script as one step.";
-    "evalsha" -3 Script KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a script that is stored.";
-    "eval_ro" -3 Script KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]",
+    "eval" -3 Script + DenyOom KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a Lua script as one step.";
+    "evalsha" -3 Script + DenyOom KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a script that is stored.";
+    "eval_ro" -3 Script + DenyOom KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]",
         "Runs a Lua script that may only read.";
     "evalsha_ro" -3 Script KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]",
         "Runs a script that is stored, and may only read.";
-    "script|load" 3 Script Keys::None => load, "script", "Stores a script, and tells its SHA-1.";
+    "script|load" 3 Script + DenyOom Keys::None => load, "script", "Stores a script, and tells its SHA-1.";
     "script|exists" -3 Script Keys::None => exists, "sha1 [sha1 ...]", "Tells which of these scripts are stored.";
     "script|flush" -2 Script Keys::None => flush, "[ASYNC|SYNC]", "Deletes all scripts of the database.";
     "script|kill" 2 Script Keys::None => |_, _| Err(error("NOTBUSY No scripts in execution right now.")), "",

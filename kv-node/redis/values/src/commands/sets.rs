@@ -18,9 +18,9 @@ use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 
 commands! {
-    "sadd" -3 Writes Keys::FIRST => |db, mut args| Ok(add(db, args.take()?, args.rest(), "sadd")?.into()), "key member [member ...]", "Adds members, and counts those that are new.";
+    "sadd" -3 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(add(db, args.take()?, args.rest(), "sadd")?.into()), "key member [member ...]", "Adds members, and counts those that are new.";
     "srem" -3 Writes Keys::FIRST => |db, mut args| Ok(remove(db, args.take()?, args.rest(), "srem")?.into()), "key member [member ...]", "Removes members.";
-    "smove" 4 Writes Keys::TWO => transfer, "source destination member", "Moves a member from one set to another.";
+    "smove" 4 Writes + DenyOom Keys::TWO => transfer, "source destination member", "Moves a member from one set to another.";
     "scard" 2 Reads Keys::FIRST => |db, mut args| Ok(algebra::length(db, args.take()?)?.into()), "key", "Counts the members of a set.";
     "sismember" 3 Reads Keys::FIRST => |db, mut args| Ok(algebra::has(db, args.take()?, args.take()?)?.into()), "key member", "Tells whether a set has a member.";
     "smismember" -3 Reads Keys::FIRST => has_each, "key member [member ...]", "Tells of each of these whether a set has it.";
@@ -31,9 +31,9 @@ commands! {
     "sinter" -2 Reads Keys::ALL => |db, args| Ok(told(intersection(db, args.rest())?)), "key [key ...]", "Tells the members that all of these sets have.";
     "sunion" -2 Reads Keys::ALL => |db, args| Ok(told(union(db, args.rest())?)), "key [key ...]", "Tells the members that any of these sets has.";
     "sdiff" -2 Reads Keys::ALL => |db, args| Ok(told(difference(db, args.rest())?)), "key [key ...]", "Tells the members that only the first of these sets has.";
-    "sinterstore" -3 Writes Keys::ALL => |db, args| store(db, args, intersection), "destination key [key ...]", "Stores the members that all of these sets have.";
-    "sunionstore" -3 Writes Keys::ALL => |db, args| store(db, args, union), "destination key [key ...]", "Stores the members that any of these sets has.";
-    "sdiffstore" -3 Writes Keys::ALL => |db, args| store(db, args, difference), "destination key [key ...]", "Stores the members that only the first of these sets has.";
+    "sinterstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, intersection), "destination key [key ...]", "Stores the members that all of these sets have.";
+    "sunionstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, union), "destination key [key ...]", "Stores the members that any of these sets has.";
+    "sdiffstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, difference), "destination key [key ...]", "Stores the members that only the first of these sets has.";
     "sintercard" -3 Reads Keys::Counted { before: 0, at: 1 } => count_shared, "numkeys key [key ...] [LIMIT limit]", "Counts the members that all of these sets have.";
 }
 

@@ -27,9 +27,9 @@ const COUNTED: Keys = Keys::Counted { before: 0, at: 1 };
 const STORED: Keys = Keys::Counted { before: 1, at: 2 };
 
 commands! {
-    "zadd" -4 Writes Keys::FIRST => adding::zadd,
+    "zadd" -4 Writes + DenyOom Keys::FIRST => adding::zadd,
         "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]", "Adds members, or changes their scores.";
-    "zincrby" 4 Writes Keys::FIRST => adding::zadd, "key increment member", "Adds to the score of a member.";
+    "zincrby" 4 Writes + DenyOom Keys::FIRST => adding::zadd, "key increment member", "Adds to the score of a member.";
     "zrem" -3 Writes Keys::FIRST => remove, "key member [member ...]", "Removes members.";
     "zcard" 2 Reads Keys::FIRST => length, "key", "Counts the members.";
     "zscore" 3 Reads Keys::FIRST => |db, args| Ok(scores(db, args)?.pop().flatten().into()),
@@ -58,7 +58,7 @@ commands! {
         "key min max [LIMIT offset count]", "Gives the members between two names.";
     "zrevrangebylex" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, Some((By::Lex, true))),
         "key max min [LIMIT offset count]", "Gives the members between two names, the last one first.";
-    "zrangestore" -5 Writes Keys::TWO => ranges::copy,
+    "zrangestore" -5 Writes + DenyOom Keys::TWO => ranges::copy,
         "destination source start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
         "Stores the members between two ranks, scores or names under another key.";
     "zremrangebyrank" 4 Writes Keys::FIRST => |db, args| ranges::remove(db, args, By::Rank),
@@ -88,13 +88,13 @@ commands! {
         "Gives the members that all of the keys have.";
     "zdiff" -3 Reads COUNTED => |db, args| combining::list(db, args, Difference),
         "numkeys key [key ...] [WITHSCORES]", "Gives the members that only the first key has.";
-    "zunionstore" -4 Writes STORED => |db, args| combining::keep(db, args, Union),
+    "zunionstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Union),
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>]",
         "Stores the members that any of the keys has.";
-    "zinterstore" -4 Writes STORED => |db, args| combining::keep(db, args, Intersection),
+    "zinterstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Intersection),
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>]",
         "Stores the members that all of the keys have.";
-    "zdiffstore" -4 Writes STORED => |db, args| combining::keep(db, args, Difference),
+    "zdiffstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Difference),
         "destination numkeys key [key ...]", "Stores the members that only the first key has.";
     "zintercard" -3 Reads COUNTED => combining::count,
         "numkeys key [key ...] [LIMIT limit]", "Counts the members that all of the keys have.";

@@ -20,7 +20,7 @@ use crate::spec::Keys;
 const SECOND: Keys = Keys::Range(2, 2, 1);
 
 commands! {
-    "xadd" -5 Writes Keys::FIRST => entries::add,
+    "xadd" -5 Writes + DenyOom Keys::FIRST => entries::add,
         "key [NOMKSTREAM] [<MAXLEN|MINID> [=|~] threshold [LIMIT count]] <*|id> field value [field value ...]",
         "Appends an entry to a stream.";
     "xlen" 2 Reads Keys::FIRST => entries::length, "key", "Counts the entries of a stream.";
@@ -30,20 +30,20 @@ commands! {
     "xdel" -3 Writes Keys::FIRST => entries::delete, "key id [id ...]", "Deletes entries of a stream.";
     "xtrim" -4 Writes Keys::FIRST => entries::trim, "key <MAXLEN|MINID> [=|~] threshold [LIMIT count]",
         "Deletes the oldest entries of a stream.";
-    "xsetid" -3 Writes Keys::FIRST => entries::set_id, "key last-id [ENTRIESADDED count] [MAXDELETEDID id]",
+    "xsetid" -3 Writes + DenyOom Keys::FIRST => entries::set_id, "key last-id [ENTRIESADDED count] [MAXDELETEDID id]",
         "Sets the id that new entries must exceed.";
     "xread" -4 BlocksToRead Keys::Found(read::keys) => read::read,
         "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
         "Tells the entries after these ids, or waits for some.";
-    "xreadgroup" -7 BlocksToWrite Keys::Found(read::keys) => read::read,
+    "xreadgroup" -7 BlocksToWrite + DenyOom Keys::Found(read::keys) => read::read,
         "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
         "Gives a consumer entries that its group has not read, or again those that it has not acknowledged.";
-    "xgroup|create" -5 Writes SECOND => groups::create, "key group <id|$> [MKSTREAM] [ENTRIESREAD count]",
+    "xgroup|create" -5 Writes + DenyOom SECOND => groups::create, "key group <id|$> [MKSTREAM] [ENTRIESREAD count]",
         "Makes a group that reads on after an id.";
-    "xgroup|setid" -5 Writes SECOND => groups::set_id, "key group <id|$> [ENTRIESREAD count]",
+    "xgroup|setid" -5 Writes + DenyOom SECOND => groups::set_id, "key group <id|$> [ENTRIESREAD count]",
         "Has a group read on after another id.";
     "xgroup|destroy" 4 Writes SECOND => groups::destroy, "key group", "Deletes a group with all that is pending in it.";
-    "xgroup|createconsumer" 5 Writes SECOND => groups::create_consumer, "key group consumer",
+    "xgroup|createconsumer" 5 Writes + DenyOom SECOND => groups::create_consumer, "key group consumer",
         "Adds a consumer to a group.";
     "xgroup|delconsumer" 5 Writes SECOND => groups::delete_consumer, "key group consumer",
         "Deletes a consumer with all that is pending for it.";
@@ -52,10 +52,10 @@ commands! {
         "Notes that a group is done with entries.";
     "xpending" -3 Reads Keys::FIRST => pending::list, "key group [[IDLE milliseconds] start end count [consumer]]",
         "Tells what was delivered and not acknowledged.";
-    "xclaim" -6 Writes Keys::FIRST => pending::claim,
+    "xclaim" -6 Writes + DenyOom Keys::FIRST => pending::claim,
         "key group consumer min-idle-time id [id ...] [IDLE milliseconds] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]",
         "Gives pending entries to another consumer.";
-    "xautoclaim" -6 Writes Keys::FIRST => pending::claim_idle,
+    "xautoclaim" -6 Writes + DenyOom Keys::FIRST => pending::claim_idle,
         "key group consumer min-idle-time start [COUNT count] [JUSTID]",
         "Finds entries that have been pending for long, and gives them to another consumer.";
     "xinfo|stream" -3 Reads SECOND => info::stream, "key [FULL [COUNT count]]", "Describes a stream.";

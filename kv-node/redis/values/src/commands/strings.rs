@@ -20,26 +20,26 @@ use crate::value::{Kind, marking_bytes};
 
 commands! {
     "get" 2 Reads Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Tells the string of a key.";
-    "set" -3 Writes Keys::FIRST => set, "key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]", "Has a key hold a string, whatever it held.";
-    "setnx" 3 Writes Keys::FIRST => set_all_new, "key value", "Has a key hold a string, unless it exists.";
-    "setex" 4 Writes Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS), "key seconds value", "Has a key hold a string for so many seconds.";
-    "psetex" 4 Writes Keys::FIRST => |db, args| set_for(db, args, Unit::MS), "key milliseconds value", "Has a key hold a string for so many milliseconds.";
-    "getset" 3 Writes Keys::FIRST => swap, "key value", "Replaces a string, and tells the one before.";
+    "set" -3 Writes + DenyOom Keys::FIRST => set, "key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]", "Has a key hold a string, whatever it held.";
+    "setnx" 3 Writes + DenyOom Keys::FIRST => set_all_new, "key value", "Has a key hold a string, unless it exists.";
+    "setex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS), "key seconds value", "Has a key hold a string for so many seconds.";
+    "psetex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::MS), "key milliseconds value", "Has a key hold a string for so many milliseconds.";
+    "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and tells the one before.";
     "getdel" 2 Writes Keys::FIRST => take, "key", "Tells a string, and deletes its key.";
-    "getex" -2 Writes Keys::FIRST => get_and_expire, "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]", "Tells a string, and changes when its key ends.";
+    "getex" -2 Writes + DenyOom Keys::FIRST => get_and_expire, "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]", "Tells a string, and changes when its key ends.";
     "mget" -2 Reads Keys::ALL => get_all, "key [key ...]", "Tells the strings of several keys at one moment.";
-    "mset" -3 Writes Keys::Range(1, -1, 2) => set_all, "key value [key value ...]", "Has several keys hold strings, all at one moment.";
-    "msetnx" -3 Writes Keys::Range(1, -1, 2) => set_all_new, "key value [key value ...]", "Has several keys hold strings, unless one of them exists.";
-    "append" 3 Writes Keys::FIRST => append, "key value", "Adds bytes to the end of a string.";
+    "mset" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all, "key value [key value ...]", "Has several keys hold strings, all at one moment.";
+    "msetnx" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all_new, "key value [key value ...]", "Has several keys hold strings, unless one of them exists.";
+    "append" 3 Writes + DenyOom Keys::FIRST => append, "key value", "Adds bytes to the end of a string.";
     "strlen" 2 Reads Keys::FIRST => length, "key", "Counts the bytes of a string.";
     "getrange" 4 Reads Keys::FIRST => get_range, "key start end", "Tells a part of a string.";
     "substr" 4 Reads Keys::FIRST => get_range, "key start end", "Tells a part of a string, as GETRANGE does.";
-    "setrange" 4 Writes Keys::FIRST => set_range, "key offset value", "Overwrites a part of a string; a gap before it is filled with zeros.";
-    "incr" 2 Writes Keys::FIRST => |db, mut args| add(db, args.take()?, 1), "key", "Adds one to a whole number.";
-    "decr" 2 Writes Keys::FIRST => |db, mut args| add(db, args.take()?, -1), "key", "Takes one from a whole number.";
-    "incrby" 3 Writes Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?), "key increment", "Adds to a whole number.";
-    "decrby" 3 Writes Keys::FIRST => subtract, "key decrement", "Takes from a whole number.";
-    "incrbyfloat" 3 Writes Keys::FIRST => add_float, "key increment", "Adds to a number that may have a fraction.";
+    "setrange" 4 Writes + DenyOom Keys::FIRST => set_range, "key offset value", "Overwrites a part of a string; a gap before it is filled with zeros.";
+    "incr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, 1), "key", "Adds one to a whole number.";
+    "decr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, -1), "key", "Takes one from a whole number.";
+    "incrby" 3 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?), "key increment", "Adds to a whole number.";
+    "decrby" 3 Writes + DenyOom Keys::FIRST => subtract, "key decrement", "Takes from a whole number.";
+    "incrbyfloat" 3 Writes + DenyOom Keys::FIRST => add_float, "key increment", "Adds to a number that may have a fraction.";
     "lcs" -3 Reads Keys::TWO => common::subsequence, "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", "Finds the longest subsequence that two strings share.";
 }
 
