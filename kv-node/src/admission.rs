@@ -1,11 +1,14 @@
-//! What this node takes on: requests and their bytes within a budget, answers within another of the same size, so that
-//! answers that nobody reads keep out only what would add to them; and writes only while the disk has room.
+//! Admission control: limits the requests that a node has in flight, and rejects writes while its disk is nearly full.
 //!
-//! Invariants: the sums of what is held by [`Permit`]s exceed a budget only by the answers of writes that were begun, which
-//! are told whatever they weigh; a permit that is dropped, however the request ended, gives all of it back.
+//! Requests and unsent responses have separate memory budgets of the same size. Clients that stop reading therefore
+//! block only requests that would return more data.
 //!
-//! Not here: what a request weighs (requests); the queues inside a replica (kv-raft); limits of one connection or stream (server, pipeline); how long an
-//! answer holds its permit (unsent).
+//! Invariants:
+//! - only the responses of accepted writes can exceed a budget, because a write's result is always sent;
+//! - dropping a [`Permit`] releases all of its charge, however the request ended.
+//!
+//! Not here: a request's cost (`requests`); a replica's queues (kv-raft); limits per connection or stream
+//! (`listen::grpc`, `services::pipeline`); how long a response keeps its permit (`listen::unsent`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,13 +21,13 @@ use tokio::sync::Semaphore;
 
 use crate::errors::overloaded;
 
-/// A disk does not empty faster.
+/// Retry delay for writes to a read-only node. Disk space is unlikely to be freed sooner.
 const READ_ONLY_RETRY: Duration = Duration::from_secs(2);
 
-/// What a request costs beside its own bytes: the task's state and the answer.
+/// Bytes charged to every request for its task state and response, in addition to its payload.
 const REQUEST_OVERHEAD: u64 = 512;
 
-/// The budget of a node.
+/// A node's request and response budgets.
 #[derive(Debug)]
 pub struct Admission {
     requests_max: AtomicU64,
@@ -36,7 +39,8 @@ pub struct Admission {
     read_only: ArcSwapOption<String>,
 }
 
-/// A part of the budget of requests while one is worked on, then of that of answers until it is sent.
+/// A charge against the request budget while a request runs, then against the response budget until the response is
+/// sent.
 #[derive(Debug)]
 pub struct Permit {
     admission: Arc<Admission>,
@@ -71,7 +75,7 @@ impl DecompressionBudget {
 }
 
 impl Admission {
-    /// A budget of this many requests and bytes at once, and of as many bytes of answers.
+    /// Creates budgets of `requests_max` concurrent requests, and `bytes_max` bytes each for requests and responses.
     #[must_use]
     pub fn new(requests_max: u32, bytes_max: u64) -> Self {
         let decompression_bytes = usize::try_from(bytes_max).unwrap_or(usize::MAX).max(MESSAGE_BYTES_MAX);
@@ -86,14 +90,14 @@ impl Admission {
         }
     }
 
-    /// Takes a request on, or refuses it at once.
+    /// Admits a request of `cost` bytes, or rejects it without waiting.
     pub fn admit(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
         if self.requests.fetch_add(1, Ordering::Relaxed) >= self.requests_max.load(Ordering::Relaxed) {
             self.requests.fetch_sub(1, Ordering::Relaxed);
             return Err(overloaded("the node's budget of requests"));
         }
         let bytes = cost.saturating_add(REQUEST_OVERHEAD);
-        // Made first, so that it gives back both.
+        // Create the permit first, so that dropping it on rejection restores both counters.
         let permit = Permit { admission: Arc::clone(self), held: Held::Request { bytes } };
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before.saturating_add(bytes) > self.bytes_max {
@@ -107,12 +111,12 @@ impl Admission {
         &self.decompression
     }
 
-    /// Changes how many requests are taken on at once.
+    /// Changes the limit on concurrent requests.
     pub fn set_requests_max(&self, most: u32) {
         self.requests_max.store(most.into(), Ordering::Relaxed);
     }
 
-    /// Whether writes are taken now.
+    /// Fails if the node is read-only.
     pub fn admit_write(&self) -> Result<(), ServiceError> {
         match self.read_only.load().as_deref() {
             None => Ok(()),
@@ -120,35 +124,35 @@ impl Admission {
         }
     }
 
-    /// Whether calls are taken whose answers weigh something.
+    /// Fails if the response budget is exhausted. Applies to requests that may return values.
     pub fn admit_answer(&self) -> Result<(), ServiceError> {
         if self.held_answers() < self.bytes_max { Ok(()) } else { Err(answers_unread()) }
     }
 
-    /// Whether more than half of the budget of answers is held.
+    /// Returns whether more than half of the response budget is in use.
     #[must_use]
     pub fn answers_need_room(&self) -> bool {
         self.held_answers() > self.bytes_max / 2
     }
 
-    /// Stops taking writes for this reason, or takes them again.
+    /// Makes the node read-only for the given reason, or writable again with `None`.
     pub fn set_read_only(&self, why: Option<String>) {
         self.read_only.store(why.map(Arc::new));
     }
 
-    /// Why no writes are taken; None if they are.
+    /// Returns why the node is read-only, or `None` if it accepts writes.
     #[must_use]
     pub fn read_only(&self) -> Option<String> {
         self.read_only.load().as_deref().cloned()
     }
 
-    /// Requests held now and their bytes.
+    /// Returns the number of requests in flight and their total bytes.
     #[must_use]
     pub fn held(&self) -> (u64, u64) {
         (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 
-    /// Bytes of answers held now.
+    /// Returns the total bytes of unsent responses.
     #[must_use]
     pub fn held_answers(&self) -> u64 {
         self.answer_bytes.load(Ordering::Relaxed)
@@ -166,8 +170,10 @@ impl Admission {
 }
 
 impl Permit {
-    /// Holds an answer of this many bytes in place of the request. An error says that there is no room for it: the answer
-    /// is to be dropped, or, if it tells of a write, sent all the same.
+    /// Replaces the request's charge with one for a response of `bytes` bytes.
+    ///
+    /// Fails if that exceeds the response budget. The caller must then drop the response to a read, but still send the
+    /// response to a write.
     pub fn answered(&mut self, bytes: usize) -> Result<(), ServiceError> {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(REQUEST_OVERHEAD);
         let admission = &self.admission;
@@ -184,7 +190,7 @@ impl Drop for Permit {
 }
 
 fn answers_unread() -> ServiceError {
-    overloaded("the node's budget of answers that are not read yet")
+    overloaded("the node's budget of unread responses")
 }
 
 #[cfg(test)]

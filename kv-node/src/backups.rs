@@ -1,9 +1,9 @@
-//! Backups that the cluster makes by itself: the node that leads shard 1 copies to where a schedule says, as anybody else would.
+//! Scheduled backups. The leader of the catalog shard (shard 1) runs them through the ordinary client API.
 //!
-//! Invariants: one node at a time works on schedules, on a thread that leaves the processor to requests; a cluster without schedules has no
-//! such thread.
+//! Invariants: one node at a time runs the schedules, on a low-priority thread that yields the CPU to requests. A
+//! cluster without schedules has no such thread.
 //!
-//! Not here: how a backup is made (kv-backup); the schedules (catalog, edits).
+//! Not here: creating a backup (kv-backup); storing schedules (`catalog::edits`).
 
 mod work;
 pub mod due;
@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::NodeShared;
 
-/// Between two looks whether shard 1 is led here.
+/// Interval between checks whether this node leads the catalog shard.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Work that is cancelled has this long to end.
+/// How long shutdown waits for the cancelled backup thread.
 const ENDS: Duration = Duration::from_secs(2);
 
-/// Works on schedules wherever it is this node's turn, until cancelled.
+/// Runs the backup schedules whenever this node leads the catalog shard, until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     loop {
         if cancel.run_until_cancelled(sleep(LOOK)).await.is_none() {
@@ -40,7 +40,8 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         }
         let turn = cancel.child_token();
         let (ended, mut end) = oneshot::channel::<()>();
-        let (of_work, until) = (Arc::clone(&shared), turn.clone());
+        let of_work = Arc::clone(&shared);
+        let until = turn.clone();
         let node_runtime = Handle::current();
         let begun = background::spawn(move || {
             // After a panic, the next iteration starts a new thread.
@@ -48,7 +49,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             drop(ended);
         });
         if let Err(error) = begun {
-            tracing::warn!(%error, "no backups are made here now");
+            tracing::warn!(%error, "cannot start the thread for scheduled backups");
             continue;
         }
         let mut late = pin!(async {
@@ -58,7 +59,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         loop {
             tokio::select! {
                 _ = &mut end => break,
-                // A folder on the network may answer nobody any more: the node does not wait for it.
+                // A network file system may hang forever, and must not block shutdown.
                 () = &mut late => return,
                 () = sleep(LOOK) => {
                     if !is_turn(&shared) {

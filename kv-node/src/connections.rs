@@ -1,8 +1,9 @@
-//! Connections on their way to the gRPC server.
+//! Accepts TCP connections, performs the TLS handshake if the client starts one, and passes them to a protocol server.
 //!
-//! Invariants: a connection holds its place until it is dropped; only connections that began to speak are handed on.
+//! Invariants: a connection keeps its permit until it is dropped; a connection reaches the server only after it has
+//! sent data.
 //!
-//! Not here: HTTP/2 itself, its keepalive and limits (tonic); who gets a place (places).
+//! Not here: HTTP/2, its keepalive and its limits (tonic); connection limits (`limits`).
 
 pub mod places;
 pub mod port;
@@ -32,16 +33,16 @@ use crate::connections::port::{Port, Serving};
 use crate::observe::metrics::EdgeMetrics;
 use crate::open_files::OpenFiles;
 
-/// Connections that began to speak and wait for the server to take them.
+/// Capacity of the queue of established connections that the server has not taken yet.
 const BEGUN: usize = 64;
 
-/// After a failed accept (no file descriptors left) something must close before it helps to try again.
+/// Backoff after a failed accept. Without free file descriptors, a retry helps only after something closes.
 const ACCEPT_FAILED_WAIT: Duration = Duration::from_millis(50);
 
-/// In the clear, or secured.
+/// A plaintext or TLS stream.
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// A connection that began to speak.
+/// An accepted connection that has sent its first bytes.
 pub struct Connection {
     stream: Stream,
     peer: Peer,
@@ -49,12 +50,13 @@ pub struct Connection {
     admitted: Admitted,
 }
 
-/// By what a connection was let in: it ends when that counts no longer.
+/// The trust under which a connection was accepted. The connection closes when the TLS configuration no longer allows
+/// it.
 struct Admitted {
     tls: Arc<Acceptor>,
     proven: Option<Proven>,
     is_secured: bool,
-    /// Of the acceptor, when it was looked at last.
+    /// The acceptor's version at the last check.
     version: u64,
     goes_on: bool,
 }
@@ -70,12 +72,12 @@ impl Admitted {
     }
 }
 
-/// What a connection takes from its begin to its end.
+/// The resources that a connection holds for its lifetime.
 struct Opened {
     place: Arc<Place>,
-    /// Only of one that came late, and may have to go.
+    /// Completes when an overflow connection is evicted. `None` for connections within the limit.
     over: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    /// Whether anything was said over it.
+    /// Whether the peer has sent any data.
     began: bool,
     metrics: Arc<EdgeMetrics>,
 }
@@ -89,7 +91,8 @@ impl Drop for Opened {
     }
 }
 
-/// Accepts until it is told to stop. Clients of other protocols share the places.
+/// Accepts connections until `serving` stops accepting. Also returns the connection limiter, which other protocols
+/// share.
 pub fn incoming(
     port: Port,
     config: &Config,
@@ -100,7 +103,7 @@ pub fn incoming(
     (accept(port, &places, (config.handshake_timeout, config), serving), places)
 }
 
-/// The same for another port, whose clients may be silent for so long at first.
+/// Accepts connections under an existing limiter. A client must send its first bytes within `silence`.
 pub fn accept(
     Port { listener, metrics, tls, .. }: Port,
     places: &Arc<Places>,
@@ -108,8 +111,10 @@ pub fn accept(
     serving: &Serving,
 ) -> ReceiverStream<io::Result<Connection>> {
     let (begun, connections) = mpsc::channel(BEGUN);
-    let (places, handshake_timeout) = (Arc::clone(places), config.handshake_timeout);
-    let (owner, stop) = (serving.tasks().clone(), serving.stop_accepting().clone());
+    let places = Arc::clone(places);
+    let handshake_timeout = config.handshake_timeout;
+    let owner = serving.tasks().clone();
+    let stop = serving.stop_accepting().clone();
     serving.tasks().spawn(async move {
         let mut said = false;
         let next = || async {
@@ -121,16 +126,19 @@ pub fn accept(
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if !std::mem::replace(&mut said, true) {
-                        tracing::warn!(%error, "a connection was not accepted; it is tried again until it is");
+                        tracing::warn!(%error, "cannot accept a connection; retrying");
                     }
                     tokio::time::sleep(ACCEPT_FAILED_WAIT).await;
                     continue;
                 }
             };
             said = false;
-            let (place, begun, stop) = (places.take(), begun.clone(), stop.clone());
+            let place = places.take();
+            let begun = begun.clone();
+            let stop = stop.clone();
             let late = place.is_late().then(|| Arc::downgrade(&place));
-            let (opened, tls) = (Opened::new(place, Arc::clone(&metrics)), Arc::clone(&tls));
+            let opened = Opened::new(place, Arc::clone(&metrics));
+            let tls = Arc::clone(&tls);
             owner.spawn(stop.run_until_cancelled_owned(async move {
                 let handshake = contain_future(Scope::Request, opened.begin(stream, address, &tls, silence));
                 if let Ok(Some(connection)) = handshake.await {
@@ -154,7 +162,7 @@ impl Opened {
         Self { place, over, began: false, metrics }
     }
 
-    /// Waits until anything is said; None if nothing is in time, or if what secures the connection does not come about.
+    /// Waits for the peer's first bytes. Returns `None` on a timeout, an eviction or a failed TLS handshake.
     async fn begin(
         mut self,
         stream: TcpStream,
@@ -162,7 +170,8 @@ impl Opened {
         tls: &Arc<Acceptor>,
         within: Duration,
     ) -> Option<Connection> {
-        let (over, version) = (self.place.over().clone(), tls.version());
+        let over = self.place.over().clone();
+        let version = tls.version();
         let begins = over.run_until_cancelled(tokio::time::timeout(within, begins(stream, tls)));
         let (stream, proven) = begins.await?.ok()??;
         self.began = true;
@@ -175,10 +184,11 @@ impl Opened {
     }
 }
 
-/// The connection once the other end has said something, and who it proved to be.
+/// Waits for the first byte and performs the TLS handshake if it starts one. Returns the stream and the identity in the
+/// peer's certificate.
 #[cfg_attr(not(kv_sim), expect(unused_mut, reason = "the simulated stream is borrowed mutably to peek"))]
 pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Option<Proven>)> {
-    // Small answers must not wait for more to send; without it they are only slower.
+    // Disable Nagle's algorithm, which delays small responses. A failure only costs latency.
     let _ = stream.set_nodelay(true);
     let mut first = [0];
     stream.peek(&mut first).await.ok().filter(|bytes| *bytes > 0)?;
@@ -188,13 +198,13 @@ pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Op
     match tls.accept(stream).await {
         Ok((secured, proven)) => Some((Either::Right(Box::new(secured)), proven)),
         Err(error) => {
-            tracing::debug!(%error, "a connection was not secured");
+            tracing::debug!(%error, "TLS handshake failed");
             None
         }
     }
 }
 
-/// Requests carry who is at the other end.
+/// Attaches the [`Peer`] to every request of the connection.
 impl Connected for Connection {
     type ConnectInfo = Peer;
 
@@ -204,7 +214,7 @@ impl Connected for Connection {
 }
 
 impl Connection {
-    /// Has the system end it once its client is gone, where the protocol has no pings of its own.
+    /// Enables TCP keepalive, to detect dead clients of protocols that have no pings.
     #[cfg(not(kv_sim))]
     pub fn keep_alive(&self, config: &Config) {
         let socket = match &self.stream {
@@ -213,7 +223,7 @@ impl Connection {
         };
         let probes =
             socket2::TcpKeepalive::new().with_time(config.keepalive_interval).with_interval(config.keepalive_timeout);
-        // Without it the connection only stays longer.
+        // After a failure, a dead connection only stays open longer.
         let _ = socket2::SockRef::from(socket).set_tcp_keepalive(&probes);
     }
 
@@ -226,7 +236,7 @@ impl Connection {
         }
     }
 
-    /// Whether it must end.
+    /// Returns whether the connection was evicted or is no longer trusted.
     fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
         !self.admitted.goes_on() || self.opened.over.as_mut().is_some_and(|over| over.as_mut().poll(cx).is_ready())
     }

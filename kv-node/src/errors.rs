@@ -1,9 +1,9 @@
-//! What a client is told when a replica could not do what it asked.
+//! Converts the errors of replicas and peers into the errors that clients receive.
 //!
-//! Invariants: the outcome is never better than what the replica knows: only an error that says that the command never
-//! enters the log becomes NOT_APPLIED. Every variant is named, so a new one fails to compile here.
+//! Invariants: the outcome is `NOT_APPLIED` only if the source error proves that the command never enters the Raft log.
+//! All matches are exhaustive, so a new variant fails to compile here.
 //!
-//! Not here: the wire form (kv-proto, errors); refusals, which are replies.
+//! Not here: the wire format (`kv_proto::errors`); failed conditions, which are ordinary replies.
 
 pub mod cause;
 
@@ -23,13 +23,13 @@ use crate::router::{NO_LEADER_RETRY, Situation, no_leader};
 /// A full queue empties within tens of milliseconds, or stays full.
 const OVERLOADED_RETRY: Duration = Duration::from_millis(50);
 
-/// A transaction ends within a few round trips, and one that was left behind is ended within a second.
+/// A transaction is resolved within a few round trips, or within a second if it was abandoned.
 const LOCKED_RETRY: Duration = Duration::from_millis(20);
 
 /// A node that stops is replaced as leader within a second.
 const STOPPED_RETRY: Duration = Duration::from_millis(100);
 
-/// A write that was not answered.
+/// Converts the error of a failed Raft proposal.
 #[must_use]
 pub fn propose(error: ProposeError, situation: &Situation<'_>, shard: &ShardInfo) -> ServiceError {
     match error {
@@ -45,7 +45,7 @@ pub fn propose(error: ProposeError, situation: &Situation<'_>, shard: &ShardInfo
     }
 }
 
-/// A read that got no view.
+/// Converts a failure to obtain a read view. `asked` is the requested snapshot timestamp.
 #[must_use]
 pub fn read(error: ReadError, situation: &Situation<'_>, shard: &ShardInfo, asked: u64) -> ServiceError {
     match error {
@@ -58,25 +58,25 @@ pub fn read(error: ReadError, situation: &Situation<'_>, shard: &ShardInfo, aske
     }
 }
 
-/// A key is locked by a transaction over several shards.
+/// Returns the error for a key that a cross-shard transaction has locked.
 #[must_use]
 pub fn locked(shard: ShardId) -> ServiceError {
     ServiceError::Locked { shard, retry_after: LOCKED_RETRY }
 }
 
-/// The shard was cut in two: whoever routed by the range that it had looks again.
+/// Returns the error for a request that must be routed again because its shard was split or merged.
 #[must_use]
 pub fn range_changed() -> ServiceError {
     ServiceError::StaleRoute { hint: Box::default() }
 }
 
-/// A transaction was given up.
+/// Returns the error for an aborted transaction that the client should retry under a new sequence.
 #[must_use]
 pub fn yielded(began: Timestamp) -> ServiceError {
     ServiceError::Yielded { began: began.0 }
 }
 
-/// A shard's time is further ahead than clocks may differ.
+/// Returns the error for a shard whose timestamps are ahead by more than the maximum clock offset.
 #[must_use]
 pub fn clock_ahead(shard: ShardId) -> ServiceError {
     ServiceError::ClockAhead { shard, retry_after: STOPPED_RETRY }
@@ -89,7 +89,7 @@ pub fn no_time() -> ServiceError {
     ServiceError::NotReady { why, retry_after: STOPPED_RETRY }
 }
 
-/// A view that could not be read.
+/// Converts a read error of the data engine. `asked` is the requested snapshot timestamp.
 #[must_use]
 pub fn data(error: DataError, shard: &ShardInfo, asked: u64) -> ServiceError {
     match error {
@@ -113,7 +113,7 @@ pub fn from_peer(error: ServiceError, shard: &ShardInfo) -> ServiceError {
     if matches!(error, ServiceError::ClusterMismatch { .. }) { no_leader(shard) } else { error }
 }
 
-/// A request sent on to another node that did not come back with a response.
+/// Converts the failure of a request that was forwarded to another node.
 #[must_use]
 pub fn forward(error: CallFailure, shard: &ShardInfo, writes: bool) -> ServiceError {
     let error = match error {
@@ -132,26 +132,26 @@ pub fn forward(error: CallFailure, shard: &ShardInfo, writes: bool) -> ServiceEr
     }
 }
 
-/// The deadline passed.
+/// Returns the error for a deadline that passed in `stage`.
 #[must_use]
 pub fn deadline(stage: &str, outcome: Outcome) -> ServiceError {
     ServiceError::DeadlineExceeded { stage: stage.to_owned(), outcome }
 }
 
-/// A queue or budget is full.
+/// Returns the error for a full queue or budget. `queue` is a singular noun phrase.
 #[must_use]
 pub fn overloaded(queue: &str) -> ServiceError {
     ServiceError::Overloaded { queue: queue.to_owned(), retry_after: OVERLOADED_RETRY }
 }
 
-/// A bug of ours, which the log tells too.
+/// Logs a bug and returns it as an internal error.
 #[must_use]
 pub fn internal(why: &str, outcome: Outcome) -> ServiceError {
     tracing::error!(why, "a request ended in an internal error");
     ServiceError::Internal { why: why.to_owned(), outcome }
 }
 
-/// A write was lost sight of; sent again under its session it is told.
+/// Returns the error for a write that may have been applied. Resending it with the same session reveals the result.
 #[must_use]
 pub fn outcome_unknown(shard: ShardId) -> ServiceError {
     ServiceError::OutcomeUnknown { shard, retry_after: NO_LEADER_RETRY }

@@ -1,6 +1,6 @@
-//! What a node listens on, a file for each protocol, and the order in which a node stops.
+//! A node's network listeners (gRPC, HTTP and Redis), and the order of its graceful shutdown.
 //!
-//! Not here: connections and their places (connections); what is answered (services).
+//! Not here: accepting and limiting connections (`connections`); request handlers (`services`).
 
 pub mod grpc;
 mod gate;
@@ -16,21 +16,24 @@ use futures::future::join_all;
 
 use crate::node::Node;
 
-/// A protocol while it is served.
+/// A running server for one protocol.
 #[tonic::async_trait]
 pub trait Listener: Send + Sync {
-    /// Closes the port for new connections. What was asked over others is still answered.
+    /// Stops accepting connections. Requests on open connections are still served.
     async fn stop_accepting(&self) {}
 
-    /// Ends connections on which one request follows another, once they answered what they have.
+    /// Closes long-lived connections and streams once their pending requests have completed.
     async fn drain(&self) {}
 
-    /// Ends all connections.
+    /// Closes all connections.
     async fn close(&self);
 }
 
-/// Stops a node and all that it listens on. Leadership is handed over while requests still come, so that they are sent on.
-/// Listeners close in their order: last the one that tells how the node is, since clients may take seconds to leave the others.
+/// Shuts down a node and its listeners gracefully. Leadership is transferred while requests are still accepted, so that
+/// they can be forwarded.
+///
+/// Listeners close in the given order. Put the health endpoint last, because clients may take seconds to leave the
+/// others.
 pub async fn stop(node: Node, listeners: &[&dyn Listener]) {
     join_all(listeners.iter().map(|listener| listener.stop_accepting())).await;
     node.hand_over().await;

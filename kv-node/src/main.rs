@@ -1,8 +1,8 @@
-//! The `kv-node` binary: arguments, configuration, exit codes.
+//! The `kv-node` binary: arguments, configuration and exit codes.
 //!
-//! Exit codes: 0 after a signal, 1 if the node cannot start or go on, 2 if its configuration is at fault.
+//! Exit codes: 0 after a shutdown signal, 1 if the node cannot start or continue, 2 if its configuration is invalid.
 //!
-//! Not here: what a run is made of (run).
+//! Not here: the startup and shutdown sequence (`run`).
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -18,11 +18,11 @@ use kv_proto::ids::{NodeId, ShardId};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-/// Also RocksDB's: the feature replaces malloc itself.
+/// RocksDB uses jemalloc too, because the enabled crate feature replaces `malloc` itself.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The configuration is at fault.
+/// Exit code for an invalid configuration.
 const EXIT_CONFIG: u8 = 2;
 
 pub(crate) fn main() -> ExitCode {
@@ -61,7 +61,7 @@ pub(crate) fn main() -> ExitCode {
             let cause = error.downcast_ref::<RunError>();
             match cause {
                 Some(RunError::Failed(why)) if tracing::enabled!(tracing::Level::ERROR) => {
-                    tracing::error!(why, "storage or consensus failed: the process ends");
+                    tracing::error!(why, "storage or consensus failed: exiting");
                 }
                 Some(_) | None => eprintln!("kv-node: {error}"),
             }
@@ -76,14 +76,14 @@ fn keep_new_files_private() {
     umask(umask(others) | others);
 }
 
-/// Tests have nodes that know a feature level which no build knows yet.
+/// Lets tests simulate a future build by overriding the highest supported feature level.
 #[cfg(feature = "failpoints")]
 fn with_known_level(config: Config) -> Config {
     let named = std::env::var("KNOWN_FEATURE_LEVEL").ok().and_then(|level| level.parse().ok());
     Config { known_feature_level: named.unwrap_or(config.known_feature_level), ..config }
 }
 
-/// Works on the data folder of a stopped node.
+/// Runs offline shard recovery on the data directory of a stopped node.
 fn recover(config: &Config, shard: ShardId, kept: &[NodeId]) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let recovered = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
@@ -91,7 +91,7 @@ fn recover(config: &Config, shard: ShardId, kept: &[NodeId]) -> ExitCode {
     });
     match recovered {
         Ok(report) => {
-            // It is done, whether anybody reads so or not.
+            // The recovery has succeeded even if stdout is closed.
             let _ = writeln!(std::io::stdout(), "{}", kv_node::run::recover::describe(&report));
             ExitCode::SUCCESS
         }
@@ -114,24 +114,24 @@ fn start(config: &Config) -> anyhow::Result<()> {
         }
     };
     if begins_anew {
-        anyhow::bail!("the program does not start again: {}", begin_anew());
+        anyhow::bail!("cannot restart the program: {}", begin_anew());
     }
     Ok(())
 }
 
-/// Starts this program again in this process, as it was started; returns only if that fails. Whoever looks after the process sees
-/// one that goes on.
+/// Re-executes this program with its original arguments, and returns only on failure. The process id stays the same, so
+/// a supervisor sees no exit.
 fn begin_anew() -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next();
-    // After an upgrade its file may be gone from where it was.
+    // An upgrade may have removed the executable from its original path.
     let program = std::env::current_exe().ok().filter(|program| program.exists());
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
     name.into_iter().for_each(|name| _ = command.arg0(name));
     command.args(arguments).exec()
 }
 
-/// Runs to its end, and ends whatever it left behind.
+/// Runs a future on a new runtime, then shuts down the tasks that it left behind.
 fn on_runtime<T>(config: &Config, run: impl Future<Output = Result<T, RunError>>) -> Result<T, RunError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.worker_threads())
@@ -140,7 +140,7 @@ fn on_runtime<T>(config: &Config, run: impl Future<Output = Result<T, RunError>>
         .build()
         .map_err(RunError::Runtime)?;
     let ended = runtime.block_on(run);
-    // What blocks on a disk that does not answer must not keep the process.
+    // A thread that is blocked on a hung disk must not keep the process alive.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     ended
 }

@@ -1,9 +1,10 @@
-//! What is particular to each kind of request, a file for each: what may be wrong with it, its keys, its weight, how it is read
-//! or what it changes, and its response.
+//! The behaviour of each kind of request (get, put, scan and so on), with one file per kind: validation, keys, memory
+//! cost, the read or the Raft command, and the response.
 //!
-//! Invariants: kinds are told apart here and nowhere above; a kind is added by its file and its line in [`kinds`].
+//! Invariants: higher layers treat all kinds alike through the functions here, except for the steps of cross-shard
+//! transactions. A new kind needs its own file and a line in [`kinds`].
 //!
-//! Not here: the way that all of them take (serve).
+//! Not here: the admission, routing and forwarding that all requests share (`serve`).
 
 mod batch_get;
 mod batch_write;
@@ -59,18 +60,18 @@ use crate::requests::writes::Writes;
 use crate::router::{Need, Situation, Space};
 use crate::security::access::caller::Reach;
 
-/// What every kind says of itself.
+/// Behaviour that every kind of request implements.
 trait Kind {
-    /// Finds what is wrong with it by itself.
+    /// Validates the request's fields, without consulting cluster state.
     fn check(&self, faults: &mut Faults);
 
-    /// Bytes that it holds while it is worked on.
+    /// Returns the bytes to charge to the admission budget while the request runs.
     fn bytes(&self) -> usize;
 
-    /// The shard that serves it, and its keys.
+    /// Returns the shard that serves the request, and the request's encoded keys.
     fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s>;
 
-    /// What it does to which keys: the same ones that [`Kind::route`] encodes.
+    /// Reports each key access for authorization. Must cover the keys that [`Kind::route`] encodes.
     fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError>;
 
     /// Returns the user keys to record in the audit log. Scans and coordination requests have none.
@@ -90,44 +91,44 @@ trait Kind {
         self.batch().is_some()
     }
 
-    /// What it reads with, if it says so.
+    /// Returns the read options, if the request has any.
     fn options(&self) -> Option<&ReadOptions> {
         None
     }
 
-    /// What it changes; None for reads.
+    /// Returns the request as a write, or `None` for a read.
     fn write(&self) -> Option<&dyn Write> {
         None
     }
 
-    /// The feature level from which on the log may hold it.
+    /// Returns the minimum feature level at which the request may enter the Raft log.
     fn level(&self) -> u32 {
         FIRST
     }
 
-    /// Whether it is refused while the disk is nearly full, if it is a write.
+    /// Returns whether a write is rejected while the disk is nearly full.
     fn needs_room(&self) -> bool {
         true
     }
 
-    /// How long it waits for others that can go into the log with it, if it is a write.
+    /// Returns how long a write may wait to share a log entry with other writes (group commit).
     fn patience(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Whether it may be answered with values, so that its answer weighs something.
+    /// Returns whether the response may contain values, and so needs capacity in the response budget.
     fn asks_for_values(&self) -> bool {
         true
     }
 }
 
-/// Told what a request does to which keys; fails if its caller may not.
+/// Callback that authorizes one key access of a request.
 type Touch<'t> = &'t dyn Fn(Verb, Reach<'_>) -> Result<(), ServiceError>;
 
 /// Callback that may change one expiry field of a request.
 type ExpiryVisitor<'v> = &'v mut dyn FnMut(&mut Option<WireExpiry>);
 
-/// What every kind of write says of itself.
+/// Behaviour that every kind of write implements.
 trait Write {
     /// The puts and expiry changes that the rules for leases apply to.
     fn key_writes(&self) -> KeyWrites<'_>;
@@ -138,13 +139,13 @@ trait Write {
     /// Returns whether the write is subject to the storage quota of `keyspace`.
     fn adds_data(&self, keyspace: &str) -> bool;
 
-    /// What must hold, and what it then does.
+    /// Returns the conditions and operations of the write's Raft command.
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError>;
 
-    /// The response once it is applied.
+    /// Builds the response to an applied write.
     fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Response;
 
-    /// The response if the condition at this position does not hold; None for writes that have none.
+    /// Builds the response for a failed condition, given by its index. Returns `None` for kinds without conditions.
     fn refused(
         &self,
         _header: ResponseHeader,
@@ -155,15 +156,15 @@ trait Write {
         None
     }
 
-    /// The response to what only transactions come to; None for all other writes.
+    /// Builds the response for a reply that only transactions get. Returns `None` for other kinds.
     fn stepped(&self, _header: ResponseHeader, _stepped: Stepped) -> Option<Response> {
         None
     }
 }
 
-/// What only some writes come to.
+/// A reply of the state machine that only transactions get.
 enum Stepped {
-    /// A condition did not hold, and what was to be done then was.
+    /// A condition failed, and the `otherwise` branch was applied.
     Otherwise {
         commit: Timestamp,
         deleted: u32,
@@ -173,24 +174,24 @@ enum Stepped {
     Forgotten,
 }
 
-/// What every response says of itself.
+/// Behaviour that every kind of response implements.
 trait KindResponse {
-    /// Bytes of its keys and values.
+    /// Returns the total bytes of the response's keys and values.
     fn bytes(&self) -> usize;
 }
 
-/// Conditions and operations.
+/// The conditions and operations of a Raft command.
 pub type Changes<'k> = (Vec<Condition<'k>>, Vec<Operation<'k>>);
 type Routed<'s> = Result<(&'s Arc<ShardInfo>, Keys), ServiceError>;
 
 macro_rules! kinds {
     ($($kind:ident $label:literal,)+) => {
-        /// How metrics name the kinds, each at its [`position`].
+        /// The metric label of each request kind, indexed by [`position`].
         pub const LABELS: [&str; [$($label),+].len()] = [$($label),+];
 
         enum Position { $($kind,)+ }
 
-        /// Of a request's kind among [`LABELS`].
+        /// Returns the index of the request's kind in [`LABELS`].
         #[must_use]
         pub fn position(request: &Request) -> usize {
             match request { $(Request::$kind(_) => Position::$kind as usize,)+ }
@@ -204,19 +205,19 @@ macro_rules! kinds {
             match request { $(Request::$kind(request) => request,)+ }
         }
 
-        /// The header of a request; an empty one if it has none.
+        /// Returns the request's header, or an empty header if it has none.
         #[must_use]
         pub fn header(request: &Request) -> &RequestHeader {
             validate::header_of(match request { $(Request::$kind(request) => &request.header,)+ })
         }
 
-        /// The header of a request, to be changed.
+        /// Returns the request's header for modification, creating it if necessary.
         pub fn header_mut(request: &mut Request) -> &mut RequestHeader {
             let header = match request { $(Request::$kind(request) => &mut request.header,)+ };
             header.get_or_insert_default()
         }
 
-        /// Bytes of what a request is answered, without the few that every answer has.
+        /// Returns the payload bytes of a response, without its fixed overhead.
         #[must_use]
         pub fn response_bytes(response: &Response) -> usize {
             match response {
@@ -244,28 +245,28 @@ kinds! {
 /// The encoded keys of a request.
 #[derive(Debug)]
 pub enum Keys {
-    /// Of a request with one key.
+    /// The key of a single-key request.
     One(Bytes),
-    /// Of a batch: conditions first, then operations.
+    /// The keys of a batch: conditions first, then operations.
     Many(Vec<Bytes>),
-    /// Of a batch with conditions on ranges.
+    /// The keys of a batch with range conditions.
     WithRanges {
-        /// The same; of a range, where it begins.
+        /// Conditions first, then operations. A range is represented by its start key.
         keys: Vec<Bytes>,
-        /// Of the ranges, in their order: the keys before which they end.
+        /// The exclusive end key of each range, in order.
         ends: Vec<Bytes>,
     },
-    /// Of a scan.
+    /// The range of a scan.
     Scan {
-        /// What it reads.
+        /// The bounds of the whole scan.
         bounds: Bounds,
-        /// Where it goes on.
+        /// The key at which this page starts.
         from: Bytes,
     },
 }
 
 impl Keys {
-    /// Each of them; none of a scan.
+    /// Iterates over the keys. A scan has none.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.as_slice().iter().map(AsRef::as_ref)
     }
@@ -279,7 +280,7 @@ impl Keys {
     }
 }
 
-/// What a request is routed by.
+/// The inputs for routing one request.
 struct Way<'s, 'r> {
     situation: &'s Situation<'s>,
     header: &'r RequestHeader,
@@ -298,22 +299,22 @@ impl<'s> Way<'s, '_> {
     }
 }
 
-/// Checks a request; gives how long its caller waits.
+/// Validates a request and returns its timeout.
 pub fn check(request: &Request, cluster_id: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
     let mut faults = Faults::default();
     kind(request).check(&mut faults);
     faults.finish(header(request), cluster_id, grpc)
 }
 
-/// Has a write of a user be remembered as that user's: whoever learns the id of another one's client cannot make its writes look like
-/// repeats.
+/// Scopes the request's session to its user. Otherwise a user who learned another client's id could make that client's
+/// writes look like duplicates.
 pub fn mix_session(request: &mut Request, mask: &[u8; 16]) {
     let Some(session) = &mut header_mut(request).session else { return };
     let mixed: Vec<u8> = session.client_id.iter().zip(mask).map(|(byte, mask)| byte ^ mask).collect();
     session.client_id = mixed.into();
 }
 
-/// Checks a streamed scan; gives how long its caller waits for each page.
+/// Validates a streaming scan and returns the timeout for each page.
 pub fn check_stream(
     request: &ScanStreamRequest,
     cluster_id: &str,
@@ -322,31 +323,32 @@ pub fn check_stream(
     let mut faults = Faults::default();
     match &request.scan {
         Some(scan) => scan::check(scan, "scan.", &mut faults),
-        None => faults.add("scan", "is needed"),
+        None => faults.add("scan", "is required"),
     }
     let header = request.scan.as_ref().map_or(&None, |scan| &scan.header);
     faults.finish(validate::header_of(header), cluster_id, grpc)
 }
 
-/// Bytes that a request holds while it is worked on.
+/// Returns the bytes to charge to the admission budget while the request runs.
 #[must_use]
 pub fn cost(request: &Request) -> u64 {
     u64::try_from(kind(request).bytes()).unwrap_or(u64::MAX)
 }
 
-/// Whether a request may be answered with values, so that its answer weighs something.
+/// Returns whether the response may contain values, and so needs capacity in the response budget.
 #[must_use]
 pub fn asks_for_values(request: &Request) -> bool {
     kind(request).asks_for_values()
 }
 
-/// Whether a request changes anything.
+/// Returns whether the request goes through the Raft log.
 #[must_use]
 pub fn is_write(request: &Request) -> bool {
     kind(request).write().is_some()
 }
 
-/// Whether a request would change keys itself. What was prepared before is ended, and moments are kept, whatever a keyspace takes.
+/// Returns whether the request introduces changes to keys. Snapshots and the resolution of prepared transactions do
+/// not, so even a read-only keyspace accepts them.
 #[must_use]
 pub fn changes_keys(request: &Request) -> bool {
     kind(request).write().is_some_and(Write::changes_keys)
@@ -374,26 +376,26 @@ fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
     kind(request).write().map(Write::key_writes).unwrap_or_default().all()
 }
 
-/// The feature level from which on the log may hold what a request changes.
+/// Returns the minimum feature level at which the request may enter the Raft log.
 #[must_use]
 pub fn level(request: &Request) -> u32 {
     let own = kind(request).level();
     if header(request).lease_caller.is_some() { own.max(LEASE_OWNERS) } else { own }
 }
 
-/// Whether a write is refused while the disk is nearly full.
+/// Returns whether a write is rejected while the disk is nearly full.
 #[must_use]
 pub fn needs_room(request: &Request) -> bool {
     kind(request).needs_room()
 }
 
-/// How long a write waits for others that can go into the log with it.
+/// Returns how long a write may wait to share a log entry with other writes (group commit).
 #[must_use]
 pub fn patience(request: &Request) -> Duration {
     kind(request).patience()
 }
 
-/// Which replica may serve a request.
+/// Returns which replicas may serve the request.
 #[must_use]
 pub fn need(request: &Request) -> Need {
     let anywhere = [Consistency::Stale, Consistency::Snapshot].map(i32::from);
@@ -401,7 +403,7 @@ pub fn need(request: &Request) -> Need {
     if kind(request).options().is_some_and(is_anywhere) { Need::Any } else { Need::Leader }
 }
 
-/// The keyspace of a request, its shard and its keys, encoded once for all of its way.
+/// Returns the request's keyspace, shard and keys. The keys are encoded once here for all later stages.
 pub fn route<'s>(
     situation: &'s Situation<'_>,
     request: &Request,
@@ -412,12 +414,12 @@ pub fn route<'s>(
     Ok((space, shard, keys))
 }
 
-/// What a write goes by and changes.
+/// Returns the conditions and operations of a write.
 pub fn changes<'k>(request: &'k Request, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
     kind(request).write().ok_or_else(mixed_up)?.changes(keys)
 }
 
-/// What a write has replicas do.
+/// Encodes a write as a Raft command.
 pub fn command(request: &Request, keys: &Keys, layout: Layout) -> Result<EncodedCommand, ServiceError> {
     let session = validate::session_tag(header(request));
     let mut changes = changes(request, keys)?;
@@ -428,7 +430,7 @@ pub fn command(request: &Request, keys: &Keys, layout: Layout) -> Result<Encoded
     Ok(EncodedCommand::new(&Command { session, conditions, operations }))
 }
 
-/// The response to a write that was answered so.
+/// Converts the state machine's reply to a write into the client's response.
 pub fn response(
     request: &Request,
     header: ResponseHeader,
@@ -437,7 +439,7 @@ pub fn response(
 ) -> Result<Response, ServiceError> {
     let write = kind(request).write().ok_or_else(|| internal("a read was proposed", Outcome::Unknown))?;
     let shard = ShardId(header.shard_id);
-    let no_step = || internal("a write was answered as a transaction", Outcome::Unknown);
+    let no_step = || internal("a plain write received a transaction reply", Outcome::Unknown);
     match reply {
         Reply::Written { commit, deleted } => Ok(write.applied(header, commit, deleted)),
         Reply::Otherwise { commit, deleted } => {
@@ -463,9 +465,9 @@ pub fn response(
     }
 }
 
-/// Serves a read by this node's own replica.
+/// Serves a read from the local replica.
 pub async fn read(request: &Request, keys: &Keys, call: &Call<'_>) -> Result<Response, ServiceError> {
-    // Gets are small and in place; a call carries the space of the largest, so the others are boxed.
+    // A future is as large as its largest branch, so only the small get is inline and the rest are boxed.
     let response = match (request, keys) {
         (Request::Get(get), Keys::One(key)) => get::read(get, key, call).await.map(Response::Get),
         (Request::BatchGet(batch), Keys::Many(keys)) => {
@@ -487,7 +489,7 @@ pub async fn read(request: &Request, keys: &Keys, call: &Call<'_>) -> Result<Res
 }
 
 fn mixed_up() -> ServiceError {
-    internal("the keys of a call are not of its kind", Outcome::NotApplied)
+    internal("the encoded keys do not match the request kind", Outcome::NotApplied)
 }
 
 fn condition<'k>(wire: &'k WireCondition, key: &'k [u8]) -> Option<Condition<'k>> {
@@ -496,7 +498,7 @@ fn condition<'k>(wire: &'k WireCondition, key: &'k [u8]) -> Option<Condition<'k>
         WireExpected::SealedAs(marks) => Expected::SealedAs(marks),
         WireExpected::CommitTimestamp(at) => Expected::WrittenAt(Timestamp(*at)),
         WireExpected::Exists(exists) => Expected::Exists(*exists),
-        // It is of no key.
+        // This condition applies to a range, not to one key.
         WireExpected::NoOthersBefore(_) => return None,
     };
     Some(Condition { key, expected })
@@ -528,12 +530,12 @@ fn key_value(key: Bytes, Versioned { commit, value, ends }: Versioned, clock: &C
     }
 }
 
-/// The time until then, by the node's clock. It is never zero, since the log has not reached it.
+/// Returns the remaining TTL by the node's clock. It is at least 1 ms, because the key has not expired in the log yet.
 fn ttl_ms(expires: Timestamp, clock: &Clock) -> u64 {
     expires.millis().saturating_sub(clock.millis_or_wall()).max(1)
 }
 
-/// As the log has it; None if there is none, or nothing in it.
+/// Converts an expiry from the wire format to the log format. Returns `None` if it is absent or empty.
 fn expiry(wire: Option<&WireExpiry>) -> Option<Expiry> {
     Some(match wire?.when.as_ref()? {
         When::AfterMs(ms) => Expiry::After(*ms),
@@ -543,7 +545,7 @@ fn expiry(wire: Option<&WireExpiry>) -> Option<Expiry> {
     })
 }
 
-/// From which level on a condition may be in the log.
+/// Returns the minimum feature level for a condition.
 fn level_of_condition(condition: &WireCondition) -> u32 {
     match &condition.expected {
         Some(WireExpected::SealedAs(_)) => ACCESS,
@@ -552,7 +554,7 @@ fn level_of_condition(condition: &WireCondition) -> u32 {
     }
 }
 
-/// From which level on a key may be written that expires so.
+/// Returns the minimum feature level for an expiry.
 fn level_of(wire: Option<&WireExpiry>) -> u32 {
     match wire.map(|wire| &wire.when) {
         None => FIRST,

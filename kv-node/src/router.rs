@@ -1,11 +1,12 @@
-//! Which shard a request is for, and what this node does with it. Pure.
+//! Routing decisions: finds the shard for a request, and decides whether this node serves, forwards or rejects the
+//! request. Does no I/O.
 //!
 //! Invariants:
-//! - nothing is looked up but in the arguments;
+//! - decisions depend only on the arguments;
 //! - a request that has been forwarded [`HOPS_MAX`] times is never forwarded again;
-//! - the system keyspace is neither read nor written here.
+//! - requests for the system keyspace are rejected.
 //!
-//! Not here: doing it (serve, forward); what is wrong with a request by itself (validate).
+//! Not here: carrying out the decision (`serve`); stateless validation (`requests::validate`).
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -22,53 +23,53 @@ use kv_proto::pb::v1::{RequestHeader, RouteHint, WrongNode};
 use crate::catalog::view::{layout, serves};
 use crate::catalog::{CatalogView, Leaders, ShardInfo};
 
-/// Elections end within a second; a shorter wait only burdens the nodes.
+/// Retry delay while a shard has no leader. Elections end within a second, and faster retries only add load.
 pub const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
 
 /// The keyspace of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Its id.
+    /// The keyspace's id.
     pub id: KeyspaceId,
-    /// How it lays out keys.
+    /// Whether keys are stored in key order or by hash slot.
     pub layout: Layout,
     /// Whether overwritten versions are kept.
     pub keeps_history: bool,
 }
 
 impl Space {
-    /// The encoded key of a user's key.
+    /// Converts a user key to its stored form.
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Bytes {
         keys::encode(self.id, self.layout, key)
     }
 
-    /// The encoded keys of the range that a condition of a batch is of.
+    /// Encodes the range of a batch's condition. `position` is the condition's index, for the error message.
     pub fn range(&self, start: &[u8], before: &[u8], position: impl Display) -> Result<KeyRange, ServiceError> {
         keys::range(self.id, self.layout, start, before).ok_or_else(|| {
-            let why =
-                "spans hash slots: in a hash keyspace all of it must have one hash tag, as `{user1}:` and `{user1};`";
+            let why = "spans hash slots: in a hash keyspace both bounds must have the same hash tag, as in \
+                 `{user1}:` and `{user1};`";
             ServiceError::invalid(format!("conditions[{position}].no_others_before"), why)
         })
     }
 
-    /// Those of a batch.
+    /// Converts the user keys of a batch to their stored form.
     #[must_use]
     pub fn encode_all<'k>(&self, batch: impl Iterator<Item = &'k Bytes> + Clone) -> Vec<Bytes> {
         keys::encode_all(self.id, self.layout, batch)
     }
 }
 
-/// What this node's own replica of a shard says.
+/// The local replica's view of its shard's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hosted {
-    /// It leads.
+    /// Whether the local replica is the leader.
     pub leads: bool,
-    /// Who leads, if it knows.
+    /// The leader's node, if known.
     pub leader: Option<NodeId>,
 }
 
-/// Which replica may serve.
+/// The replicas that may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// Only the leader.
@@ -77,35 +78,35 @@ pub enum Need {
     Any,
 }
 
-/// What this node does with a request.
+/// The routing decision for a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RoutePlan {
-    /// Asks its own replica.
+    /// Serve it from the local replica.
     Serve,
-    /// Sends it on.
+    /// Forward it to another node.
     Forward {
-        /// To whom.
+        /// The target node.
         node: NodeId,
-        /// Where that node is.
+        /// The target node's address.
         address: String,
     },
-    /// Says no.
+    /// Reject it with this error.
     Refuse(ServiceError),
 }
 
-/// What a plan is made from.
+/// The cluster state on which routing decisions are based.
 #[derive(Clone, Copy)]
 pub struct Situation<'a> {
     /// The catalog.
     pub view: &'a CatalogView,
-    /// Who leads, as heard.
+    /// The last known leader of each shard.
     pub leaders: &'a Leaders,
     /// This node.
     pub node: NodeId,
 }
 
 impl Situation<'_> {
-    /// The keyspace a header names.
+    /// Resolves the keyspace that a header names.
     pub fn space(&self, header: &RequestHeader) -> Result<Space, ServiceError> {
         let shard = self.named_shard(header)?;
         let name = header.keyspace.as_str();
@@ -123,7 +124,7 @@ impl Situation<'_> {
         }
         let (Some(keyspace), Some(id)) = (keyspace, id) else {
             if self.view.version() == 0 {
-                let why = "it does not know the catalog yet".to_owned();
+                let why = "it has not loaded the catalog yet".to_owned();
                 return Err(ServiceError::NotReady { why, retry_after: NO_LEADER_RETRY });
             }
             let name = if name.is_empty() { "default" } else { name };
@@ -147,7 +148,7 @@ impl Situation<'_> {
         }
     }
 
-    /// The shard of an encoded key, checked against the route the caller took.
+    /// Returns the shard of an encoded key. Fails if the shard or epoch in the header is stale.
     pub fn shard_of(&self, header: &RequestHeader, encoded: &[u8]) -> Result<&Arc<ShardInfo>, ServiceError> {
         let holder = self.view.shard_of_key(encoded);
         let Some(named) = self.named_shard(header)? else {
@@ -163,12 +164,13 @@ impl Situation<'_> {
         self.current(header, named)
     }
 
-    /// The shard a header names; for scans of one shard.
+    /// Returns the shard that a header names, as in a single-shard scan.
     pub fn shard_by_id(&self, header: &RequestHeader) -> Result<Option<&Arc<ShardInfo>>, ServiceError> {
         self.named_shard(header)?.map(|shard| self.current(header, shard)).transpose()
     }
 
-    /// Any other epoch is refused, also a newer one: this node then does not know the range it would serve.
+    /// Checks the header's epoch. A newer epoch is rejected too, because this node does not know that version's key
+    /// range.
     fn current<'s>(
         &self,
         header: &RequestHeader,
@@ -183,7 +185,7 @@ impl Situation<'_> {
         Err(ServiceError::StaleRoute { hint: Box::new(hint) })
     }
 
-    /// The one shard of all keys of a batch.
+    /// Returns the shard that owns all keys of a batch, or fails with `CrossShard`.
     pub fn shard_of_all(&self, header: &RequestHeader, encoded: &[Bytes]) -> Result<&Arc<ShardInfo>, ServiceError> {
         let first = encoded.first().ok_or_else(|| ServiceError::invalid("operations", "is empty"))?;
         let shard = self.shard_of(header, first)?;
@@ -196,7 +198,7 @@ impl Situation<'_> {
         }
     }
 
-    /// What to do with a request for this shard; `tried` are nodes that turned out not to lead it.
+    /// Decides how to handle a request for `shard`. `tried` lists the nodes that turned out not to lead it.
     #[must_use]
     pub fn plan(
         &self,
@@ -215,7 +217,7 @@ impl Situation<'_> {
         let redirects = header.wrong_node == i32::from(WrongNode::Redirect) || header.hops >= HOPS_MAX;
         match leader {
             _ if redirects => RoutePlan::Refuse(self.not_leader(shard, leader)),
-            // A replica here that knows no leader knows best: an election is going on.
+            // If even the local replica knows no leader, an election is in progress.
             None if hosted.is_some() => RoutePlan::Refuse(no_leader(shard)),
             None => self.guess(shard, tried),
             Some(leader) => match self.view.address(leader) {
@@ -225,7 +227,7 @@ impl Situation<'_> {
         }
     }
 
-    /// Any node that holds the shard knows more; the preferred leader most likely leads.
+    /// Forwards to a node with a replica, which is better informed about the leader. Tries the preferred leader first.
     fn guess(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
         let preferred = shard.descriptor.preferred_leader_replica_id;
         let mut replicas: Vec<_> = shard.descriptor.replicas.iter().collect();
@@ -238,7 +240,7 @@ impl Situation<'_> {
             .map_or_else(|| RoutePlan::Refuse(no_leader(shard)), |(node, address)| RoutePlan::Forward { node, address })
     }
 
-    /// The answer that tells a caller where the shard is served.
+    /// Returns the error that redirects the client to the shard's leader.
     #[must_use]
     pub fn not_leader(&self, shard: &ShardInfo, leader: Option<NodeId>) -> ServiceError {
         let mut route = self.view.route(shard, self.leaders);
@@ -246,7 +248,7 @@ impl Situation<'_> {
         ServiceError::NotLeader { hint: Box::new(RouteHint { shard: Some(route), current: vec![] }) }
     }
 
-    /// The first shard of a keyspace that begins at or after a key; where a scan goes on after a shard's end.
+    /// Returns whether the keyspace has a shard at or after the encoded key `from`, in which a scan could continue.
     #[must_use]
     pub fn holds_more(&self, space: &Space, from: &Bytes) -> bool {
         let rest = KeyRange::new(from.clone(), keys::keyspace_range(space.id).end().clone());
@@ -254,13 +256,13 @@ impl Situation<'_> {
     }
 }
 
-/// Nobody leads the shard now.
+/// Returns the error for a shard that currently has no leader.
 #[must_use]
 pub fn no_leader(shard: &ShardInfo) -> ServiceError {
     ServiceError::NoLeader { shard: shard.id(), retry_after: NO_LEADER_RETRY }
 }
 
-/// What was asked for is not there yet.
+/// Returns the retryable error for a shard or keyspace that is still being created.
 #[must_use]
 pub fn creating(why: &str) -> ServiceError {
     ServiceError::NotReady { why: why.to_owned(), retry_after: NO_LEADER_RETRY }

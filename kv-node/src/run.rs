@@ -1,10 +1,13 @@
-//! One run of a node, from its ports to its last flush.
+//! The lifecycle of the server process: binds ports, starts the node and its background tasks, handles signals and
+//! shuts down.
 //!
-//! Invariants: all ports are taken before the data folder is touched; once told to stop, a node takes no connection
-//! and answers what it has until its leadership is handed over, then nothing; a second signal ends the process at once,
-//! which a restart recovers from.
+//! Invariants:
+//! - all ports are bound before the data directory is touched;
+//! - after a stop signal the node accepts no connections, and serves existing ones only until it has transferred
+//!   leadership;
+//! - a second signal aborts the process, and the next start recovers as after a crash.
 //!
-//! Not here: starting and stopping the node itself (node), and the order of a stop (listen).
+//! Not here: starting and stopping storage and consensus (`node`); the shutdown order (`listen`).
 
 pub mod full_disk;
 pub mod recover;
@@ -43,16 +46,16 @@ use crate::version::VERSION;
 /// Why a run ended other than by a signal.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// A port is taken.
+    /// A port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The node does not start.
+    /// The node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Its keys do not fit.
+    /// A secret, certificate or key file is unusable.
     #[error(transparent)]
     Keyring(#[from] KeyringError),
-    /// There is nothing to run on.
+    /// The async runtime cannot be created.
     #[error("cannot start threads: {0}")]
     Runtime(std::io::Error),
     /// Signals cannot be received.
@@ -67,7 +70,7 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// Whether the configuration is what must change.
+    /// Returns whether the error must be fixed in the configuration.
     #[must_use]
     pub fn is_of_config(&self) -> bool {
         matches!(self, Self::Keyring(_) | Self::Start(StartError::WhichCluster(_) | StartError::Open(_)))
@@ -86,7 +89,7 @@ impl Signals {
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
 
-    /// Until the next one.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -95,19 +98,20 @@ impl Signals {
     }
 }
 
-/// How a run ended that did not fail.
+/// Why a run ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// By a signal.
+    /// The process received a stop signal.
     Stopped,
-    /// The other nodes do not take it for its node: only a new start finds out whether they do again.
+    /// The other nodes reject this process's identity. Only a restart shows whether they accept it again.
     Refused,
 }
 
-/// Before a process that is refused begins anew: its peers forget it by then, and whatever is wrong is not done in a hurry.
+/// Delay before a rejected process restarts. It lets peers forget the process, and prevents a tight restart loop.
 const REFUSED: Duration = Duration::from_secs(1);
 
-/// Runs a node until a signal, or until it cannot go on. Boxed here, or each program that runs it would compile half of the node again.
+/// Runs a node until a stop signal or a fatal error. The future is boxed here, or every binary that calls this would
+/// compile half of the node again.
 #[must_use]
 pub fn run(config: Config) -> LocalBoxFuture<'static, Result<Ended, RunError>> {
     Box::pin(run_to_end(config))
@@ -180,7 +184,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
     let node = tokio::select! {
         started = Node::start(parts) => started?,
         () = signals.next() => {
-            // Nothing was acknowledged yet, and whatever is on disk is recovered from.
+            // Nothing was acknowledged yet, and the next start recovers from any state on disk.
             tracing::info!("stopped while starting");
             cancel.cancel();
             return Ok(Ended::Stopped);
@@ -227,7 +231,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
             return Err(RunError::Failed(why));
         }
         why = node.refused() => {
-            tracing::warn!(why, "the other nodes do not take this process for its node: it starts again, to wait until they do");
+            tracing::warn!(why, "the other nodes reject this process's node identity: restarting to wait until they accept it");
             Ended::Refused
         }
         () = signals.next() => Ended::Stopped,
@@ -245,7 +249,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
             stopped.map(|()| ended).map_err(|_| RunError::Stuck(config.shutdown_timeout))
         }
         () = signals.next() => {
-            tracing::warn!("a second signal: the process ends at once");
+            tracing::warn!("received a second signal: exiting immediately");
             std::process::abort();
         }
     }

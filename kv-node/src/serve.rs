@@ -1,13 +1,14 @@
-//! One call from its arrival to its response: admit, route, then serve here or send on.
+//! The path of a key-value request through a node: admission, routing, then local execution or forwarding to the
+//! shard's leader.
 //!
 //! Invariants:
-//! - a call ends by its deadline; one that is late when it arrives is not begun;
-//! - a write is sent elsewhere only after an error that says that it was not applied here;
-//! - whatever a call holds is given back when its future or its [`Write`] is dropped, or else the permit that came with its
-//!   response;
-//! - a read whose response has no room is refused; what a write did is told in any case.
+//! - a request ends by its deadline, and is not started if it arrives too late;
+//! - a write is sent to another node only after an error that proves it was not applied;
+//! - a request's resources are released when its future, its [`Write`] or its response's permit is dropped;
+//! - a read fails if its response exceeds the budget, but a write's result is always returned.
 //!
-//! Not here: what is wrong with it by itself (validate); where it goes (router); what a replica does with it (local).
+//! Not here: validation (`requests::validate`); routing decisions (`router`); execution on a replica
+//! (`requests::local`).
 
 mod forward;
 mod lag;
@@ -48,10 +49,10 @@ use crate::router::{RoutePlan, Space};
 use crate::security::access::caller::{Caller, Standing};
 use crate::security::tenants::sealer::Sealer;
 
-/// How often one node tries to place a request: its leader may have moved once, its own hint may be wrong once.
+/// Routing attempts per request on one node. This allows for one leader change and one stale leader hint.
 const ATTEMPTS: usize = 3;
 
-/// Serves calls; cheap to clone.
+/// Serves a node's key-value requests. Cheap to clone.
 #[derive(Clone)]
 pub struct Server {
     shared: Arc<NodeShared>,
@@ -59,7 +60,7 @@ pub struct Server {
     coordinator: Arc<Coordinator>,
 }
 
-/// Who serves a call on this node.
+/// The local replica that serves a request, with the routing state that selected it.
 struct Here {
     view: Arc<CatalogView>,
     space: Space,
@@ -75,63 +76,63 @@ enum RouteStep {
     Onward { shard: Arc<ShardInfo>, node: NodeId, address: String },
     /// To the leaders of several shards.
     Several,
-    /// Nowhere before this node has a catalog later than this version.
+    /// Wait for a catalog newer than version `known`, then route again.
     CatchUp { known: u64 },
 }
 
 /// An admitted call.
 struct Admitted {
-    /// On the heap: what holds it is moved a dozen times on the way of a write.
+    /// Boxed, because a write moves this struct about a dozen times.
     request: Box<Request>,
     arrived: Instant,
     admission: Admission,
 }
 
-/// What a call is given when it is admitted.
+/// The resources and limits that a request gets on admission.
 struct Admission {
     permit: Permit,
-    /// Opens the values of its answer, if they are sealed.
+    /// Decrypts the response's values, for an encrypted keyspace.
     sealer: Option<Arc<Sealer>>,
-    /// What remains of its authorization.
+    /// The authorization checks that still need stored leases.
     lease_check: Option<Box<LeaseCheck>>,
     deadline: Instant,
 }
 
-/// What a call came to, with what it holds until its response is sent.
+/// A request's result. A response comes with the resources to hold until it is sent.
 pub type Served<H = Permit> = Result<(Response, H), Explained>;
 
-/// A write in the queue or the log of this node's own replica. No more is held for it than its answer takes, or finding
-/// another node.
+/// A write that was proposed to the local replica. It keeps only the state needed to respond or to route the write
+/// again.
 pub struct Write {
     call: Admitted,
     here: Here,
 }
 
-/// What a call that was begun and has not ended waits for.
+/// A request that has started and not completed.
 pub enum Begun<W, F> {
-    /// Its answer, which comes under its number.
+    /// A proposed write, whose result arrives in its numbered slot.
     Proposed(W),
-    /// Anything else.
+    /// Any other request, driven by a future.
     Runs(F),
 }
 
-/// A call on its way through whatever it takes.
+/// The future of a request that is not on the fast path for local writes.
 pub type Running<'a> = BoxFuture<'a, Served>;
 
 impl Server {
-    /// Serves for a node.
+    /// Creates the request server of a node.
     #[must_use]
     pub fn new(shared: Arc<NodeShared>, metrics: Arc<EdgeMetrics>) -> Self {
         Self { shared, metrics, coordinator: Arc::new(Coordinator::new()) }
     }
 
-    /// What the node's services share.
+    /// Returns the state that the node's services share.
     #[must_use]
     pub fn shared(&self) -> &Arc<NodeShared> {
         &self.shared
     }
 
-    /// What is counted here.
+    /// Returns the request metrics.
     #[must_use]
     pub fn metrics(&self) -> &Arc<EdgeMetrics> {
         &self.metrics
@@ -151,8 +152,8 @@ impl Server {
         }
     }
 
-    /// Begins to serve a call: a write is proposed when this returns, if this node leads its shard, and its answer comes under
-    /// this number.
+    /// Starts a request. If this node leads the shard, an unblocked write is proposed before this returns, and its
+    /// result arrives in slot `number` of `answers`.
     pub fn begin(
         &self,
         caller: &Caller,
@@ -187,7 +188,7 @@ impl Server {
         }
     }
 
-    /// Ends a write that was answered, or looks for another node.
+    /// Completes a proposed write with its result, or routes it again.
     pub fn answered(&self, Write { call, here }: Write, answer: ProposeResult) -> ControlFlow<Served, Running<'_>> {
         match response(&self.local(&here, call.admission.deadline), &call.request, answer) {
             Ok(response) => ControlFlow::Break(self.served(call, response)),
@@ -195,7 +196,7 @@ impl Server {
         }
     }
 
-    /// What becomes of a write that this node's replica refused.
+    /// Retries, forwards or fails a write that the local replica rejected.
     fn refused(&self, call: Admitted, error: ServiceError) -> ControlFlow<Served, Running<'_>> {
         if matches!(error, ServiceError::Locked { .. } | ServiceError::StaleRoute { .. }) {
             ControlFlow::Continue(self.place(call, Vec::new()))
@@ -206,7 +207,7 @@ impl Server {
         }
     }
 
-    /// Ends a call by an error, told with its cause.
+    /// Completes a request with an error, adding the cause that this node can see.
     fn failed(&self, call: &Admitted, error: ServiceError) -> Served {
         if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.admission.lease_check, &error) {
             let user = &check.principal;
@@ -232,7 +233,7 @@ impl Server {
         served
     }
 
-    /// Validates and authorizes a call, and reserves what it holds.
+    /// Validates and authorizes a request, and charges it to the admission budget.
     fn admit(
         &self,
         caller: &Caller,
@@ -243,7 +244,7 @@ impl Server {
         let timeout = requests::check(request, self.shared.cluster_id(), grpc)?;
         let view = self.shared.view.load();
         if *caller != Caller::Node && view.access().is_required() {
-            // Only nodes send on what was judged before.
+            // Forwarded requests skip the keyspace policy, so only nodes may mark a request as forwarded.
             requests::header_mut(request).hops = 0;
         }
         let (standing, lease_check) = self.permit(caller, &view, request)?;
@@ -252,27 +253,27 @@ impl Server {
         }
         let sealer = self.apply_policy(caller, &view, request)?;
         if sealer.is_some() {
-            // Sealed values are longer, and other nodes check them.
+            // Encryption makes values longer, and other nodes validate the longer form.
             requests::check(request, self.shared.cluster_id(), grpc)?;
         }
         let permit = self.shared.admission.admit(requests::cost(request))?;
         if requests::asks_for_values(request) {
             self.shared.admission.admit_answer()?;
         }
-        // What is left after the way back may be nothing.
+        // The margin for sending the response may have used up the whole timeout.
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied));
         }
         Ok(Admission { permit, sealer, lease_check, deadline: arrived + timeout })
     }
 
-    /// Looks for whoever serves a call, until it is answered.
+    /// Returns a future that routes an admitted request and completes it.
     fn place(&self, call: Admitted, tried: Vec<NodeId>) -> Running<'_> {
         Box::pin(async move {
             let deadline = call.admission.deadline;
             let answer = match &call.admission.lease_check {
                 None => self.placed(&call.request, deadline, tried).await,
-                // Boxed: every other call would carry its space.
+                // Boxed to keep the future small for all other requests.
                 Some(check) => Box::pin(self.placed_with_check(check, &call.request, deadline, tried)).await,
             };
             match answer {
@@ -282,7 +283,7 @@ impl Server {
         })
     }
 
-    /// Where a call goes that `tried` these nodes.
+    /// Makes one routing decision, excluding the nodes in `tried`.
     fn step(&self, request: &Request, tried: &[NodeId], is_first: bool) -> Result<RouteStep, ServiceError> {
         let view = self.shared.view.load_full();
         let situation = self.shared.situation(&view);
@@ -309,7 +310,7 @@ impl Server {
         local::Call { shared: &self.shared, catalog: view, space: *space, shard, replica, deadline }
     }
 
-    /// Routes until the call is answered or nothing is left to try.
+    /// Routes and executes a request until it has a result or no attempts remain.
     async fn placed(
         &self,
         request: &Request,
@@ -325,15 +326,15 @@ impl Server {
             match step {
                 RouteStep::CatchUp { known } => {
                     self.catch_up(known, deadline).await;
-                    // What the keyspace asks of a call was not known when it was admitted.
+                    // The keyspace's policy was unknown at admission, so the client must retry.
                     if requests::header(request).hops == 0 && self.shared.view.load().policies().is_any() {
-                        let why = "it has just heard of the keyspace".to_owned();
+                        let why = "it has only just learned of the keyspace".to_owned();
                         return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
                     }
                 }
                 RouteStep::Several => return self.span_shards(request, deadline).await,
                 RouteStep::Here(here, keys) => match self.run(&here, request, &keys, deadline).await {
-                    // A follower may have to apply what the catalog shows already.
+                    // A follower may not have applied a range change that the catalog already shows.
                     Err(ServiceError::StaleRoute { .. }) if !last && !here.replica.is_leader() => {
                         tried.push(self.shared.node());
                     }
@@ -351,7 +352,7 @@ impl Server {
                 RouteStep::Onward { shard, node, address } => {
                     let began = Instant::now();
                     let connection = self.shared.pool.get(&address);
-                    // Boxed: every call would carry the space of this rare way.
+                    // The call is boxed to keep the future small, since forwarding is rare.
                     let onward = |cluster| forward::onward(request.clone(), cluster, deadline);
                     let forwarded = connection.call_latest(self.shared.cluster_id(), onward, deadline);
                     let answer = Box::pin(forwarded).await;
@@ -368,10 +369,10 @@ impl Server {
                 }
             }
         }
-        Err(ServiceError::Internal { why: "a request was never placed".to_owned(), outcome: Outcome::NotApplied })
+        Err(ServiceError::Internal { why: "a request was never routed".to_owned(), outcome: Outcome::NotApplied })
     }
 
-    /// Serves a call by this node's own replica, once no transaction keeps it out.
+    /// Executes a request on the local replica, once no transaction blocks it.
     async fn run(
         &self,
         here: &Here,
@@ -389,7 +390,7 @@ impl Server {
             let answers = ProposeResults::default();
             propose(&call, request, keys, (&answers, 0))?;
             match response(&call, request, answers.only().await) {
-                // One came meanwhile.
+                // Another transaction locked a key after the wait.
                 Err(ServiceError::Locked { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
                 answer => {
                     self.end_turn(request, keys);
@@ -399,13 +400,13 @@ impl Server {
         }
     }
 
-    /// Whether another node is to be asked after this node's own replica refused.
+    /// Returns whether to forward a request that the local replica rejected.
     fn may_move(&self, error: &ServiceError, header: &RequestHeader) -> bool {
         let redirects = header.wrong_node == i32::from(kv_proto::pb::v1::WrongNode::Redirect);
         !redirects && moved(error)
     }
 
-    /// Takes in what a refusal says about the shard's leader.
+    /// Updates the leader cache from the error that node `asked` returned.
     pub fn learn(&self, shard: &ShardInfo, asked: NodeId, error: &ServiceError) {
         let (ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. }) = error else { return };
         self.shared.leaders.forget(shard.id(), asked);
@@ -416,13 +417,13 @@ impl Server {
     }
 }
 
-/// Whether the caller was routed by a newer catalog than this node has.
+/// Returns whether the client routed with a newer catalog than this node has.
 fn knows_more(header: &RequestHeader, view: &CatalogView) -> bool {
     let known = view.shard(ShardId(header.shard_id)).map_or(0, |info| info.descriptor.epoch);
     header.shard_id != 0 && header.epoch > known
 }
 
-/// Whether the error says that nothing happened here and another node may serve.
+/// Returns whether the request was not applied and another node may be the leader.
 fn moved(error: &ServiceError) -> bool {
     error.outcome() == Outcome::NotApplied
         && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
@@ -446,7 +447,7 @@ fn propose(
 fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) -> Result<Response, ServiceError> {
     let (header, reply) = call.reply(answer)?;
     let mut response = requests::response(request, header, reply, &call.shared.clock)?;
-    // A moment is kept of all keys that the shard was thought to hold, or another one is.
+    // A snapshot must cover the whole range that it was routed for, or be taken again.
     if matches!(request, Request::TakeSnapshot(_)) && !call.holds(&call.shard.range) {
         return Err(errors::range_changed());
     }
@@ -462,7 +463,7 @@ fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) ->
     Ok(response)
 }
 
-/// The response with the permit, which holds it now in place of the request.
+/// Decrypts a response, and moves the permit's charge from the request to the response.
 fn held(request: &Request, mut permit: Permit, sealer: Option<Arc<Sealer>>, mut response: Response) -> Served {
     if let Some(sealer) = sealer {
         requests::encryption::decrypt(&mut response, &sealer)?;

@@ -1,6 +1,6 @@
-//! What crosses the wire: each service decodes, calls, encodes.
+//! The node's gRPC services. Each handler decodes a request, calls the layer below and encodes the response.
 //!
-//! Not here: any decision; the listeners (listen).
+//! Not here: request logic (`serve`, `catalog`); listeners and middleware (`listen`).
 
 pub mod kv;
 
@@ -27,7 +27,7 @@ use tonic::service::Routes;
 
 use crate::node::Node;
 
-/// Every service of a node besides the data interface: administration, other nodes' questions, Raft.
+/// Returns all services except the key-value API: administration, node-to-node calls and the Raft transport.
 #[must_use]
 pub fn node_routes(node: &Node) -> Routes {
     let admin = admin::AdminApi::new(Arc::clone(node.shared()));

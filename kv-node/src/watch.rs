@@ -1,12 +1,15 @@
-//! Watches: whoever asks is told of changes as they are committed, by any node.
+//! Watches: streams committed changes of a key, prefix or range to clients, from any node.
 //!
-//! A feed reads what a shard changes once and gives it to the watches that it concerns. A watch that does not keep up reads by itself,
-//! at its own pace, what it missed, and costs nobody anything meanwhile. Each part of a watch's keys has a place of its own in the order of
-//! the shard that holds it; when the keys go to another shard, or the shard to another node, the part goes on there.
+//! One feed per shard reads the changes once and fans them out to the matching watches. A slow watch is detached from
+//! the feed and catches up at its own pace, so it delays no other client.
 //!
-//! Invariants: a watch is told each change of a key once and in order, or that this cannot be; what one command changed comes whole.
+//! A watch has one part per shard, each with its own position in that shard's commit order. A part resumes from its
+//! position when its keys move to another shard, or the shard to another node.
 //!
-//! Not here: what is known of changes (kv-raft, tail).
+//! Invariants: a watch receives every change of a key exactly once and in order, or else an error; the changes of one
+//! command are delivered together.
+//!
+//! Not here: retaining changes (the change buffer in kv-raft).
 
 pub mod stream;
 
@@ -34,7 +37,7 @@ use crate::node::NodeShared;
 use crate::observe::metrics::EdgeMetrics;
 use crate::router::NO_LEADER_RETRY;
 
-/// The feeds of a node.
+/// The change feeds of a node, one per watched shard.
 pub struct Feeds {
     shared: Arc<NodeShared>,
     metrics: Arc<EdgeMetrics>,
@@ -44,7 +47,7 @@ pub struct Feeds {
 }
 
 impl Feeds {
-    /// None yet; they run on `tasks` and end soon after `stop`.
+    /// Creates an empty registry. Feeds run on `tasks`, and end soon after `stop` is cancelled.
     #[must_use]
     pub fn new(
         (shared, metrics): (Arc<NodeShared>, Arc<EdgeMetrics>),
@@ -54,7 +57,7 @@ impl Feeds {
         Arc::new(Self { shared, metrics, feeds: Mutex::default(), tasks, stop })
     }
 
-    /// The feed of a shard that has a replica here.
+    /// Returns the feed of a local replica, starting it if necessary.
     async fn of(self: &Arc<Self>, replica: &Arc<Replica>, layout: Layout) -> Result<Arc<Feed>, ServiceError> {
         let shard = replica.shard();
         let known = |feeds: &BTreeMap<ShardId, Arc<Feed>>| feeds.get(&shard).filter(|feed| !feed.has_ended()).cloned();
@@ -73,7 +76,9 @@ impl Feeds {
         let feed = Arc::new(Feed::new((data, follower), layout));
         feeds.insert(shard, Arc::clone(&feed));
         self.shared.note_followed(feeds.keys().copied());
-        let (feeds, own, leader) = (Arc::clone(self), Arc::clone(&feed), replica.watch_leader());
+        let feeds = Arc::clone(self);
+        let own = Arc::clone(&feed);
+        let leader = replica.watch_leader();
         self.tasks.spawn(async move {
             // After a panic too, the watches continue from their positions with a new feed.
             let _ = contain_future(Scope::Job, own.run(leader, &feeds.stop)).await;

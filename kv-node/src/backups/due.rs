@@ -1,27 +1,27 @@
-//! When a schedule is due, and for what. Pure.
+//! Computes when a schedule's next backup is due, and whether it is full or incremental. Does no I/O.
 
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
-/// After a failure it is tried again so much later, or when the next one is due.
+/// Delay before a failed backup is retried, unless the next one is due earlier.
 const AGAIN_MS: u64 = 60_000;
 
 /// A backup that is dated further in the future than this was made under a wrong clock.
 const FUTURE_MAX_MS: u64 = 60_000;
 
-/// What a schedule wants now.
+/// The next action of a backup schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// A backup of everything.
+    /// Take a full backup.
     Full,
-    /// One of what changed.
+    /// Take an incremental backup.
     Incremental,
-    /// Nothing for so long.
+    /// No backup is due for this long.
     Later(Duration),
 }
 
-/// The last moment of a row of moments that is not still to come; None if the first one is.
+/// Returns the latest scheduled time at or before `now_ms`, or `None` if the first is still in the future.
 fn last(first_ms: u64, every_seconds: u64, now_ms: u64) -> Option<u64> {
     let every_ms = every_seconds.saturating_mul(1000).max(1);
     now_ms.checked_sub(first_ms).map(|passed| now_ms - passed % every_ms)
@@ -34,7 +34,8 @@ pub fn latest_state<'s>(states: impl IntoIterator<Item = &'s BackupState>, now_m
     states.into_iter().filter(is_past).max_by_key(|state| state.tried_ms).cloned()
 }
 
-/// See the module. One that was begun before `gap_ms` is not enough, whenever the next is due.
+/// Returns the schedule's next action. If the last backup began before `gap_ms`, a gap in the change archive, another
+/// is due at once.
 #[must_use]
 pub fn due(schedule: &BackupSchedule, gap_ms: u64, now_ms: u64) -> Due {
     let state = schedule.state.clone().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Where schedules may write to: into a folder only if whoever runs the nodes has said so, since a caller chooses the target.
+//! Validates the target of a backup schedule. API clients choose the target, so a directory is allowed only below the
+//! `backup_folder` that the operator configured.
 
 use std::path::{Component, Path};
 
@@ -6,21 +7,23 @@ use kv_backup::target::Target;
 
 const ADVICE: &str = "or name a bucket: s3://BUCKET/PREFIX";
 
-/// Whether the folder is there: a share that is not mounted must not become a folder of the node's own disk.
+/// Checks that the backup directory exists. Creating it could put backups on the local disk when a network share is not
+/// mounted.
 ///
 /// # Errors
-/// With what to do.
+/// Returns a message that includes the remedy.
 pub fn check_mounted(target: &str, folder: &Path) -> Result<(), String> {
     if target.starts_with("s3://") || folder.is_dir() {
         return Ok(());
     }
-    Err(format!("{} (backup_folder) is not there on this node: mount it, or make it", folder.display()))
+    Err(format!("{} (backup_folder) does not exist on this node: mount or create it", folder.display()))
 }
 
-/// Checks a target and, for a bucket, this node's `AWS_` variables. `folder` is the one that nodes may write backups to, and is empty without one.
+/// Checks a target and, for a bucket, this node's `AWS_` variables. `folder` is the `backup_folder` setting, which is
+/// empty if unset.
 ///
 /// # Errors
-/// With what to do.
+/// Returns a message that includes the remedy.
 pub fn check(target: &str, folder: &Path) -> Result<(), String> {
     Target::check(target).map_err(|error| error.to_string())?;
     if target.starts_with("s3://") {
@@ -28,14 +31,15 @@ pub fn check(target: &str, folder: &Path) -> Result<(), String> {
     }
     if folder.as_os_str().is_empty() {
         return Err(format!(
-            "backup_folder is not set on the nodes: have it name a folder that all of them share, restart them one by one and repeat this, {ADVICE}"
+            "backup_folder is not set on the nodes: set it to a directory that all nodes share, restart them \
+             one by one and retry, {ADVICE}"
         ));
     }
     let path = Path::new(target.strip_prefix("file://").unwrap_or(target));
     let is_plain = path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
     if !is_plain || !path.starts_with(folder) {
         return Err(format!(
-            "nodes write backups only below {} (backup_folder): name a folder there, {ADVICE}",
+            "nodes write backups only below {} (backup_folder): choose a directory there, {ADVICE}",
             folder.display()
         ));
     }

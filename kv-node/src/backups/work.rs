@@ -1,8 +1,8 @@
-//! Makes the backups that are due, and archives what changes.
+//! The backup worker: takes scheduled backups when they are due, and archives changes for point-in-time recovery.
 //!
-//! Invariants: what is cut short is begun anew by whoever comes next; a schedule that fails is no hindrance for others.
+//! Invariants: the next worker restarts an interrupted backup; a failing schedule does not block the others.
 //!
-//! Not here: when it is this node's turn (backups).
+//! Not here: choosing the node that runs the worker (`backups`).
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -42,26 +42,27 @@ use crate::node::NodeShared;
 use crate::panics::supervise;
 use crate::time::now_ms;
 
-/// Between two looks at the schedules.
+/// Interval between reads of the schedules from the catalog.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How often changes are written to an archive, and how often it is noted how far it is.
+/// Interval between writes to the change archive.
 const ARCHIVE: Duration = Duration::from_secs(5);
+/// Interval between updates of the archive's progress in the catalog.
 const ARCHIVED_MS: u64 = 60_000;
 
-/// Before another try to archive.
+/// Delay before archiving restarts after a failure.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// For a note of what became of a schedule.
+/// Timeout for saving a schedule's state in the catalog.
 const NOTE: Duration = Duration::from_secs(10);
 
-/// Until cancelled, on the calling thread.
+/// Runs the worker on the calling thread until cancelled.
 pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &CancellationToken) {
     // The blocking threads of this runtime work only on backups, so they stay in the scope until they end.
     let contain_thread = || std::mem::forget(panics::enter(Some(Scope::Job)));
     let runtime = match Builder::new_current_thread().enable_all().on_thread_start(contain_thread).build() {
         Ok(runtime) => runtime,
-        Err(error) => return tracing::warn!(%error, "no backups are made here now"),
+        Err(error) => return tracing::warn!(%error, "cannot start the runtime for scheduled backups"),
     };
     runtime.block_on(async {
         let mut builder = Client::builder().endpoints([shared.config.advertise.clone()]);
@@ -72,7 +73,7 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
                 _ = until.run_until_cancelled(worker.follow()).await;
                 worker.client.close().await;
             }
-            Err(error) => tracing::warn!(%error, "no backups are made here now"),
+            Err(error) => tracing::warn!(%error, "cannot create the client for scheduled backups"),
         }
     });
 }
@@ -92,21 +93,21 @@ struct Worker {
     /// The runtime of consensus, which outlives the runtime of this thread.
     node_runtime: Handle,
     client: Client,
-    /// Held by whoever makes a backup.
+    /// Allows one backup at a time.
     turn: Mutex<()>,
 }
 
-/// What backups have to know of the archive of their schedule.
+/// The state of a schedule's change archive that its backups depend on.
 #[derive(Default)]
 struct Archived {
-    /// It goes on, or cannot now.
+    /// Whether archiving has started, or has tried to and failed.
     has_begun: Cell<bool>,
     /// When a baseline last failed. A backup that begins later takes its place.
     gap_ms: Cell<u64>,
 }
 
 impl Worker {
-    /// Works on all schedules, each for as long as it is there.
+    /// Runs every schedule until it is deleted.
     async fn follow(&self) {
         let mut working = FuturesUnordered::new();
         let mut known = BTreeSet::new();
@@ -117,7 +118,7 @@ impl Worker {
                     working.push(supervise("backup schedule", schedule, CancellationToken::new(), work).boxed_local());
                 }
             }
-            // Those that are gone have ended.
+            // Reap the futures of deleted schedules.
             tokio::select! {
                 Some(()) = working.next() => {}
                 () = sleep(LOOK) => {}
@@ -130,9 +131,10 @@ impl Worker {
         view.catalog().backup_schedules.iter().find(|schedule| schedule.schedule_id == schedule_id).cloned()
     }
 
-    /// Until the schedule is gone.
+    /// Runs one schedule until it is deleted.
     async fn work_on(&self, schedule: BackupSchedule) {
-        let (id, archived) = (schedule.schedule_id, Archived::default());
+        let id = schedule.schedule_id;
+        let archived = Archived::default();
         let archiving = async {
             if schedule.archive {
                 self.archive(&schedule, &archived).await;
@@ -152,11 +154,11 @@ impl Worker {
     }
 
     async fn back_up_when_due(&self, schedule: &BackupSchedule, archived: &Archived) {
-        // A moment is restored from a backup of after the archive's begin.
+        // Point-in-time recovery needs a backup that was taken after archiving began.
         while schedule.archive && !archived.has_begun.get() {
             sleep(LOOK).await;
         }
-        // The catalog may show it late.
+        // Keep a local copy of the state, because the catalog view may lag.
         let mut own = BackupState::default();
         while let Some(mut schedule) = self.now(schedule.schedule_id) {
             let Some(now_ms) = self.shared.clock.millis() else {
@@ -173,14 +175,14 @@ impl Worker {
         }
     }
 
-    /// What the state of the schedule is after that.
+    /// Takes one backup and returns the schedule's new state.
     async fn back_up(&self, schedule: BackupSchedule, is_incremental: bool) -> BackupState {
         // A schedule whose store is down waits for it without holding up the other schedules.
         let available = contained(wait_for_store(&schedule.target)).await;
-        // Each takes memory that no budget of the node counts.
+        // Backups run one at a time, because no budget of the node accounts for their memory.
         let _turn = self.turn.lock().await;
         let begun_ms = now_ms();
-        tracing::info!(schedule = schedule.name, is_incremental, "a backup begins");
+        tracing::info!(schedule = schedule.name, is_incremental, "a backup started");
         let made = match available {
             Ok(()) => contained(self.make(&schedule, is_incremental)).await,
             Err(error) => Err(error),
@@ -191,10 +193,12 @@ impl Worker {
         }
         let node_id = self.shared.node().0;
         let edit = |state: &mut BackupState| {
-            (state.tried_ms, state.node_id) = (begun_ms, node_id);
+            state.tried_ms = begun_ms;
+            state.node_id = node_id;
             match &made {
                 Ok(manifest) => {
-                    (state.done_ms, state.failure) = (begun_ms, String::new());
+                    state.done_ms = begun_ms;
+                    state.failure = String::new();
                     state.done_id.clone_from(&manifest.id);
                     if manifest.base.is_none() {
                         state.full_ms = begun_ms;
@@ -214,9 +218,9 @@ impl Worker {
         // A clock that is ahead would delete backups that are still wanted.
         if schedule.keep_seconds > 0 && self.shared.clock.sample().confirmed.is_some() {
             let from = now_ms().saturating_sub(schedule.keep_seconds.saturating_mul(1000));
-            // Before the next one needs the room.
+            // Prune first, to free space for the new backup.
             if let Err(error) = prune(&target, Timestamp::from_millis(from), Some(self.shared.cluster_id())).await {
-                tracing::warn!(schedule = schedule.name, %error, "old backups are not deleted");
+                tracing::warn!(schedule = schedule.name, %error, "cannot delete old backups");
             }
         }
         let options = Options {
@@ -238,7 +242,7 @@ impl Worker {
         Ok(if remaining.is_empty() { deleted } else { remaining })
     }
 
-    /// The target, if it is the one that was written to before.
+    /// Opens the target, and checks that it is the same storage that received the schedule's earlier backups.
     async fn open(&self, schedule: &BackupSchedule) -> Result<Target> {
         panic_failpoint!("backup.open", schedule.name);
         place::check(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
@@ -253,11 +257,12 @@ impl Worker {
                     false
                 }
             };
-            // A list reads each backup's manifest.
+            // Try the last backup first, because a full listing reads every manifest.
             let wanted = Wanted { id: Some(last), ..Wanted::default() };
             if listing::find(&target, wanted).await.is_err() && !listing::list(&target).await?.iter().any(is_own) {
                 let why = format!(
-                    "{} of node {} has no backups, and {last} was made there: it has to be one folder that all nodes share. If they were deleted, delete the schedule and create it again",
+                    "{} on node {} has no backups, although {last} was written there: all nodes must share \
+                     this directory. If the backups were deleted, delete the schedule and create it again",
                     schedule.target,
                     self.shared.node()
                 );
@@ -267,7 +272,7 @@ impl Worker {
         Ok(target)
     }
 
-    /// For ever: what fails is tried again.
+    /// Archives changes forever, retrying after failures.
     async fn archive(&self, schedule: &BackupSchedule, archived: &Archived) {
         let reached_ms = Cell::new(0);
         let report = |made: Result<Manifest>| match made {
@@ -284,14 +289,14 @@ impl Worker {
             }
             Told::Begins(keyspace, at) => {
                 baselines.request(keyspace, at);
-                tracing::info!(schedule = schedule.name, keyspace, from = at.millis(), "changes are archived");
+                tracing::info!(schedule = schedule.name, keyspace, from = at.millis(), "started archiving changes");
             }
             Told::Gone(keyspace) => {
                 baselines.cancel(keyspace);
-                tracing::info!(keyspace, "a keyspace is gone, and archived no more");
+                tracing::info!(keyspace, "stopped archiving a deleted keyspace");
             }
             Told::Trouble(error) => {
-                tracing::warn!(schedule = schedule.name, %error, "not all is archived now");
+                tracing::warn!(schedule = schedule.name, %error, "some changes cannot be archived right now");
                 archived.has_begun.set(true);
             }
         };
@@ -311,7 +316,7 @@ impl Worker {
                 reached_ms.set(0);
                 archived.has_begun.set(true);
                 if let Err(error) = ended {
-                    tracing::warn!(schedule = schedule.name, %error, "nothing is archived now");
+                    tracing::warn!(schedule = schedule.name, %error, "archiving failed; retrying");
                     let failure = error.to_string();
                     self.note(schedule, |state| state.archive_failure.clone_from(&failure)).await;
                 }
@@ -331,11 +336,11 @@ impl Worker {
         join(following, noting).await;
     }
 
-    /// Whoever comes next finds it in the catalog. If it cannot be written, that one does more than it had to.
+    /// Saves the schedule's state in the catalog. If that fails, the next worker only repeats some work.
     async fn note(&self, schedule: &BackupSchedule, edit: impl Fn(&mut BackupState)) {
         let limits = Limits { may_go_on: false, until: Instant::now() + NOTE, is_dry: false };
         let decide = |records: &Records| Ok((note(records, schedule.schedule_id, &edit), ()));
-        // Nothing is sent on: where shard 1 is led elsewhere somebody else works on schedules.
+        // Never forward the edit: if another node leads the catalog shard, that node runs the schedules.
         let mut edit = pin!(self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()));
         // The catalog's replica spawns its read and proposal tasks on the current runtime. If they ended with this thread's
         // runtime, the replica would wait for them forever.
@@ -344,7 +349,7 @@ impl Worker {
             edit.as_mut().poll(context)
         });
         if let Err(error) = noted.await {
-            tracing::info!(%error, schedule = schedule.name, "what became of a backup is not noted");
+            tracing::info!(%error, schedule = schedule.name, "cannot save the state of a backup schedule");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `kv-node` with named places to crash, wait or fail at, which `FAILPOINTS` sets; for tests (docs/testing/failpoints.md).
+//! A test build of `kv-node` with failpoints: named points at which the `FAILPOINTS` variable injects a crash, delay or
+//! error. See docs/testing/failpoints.md.
 
 use std::process::ExitCode;
 

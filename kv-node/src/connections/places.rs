@@ -1,12 +1,12 @@
-//! Who has a place among the connections. Clients share `connections_max` of them; other nodes have places of their own, so
-//! that no number of clients keeps them apart.
+//! Connection limits. Clients share `connections_max` permits. Other nodes have a separate pool, so that no number of
+//! clients can partition the cluster.
 //!
-//! A connection tells who opened it by its first request. One that comes when clients have taken all their places may
-//! be a node's, so it is let in for a moment: to a client's request it answers that there is no place. Few of these
-//! wait at a time, and the one that has waited longest goes when another comes, so clients that come again and again do
-//! not use them up either: a node says who it is as soon as it is connected.
+//! Only the first request shows whether a connection belongs to a node. A connection beyond the client limit is
+//! therefore accepted briefly as an *overflow* connection, on which a client gets `OVERLOADED`. Overflow connections
+//! are few, and a new one evicts the oldest. A node identifies itself as soon as it connects, so reconnecting clients
+//! cannot crowd it out.
 //!
-//! Not here: the connections themselves (connections).
+//! Not here: sockets and handshakes (`connections`).
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -25,64 +25,65 @@ use tonic::Status;
 
 use crate::errors;
 
-/// Connections beyond the clients' places that may wait to say who they are. More than there are nodes that come at once.
+/// Maximum number of overflow connections. It exceeds the number of nodes that connect at the same time.
 const LATE_MAX: usize = 64;
 
-/// Connections that were pushed out and may still be open. Their tasks close them, which a burst of new ones could outrun.
+/// Maximum number of evicted connections that are still open. A burst of new connections could outrun the tasks that
+/// close them.
 const CLOSING_MAX: usize = 8;
 
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What only nodes ask each other.
+/// Path prefix of the RPCs that only nodes call.
 const NODES_ASK: &str = "/kv.raft.v1.";
 
-/// How a node names itself where it asks what clients ask as well.
+/// The `User-Agent` by which a node identifies itself in RPCs that clients also call.
 pub const NODE_AGENT: &str = concat!("kv-node/", env!("CARGO_PKG_VERSION"));
 const NODE_AGENTS: &[u8] = b"kv-node/";
 
-/// All places.
+/// The connection permits of a node.
 pub struct Places {
     clients: Arc<Semaphore>,
     nodes: Arc<Semaphore>,
     late: Mutex<VecDeque<Weak<Place>>>,
-    /// File descriptors for the connections without a place.
+    /// File descriptors for overflow connections.
     late_files: Arc<Semaphore>,
 }
 
-/// Who is at the other end of a connection.
+/// The remote end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Its place here.
+    /// The connection's permit.
     pub place: Arc<Place>,
-    /// Where it connects from.
+    /// The remote address.
     pub address: SocketAddr,
-    /// Whether nobody between can read or change what is said.
+    /// Whether the connection uses TLS.
     pub is_secured: bool,
-    /// What it proved to hold.
+    /// The identity in the peer's verified certificate.
     pub proven: Option<Holder>,
-    /// Whether it had to, to be more than a client.
+    /// Whether the peer needs a certificate to count as a node.
     pub is_asked: bool,
 }
 
 impl Peer {
-    /// Whether others could read on the way what is said.
+    /// Returns whether the connection crosses the network in plaintext.
     #[must_use]
     pub fn is_overheard(peer: Option<&Self>) -> bool {
         peer.is_some_and(|peer| !peer.is_secured && !peer.address.ip().is_loopback())
     }
 
-    /// Where a request comes from, for the audit log; empty if that is not known.
+    /// Returns the peer's IP address for the audit log, or an empty string if it is unknown.
     #[must_use]
     pub fn origin(peer: Option<&Self>) -> String {
         peer.map(|peer| peer.address.ip().to_string()).unwrap_or_default()
     }
 }
 
-/// That of one connection, from its begin to its end.
+/// One connection's share of the limits, held for its lifetime.
 #[derive(Debug)]
 pub struct Place {
     held: Mutex<Held>,
-    /// Whether its requests are served; the first one tells.
+    /// Whether the connection's requests are served. Its first request decides.
     is_served: OnceLock<bool>,
     nodes: Arc<Semaphore>,
     over: CancellationToken,
@@ -90,14 +91,14 @@ pub struct Place {
 
 #[derive(Debug)]
 enum Held {
-    /// One of the clients' or the nodes' places.
+    /// A permit from the client pool or the node pool.
     Own { _permit: OwnedSemaphorePermit },
-    /// None: clients had taken all of theirs.
+    /// An overflow connection: the client pool was exhausted.
     Late { _file: Option<OwnedSemaphorePermit> },
 }
 
 impl Places {
-    /// For so many clients and connections of other nodes.
+    /// Creates a limiter with the given numbers of client and node connections.
     #[must_use]
     pub fn new(clients: u32, nodes: u32) -> Self {
         let places =
@@ -113,7 +114,7 @@ impl Places {
         }
     }
 
-    /// For a connection that was just accepted.
+    /// Returns a permit for a newly accepted connection, which is an overflow permit if the client pool is exhausted.
     #[must_use]
     pub fn take(&self) -> Arc<Place> {
         let held = match Arc::clone(&self.clients).try_acquire_owned() {
@@ -145,13 +146,13 @@ impl Places {
 }
 
 impl Place {
-    /// Whether it has none of the places, and was not found to be a node's either.
+    /// Returns whether the connection exceeds the client limit and has not been identified as a node's.
     #[must_use]
     pub fn is_late(&self) -> bool {
         matches!(*self.held.lock(), Held::Late { .. })
     }
 
-    /// Ends a connection that has not turned out to be a node's.
+    /// Evicts the connection if it is still an overflow connection.
     pub fn end_if_late(&self) {
         let held = self.held.lock();
         if matches!(*held, Held::Late { .. }) {
@@ -159,13 +160,13 @@ impl Place {
         }
     }
 
-    /// Cancelled once the connection must end.
+    /// Returns the token that is cancelled on eviction.
     #[must_use]
     pub fn over(&self) -> &CancellationToken {
         &self.over
     }
 
-    /// Decides by the connection's first request, which is a node's or not; whether it is served.
+    /// Returns whether the connection is served. On the first request, a node's connection moves to the node pool.
     fn serves(&self, is_of_node: impl FnOnce() -> bool) -> bool {
         *self.is_served.get_or_init(|| {
             let place = is_of_node().then(|| Arc::clone(&self.nodes).try_acquire_owned().ok()).flatten();
@@ -178,7 +179,7 @@ impl Place {
     }
 }
 
-/// Serves a request if its connection has a place.
+/// Middleware that rejects the requests of connections beyond the limit.
 pub async fn admit(request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>();
     let serves = peer.is_none_or(|peer| {

@@ -1,6 +1,6 @@
-//! A port and what is served on it, until it is closed.
+//! A listening socket, and the lifecycle of the tasks that serve it.
 //!
-//! Not here: which protocol that is (listen), and in which order a node stops.
+//! Not here: the protocols, and the shutdown order of a node (`listen`).
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use tokio_util::task::TaskTracker;
 use crate::observe::metrics::EdgeMetrics;
 use crate::observe::readiness::Readiness;
 
-/// Where gRPC is served, and what is told of it.
+/// A listening socket with the state that is needed to serve it.
 pub struct Port {
-    /// Accepts.
+    /// The bound socket.
     pub listener: TcpListener,
     /// Counts the connections.
     pub metrics: Arc<EdgeMetrics>,
-    /// Whether the node is ready, and why it is not.
+    /// The node's readiness, for health checks.
     pub readiness: Arc<Readiness>,
-    /// Secures connections that ask for it.
+    /// Performs the handshake with clients that start TLS.
     pub tls: Arc<Acceptor>,
 }
 
-/// What runs behind a port.
+/// The tasks that serve a port, and their shutdown signals.
 pub struct Serving {
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -47,19 +47,19 @@ impl Serving {
         &self.tasks
     }
 
-    /// Cancelled once the connections are to end.
+    /// Returns the token that is cancelled when open connections must close.
     #[must_use]
     pub fn stop(&self) -> &CancellationToken {
         &self.stop
     }
 
-    /// Cancelled once no connection is taken any more.
+    /// Returns the token that is cancelled when the port must stop accepting connections.
     #[must_use]
     pub fn stop_accepting(&self) -> &CancellationToken {
         &self.stop_accepting
     }
 
-    /// Runs a server, which `name` calls in the log. Told to stop, it is waited for so long until its connections have ended.
+    /// Spawns a server, called `name` in the log. After the stop signal, its connections have `patience` to close.
     pub fn run<E: Display>(
         &self,
         name: &'static str,
@@ -76,12 +76,12 @@ impl Serving {
                 served = server => if let Err(error) = served {
                     tracing::error!(%error, "{name} ended");
                 },
-                () = over => tracing::info!("connections of {name} that did not end in time are left to themselves"),
+                () = over => tracing::info!("abandoning connections of {name} that did not close in time"),
             }
         });
     }
 
-    /// Closes the port, which is free when this returns, and has the connections end.
+    /// Closes the port and signals its connections to close. The port is free when this returns.
     pub async fn close(&self) {
         self.stop.cancel();
         self.tasks.close();

@@ -1,10 +1,11 @@
-//! In which order transactions get locks that they wait for: the oldest first. Leaders of all shards choose alike by that, so that two
-//! which want the same keys hardly ever each get one of them and wait for the other. This is advice of one node's memory: nothing that must
-//! hold depends on it.
+//! Orders transactions that wait for locks, oldest first.
 //!
-//! Invariants: whoever has a place leaves it when it is dropped; keys that are only read keep nobody waiting.
+//! All shard leaders use the same order, so two transactions that need the same keys rarely lock one each and deadlock.
+//! The queue is advisory and in one node's memory: correctness does not depend on it.
 //!
-//! Not here: the locks, and who ends a transaction that holds them for long (kv-raft; serve, ending).
+//! Invariants: dropping a ticket leaves the queue; keys that a transaction only reads delay no other transaction.
+//!
+//! Not here: the locks (kv-raft); resolving a transaction that holds locks too long (`serve::txn`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,20 +16,20 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-/// When a transaction was tried first, and which it is.
+/// A transaction's priority: the timestamp of its first attempt, then its id. Lower is older.
 pub type Age = (u64, Option<TransactionId>);
 
-/// See the module.
+/// The transactions that wait for locks on this node, by key and age.
 #[derive(Default)]
 pub struct LockQueue {
-    /// Who waits.
+    /// Number of tickets.
     count: AtomicUsize,
-    /// Who waits to change a key; the same one more than once if it came again.
+    /// The transactions that wait to change each key, with their ticket counts. A resent request adds a ticket.
     by_key: Mutex<HashMap<Bytes, BTreeMap<Age, usize>>>,
     left: Notify,
 }
 
-/// One who waits.
+/// A transaction's entry in the [`LockQueue`].
 pub struct Place<'q> {
     queue: &'q LockQueue,
     age: Age,
@@ -36,7 +37,7 @@ pub struct Place<'q> {
 }
 
 impl LockQueue {
-    /// Waits to change these keys from now on.
+    /// Queues a transaction for the keys that it will change.
     pub fn enter<'k>(&self, age: Age, keys: impl Iterator<Item = &'k [u8]>) -> Place<'_> {
         let keys: Vec<_> = keys.map(Bytes::copy_from_slice).collect();
         let mut by_key = self.by_key.lock();
@@ -47,7 +48,7 @@ impl LockQueue {
         Place { queue: self, age, keys }
     }
 
-    /// The oldest that waits to change one of these keys, if it is older.
+    /// Returns the oldest transaction queued for any of `keys`, if it is older than `age`.
     pub fn older<'k>(&self, age: Age, keys: impl Iterator<Item = &'k [u8]>) -> Option<Age> {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
@@ -59,7 +60,7 @@ impl LockQueue {
 }
 
 impl Place<'_> {
-    /// Ends when somebody leaves after this call.
+    /// Returns a future that completes when any ticket is dropped after this call.
     pub fn left(&self) -> Notified<'_> {
         self.queue.left.notified()
     }

@@ -1,9 +1,11 @@
-//! Keys that are held at their leaders for a transaction whose turn it is: other writers wait for a moment. This is advice of one
-//! node's memory: nothing that must hold depends on it.
+//! Short key reservations that let a transaction succeed when it retries after a conflict. The shard leader reserves
+//! the keys that the transaction reads, and other writers wait briefly.
 //!
-//! Invariants: a key is held until its owner writes, and for [`HELD`] at most.
+//! Reservations are advisory and in one node's memory: correctness does not depend on them.
 //!
-//! Not here: whose turn it is (turns); locks, which transactions depend on (kv-raft).
+//! Invariants: a key is reserved until its owner writes, and for at most [`HELD`].
+//!
+//! Not here: which transaction retries next (`retry_queue`); locks, on which isolation depends (kv-raft).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,14 +18,14 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
-/// How long a key is held: a transaction whose turn it is reads all its keys at once, and writes.
+/// Lifetime of a reservation: enough for a retrying transaction to read all its keys in parallel and then write.
 pub const HELD: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct Held {
-    /// Who holds a key until when.
+    /// The owner and expiry time of each reserved key.
     by_key: HashMap<Bytes, (u64, Instant)>,
-    /// The same of whole ranges.
+    /// Each reserved range with its owner and expiry time.
     ranges: Vec<(KeyRange, u64, Instant)>,
 }
 
@@ -38,7 +40,7 @@ impl Held {
     }
 }
 
-/// See the module.
+/// The keys and ranges that retrying transactions have reserved on this node.
 #[derive(Default)]
 pub struct Reservations {
     count: AtomicUsize,
@@ -47,27 +49,29 @@ pub struct Reservations {
 }
 
 impl Reservations {
-    /// Whether no key is held.
+    /// Returns whether nothing is reserved.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// Holds a key for an owner.
+    /// Reserves a key for `owner`.
     pub fn hold(&self, key: &Bytes, owner: u64) {
-        let (mut held, now) = (self.held.lock(), Instant::now());
+        let mut held = self.held.lock();
+        let now = Instant::now();
         if held.by_key.len() == held.by_key.capacity() {
             held.expire(now);
         }
-        // Who comes last has it, or two might wait for each other.
+        // The latest reservation wins, or two transactions could wait for each other.
         held.ranges.retain(|(range, holder, _)| *holder == owner || !range.contains(key));
         held.by_key.insert(key.clone(), (owner, now + HELD));
         self.count.store(held.len(), Ordering::Release);
     }
 
-    /// Holds all keys of a range for an owner, also those that do not exist.
+    /// Reserves a range for `owner`, including keys that do not exist.
     pub fn hold_range(&self, range: &KeyRange, owner: u64) {
-        let (mut held, now) = (self.held.lock(), Instant::now());
+        let mut held = self.held.lock();
+        let now = Instant::now();
         held.expire(now);
         held.by_key.retain(|key, (holder, _)| *holder == owner || !range.contains(key));
         held.ranges.retain(|(other, holder, _)| *holder == owner || other.intersection(range).is_none());
@@ -75,7 +79,7 @@ impl Reservations {
         self.count.store(held.len(), Ordering::Release);
     }
 
-    /// The owner has written.
+    /// Releases `owner`'s reservations on `keys` after its write.
     pub fn release<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, owner: u64) {
         let mut held = self.held.lock();
         for key in keys {
@@ -89,7 +93,7 @@ impl Reservations {
         self.released.notify_waiters();
     }
 
-    /// Whether a key is held for another.
+    /// Returns whether a transaction other than `owner` has reserved any of `keys`.
     pub fn keep_out<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>, owner: u64) -> bool {
         if self.is_empty() {
             return false;
@@ -103,7 +107,7 @@ impl Reservations {
         })
     }
 
-    /// Ends when some are released after this call.
+    /// Returns a future that completes at the next release after this call.
     pub fn released(&self) -> Notified<'_> {
         self.released.notified()
     }

@@ -1,11 +1,12 @@
-//! Whose turn it is among transactions that had to begin again because others changed what they had read. Each gets all its keys at once,
-//! in the order in which they came, so that none starves and none waits in a circle. One node decides for a keyspace; like all advice
-//! it may be lost, which costs only time.
+//! FIFO queue that keeps transactions from starving when they retry after a conflict.
 //!
-//! Invariants: no two that want the same key have their turn at a time; nobody is overtaken by another that wants the same key; a
-//! turn lasts [`LONGEST`] at most.
+//! A transaction gets a *turn* for all its keys at once, so waits cannot form a cycle. One node holds the queue for a
+//! keyspace. The queue is advisory: losing it costs only time.
 //!
-//! Not here: holding keys against other writers (reservations).
+//! Invariants: transactions that share a key never have a turn at the same time, and never overtake each other; a turn
+//! lasts at most [`LONGEST`].
+//!
+//! Not here: reserving keys against other writers (`reservations`).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -15,10 +16,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Reading some keys and committing over several shards, with time to spare: who has gone does not hold up the others for longer.
+/// Maximum length of a turn: ample for a few reads and a cross-shard commit. It bounds the delay that a dead client
+/// causes.
 const LONGEST: Duration = Duration::from_millis(200);
 
-/// Who wait at most; others take their chances.
+/// Maximum queue length. Further transactions retry without queueing.
 const WAITING_MAX: usize = 4096;
 
 struct Waiting {
@@ -29,22 +31,22 @@ struct Waiting {
 
 #[derive(Default)]
 struct State {
-    /// By owner: its keys, and until when.
+    /// The keys and expiry time of each active turn, by owner.
     turns: HashMap<u64, (Vec<Bytes>, Instant)>,
     waiting: VecDeque<Waiting>,
 }
 
-/// See the module.
+/// Grants turns to retrying transactions in arrival order.
 #[derive(Default)]
 pub struct Turns(Mutex<State>);
 
 impl State {
-    /// Gives everybody the turn who wants nothing that another has, or waits for before.
+    /// Grants a turn to every waiter that shares no key with an active turn or an earlier waiter.
     fn grant(&mut self, now: Instant) {
         self.turns.retain(|_, (_, until)| *until > now);
         let mut wanted: HashSet<Bytes> = self.turns.values().flat_map(|(keys, _)| keys.iter().cloned()).collect();
         let mut left = VecDeque::with_capacity(self.waiting.len());
-        // Who has given up wants nothing any more.
+        // Drop cancelled waiters.
         for waiting in self.waiting.drain(..).filter(|waiting| !waiting.granted.is_closed()) {
             let is_free = !waiting.keys.iter().any(|key| wanted.contains(key));
             wanted.extend(waiting.keys.iter().cloned());
@@ -57,18 +59,19 @@ impl State {
         self.waiting = left;
     }
 
-    /// When the next turn runs out.
+    /// Returns the earliest expiry time of an active turn.
     fn next_end(&self, now: Instant) -> Instant {
         self.turns.values().map(|(_, until)| *until).min().unwrap_or(now)
     }
 }
 
 impl Turns {
-    /// Waits for the turn of somebody who wants these keys; false if it does not come in time.
+    /// Waits for `owner`'s turn on `keys`. Returns false if the deadline passes first.
     pub async fn take(&self, owner: u64, keys: Vec<Bytes>, deadline: Instant) -> bool {
         let (granted, mut turn) = oneshot::channel();
         let mut next_end = {
-            let (mut state, now) = (self.0.lock(), Instant::now());
+            let mut state = self.0.lock();
+            let now = Instant::now();
             if state.waiting.len() >= WAITING_MAX {
                 return true;
             }
@@ -80,7 +83,8 @@ impl Turns {
             if timeout_at(next_end.min(deadline), &mut turn).await.is_ok() {
                 return true;
             }
-            let (mut state, now) = (self.0.lock(), Instant::now());
+            let mut state = self.0.lock();
+            let now = Instant::now();
             if now >= deadline {
                 return false;
             }
@@ -89,7 +93,7 @@ impl Turns {
         }
     }
 
-    /// The next ones have their turn.
+    /// Ends `owner`'s turn and grants the next ones.
     pub fn end(&self, owner: u64) {
         let mut state = self.0.lock();
         if state.turns.remove(&owner).is_some() {

@@ -1,7 +1,8 @@
-//! Why a shard does not answer, as far as this node knows, for whoever reads the error. Pure.
+//! Explains in an error message why a shard is unavailable, for example which unreachable nodes cost it its quorum.
+//! Does no I/O.
 //!
-//! Invariants: nothing is claimed but what this node sees: a node that does not answer it may be cut off from it alone, so
-//! the text names both.
+//! Invariants: the text claims only what this node observes. A peer may be unreachable from this node alone, so the
+//! text names both nodes.
 
 use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::pb::admin::v1::ReplicaRole;
@@ -9,7 +10,7 @@ use kv_proto::words::nodes;
 
 use crate::catalog::ShardInfo;
 
-/// Why nobody leads a shard that is asked for; `answers` tells which nodes answer this one, `own`.
+/// Explains why a shard has no leader. `answers` reports whether a node is reachable from this node, `own`.
 #[must_use]
 pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> bool) -> String {
     let name = name(shard.id());
@@ -23,7 +24,7 @@ pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> boo
     })
 }
 
-/// Which nodes a shard needs and misses; None if most of those that vote answer.
+/// Names the unreachable voters of a shard without a quorum. Returns `None` if a majority is reachable.
 #[must_use]
 pub fn no_quorum(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> bool) -> Option<String> {
     let voters = voters(shard);

@@ -109,7 +109,8 @@ struct Messages {
 
 impl Messages {
     fn new(body: Body, encoding: Encoding, budget: Option<DecompressionBudget>) -> Self {
-        let (chunks, buffer) = (body.into_data_stream(), BytesMut::new());
+        let chunks = body.into_data_stream();
+        let buffer = BytesMut::new();
         Self { chunks, encoding, buffer, received_bytes: 0, largest_message_bytes: 0, budget, charge: None }
     }
 

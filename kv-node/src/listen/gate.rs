@@ -1,8 +1,10 @@
-//! The one way in: each request gets its [`Caller`], and goes on only if that one may make such a call.
+//! Authentication middleware for all gRPC services: identifies each request's [`Caller`] and checks that it may call
+//! the method.
 //!
-//! Invariants: what somebody shows is looked at only where nobody between can read it; whoever is refused learns nothing else.
+//! Invariants: credentials are accepted only over TLS or loopback; a rejected caller learns nothing except the
+//! rejection.
 //!
-//! Not here: which keys a caller may touch (serve, requests).
+//! Not here: authorization for individual keys (`serve`, `requests`).
 
 use std::sync::Arc;
 
@@ -26,7 +28,7 @@ use crate::security::access::warrant::Warrant;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
-/// Lets a request in, or answers it.
+/// Passes an authorized request on with its caller attached. Audits and rejects any other request.
 pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {
     match look(&shared, &request) {
         Ok((caller, warrant)) => {
@@ -42,7 +44,7 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
                 time_ms: now_ms(),
                 who: who.name(shared.view.load().access()),
                 from: Peer::origin(request.extensions().get()),
-                // Nobody fills the log with calls that he invents.
+                // Omit unknown method names, so that a client cannot fill the log with invented ones.
                 does: need(request.uri().path())
                     .map_or_else(|| "an unknown call".to_owned(), |_| call(request.uri().path()).to_owned()),
                 outcome: error.to_string(),
@@ -84,11 +86,11 @@ fn look(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<Warran
     }
     let denied = |what: &str| ServiceError::PermissionDenied { who: standing.name(), what: what.to_owned() };
     match (need, &standing) {
-        (Some(Need::Node), _) if access.is_required() && caller != Caller::Node => Err(denied("speak for a node")),
+        (Some(Need::Node), _) if access.is_required() && caller != Caller::Node => Err(denied("act as a node")),
         (Some(Need::Nothing | Need::Known | Need::Each | Need::Node), _) | (_, Standing::Free) => Ok((caller, None)),
         (Some(Need::Cluster(verb)), Standing::Bound(principal)) => {
-            standing.may(verb, &format!("{}: it takes the right to {}", call(path), word(verb)))?;
-            // What another authority says of somebody holds as long as it says, whatever the catalog holds then.
+            standing.may(verb, &format!("{}: it requires the permission to {}", call(path), word(verb)))?;
+            // An external identity stays valid for as long as its issuer says, whatever the catalog holds by then.
             let user_id = principal.user.user_id;
             Ok((caller, access.user(user_id).map(|_| Warrant { user_id, verb })))
         }
@@ -100,7 +102,7 @@ fn caller(shared: &NodeShared, peer: Option<&Peer>, request: &Request) -> Result
     peer.and_then(proven).map_or_else(|| shown(shared, request.headers(), Peer::is_overheard(peer)), Ok)
 }
 
-/// Whom the certificate of a connection names.
+/// Returns the caller that the connection's client certificate identifies.
 pub(super) fn proven(peer: &Peer) -> Option<Caller> {
     Some(match peer.proven.clone()? {
         Holder::Node => Caller::Node,
@@ -109,7 +111,7 @@ pub(super) fn proven(peer: &Peer) -> Option<Caller> {
     })
 }
 
-/// Whom the headers of a request name.
+/// Returns the caller that the `Authorization` header identifies.
 pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_read_by_others: bool) -> Result<Caller, ServiceError> {
     let Some(shown) = headers.get(AUTHORIZATION) else { return Ok(Caller::Anyone) };
     let text = shown.to_str().ok().and_then(bearer_token).unwrap_or_default();
@@ -119,19 +121,17 @@ pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_read_by_others:
         && provider.is_none()
         && !credentials::is_one(text)
     {
-        // It is for somebody on the way here: this cluster asks nobody.
+        // This cluster does not authenticate, so the header is meant for a proxy.
         return Ok(Caller::Anyone);
     }
     if is_read_by_others {
-        return Err(unknown(
-            "whoever is between could read who you are: connect with TLS, and replace what you showed",
-        ));
+        return Err(unknown("credentials were sent without TLS: connect with TLS and rotate them"));
     }
     if let Some(provider) = provider {
         return provider.read(text).map(Caller::User).map_err(|why| unknown(&why));
     }
     let shown = credentials::read(&shared.keyring.secrets(), text);
-    shown.map(Caller::User).ok_or_else(|| unknown("what the caller shows is no token or key of this cluster"))
+    shown.map(Caller::User).ok_or_else(|| unknown("the credentials are not a token or API key of this cluster"))
 }
 
 /// The token in an `Authorization` header. The name of the scheme is case-insensitive (RFC 9110, 11.1).
@@ -140,7 +140,7 @@ fn bearer_token(header: &str) -> Option<&str> {
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
 }
 
-/// The name of a call, from its path.
+/// Returns the method name in a gRPC path.
 fn call(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }

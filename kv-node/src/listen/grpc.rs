@@ -1,9 +1,9 @@
-//! The gRPC listener: connections within limits, all services on one port.
+//! The gRPC listener, which serves all gRPC services on one port.
 //!
-//! Invariants: a connection that says nothing costs a socket for [`Config::handshake_timeout`] and no more; clients beyond
-//! [`Config::connections_max`] are refused, so that memory stays bounded.
+//! Invariants: a connection that sends nothing costs only a socket, for at most [`Config::handshake_timeout`]; clients
+//! beyond [`Config::connections_max`] are rejected, so that memory stays bounded.
 //!
-//! Not here: what the services do (services); budgets over all connections (admission).
+//! Not here: request handlers (`services`); node-wide request budgets (`admission`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,64 +35,69 @@ use crate::services::kv::KvApi;
 use crate::services::malformed;
 use crate::watch::Feeds;
 
-/// HTTP/2 flow control for all streams of a connection together: one stream that is not read leaves room for others. So much
-/// memory, times [`Config::connections_max`], is the most that clients can have a node hold which it does not read.
+/// HTTP/2 flow-control window of a connection. It exceeds the stream window, so that one stalled stream does not block
+/// the others. Multiplied by [`Config::connections_max`], it bounds the unread data that clients can make a node
+/// buffer.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW_BYTES + (4 << 20);
 
-/// What one HTTP/2 frame to a node may carry: entries of many callers in one piece. HTTP/2's own limit, 16 KiB, takes a write
-/// to the socket for each frame, and wakes whoever reads it as often. As much is held of a frame that never ends, and six times
-/// as much of a header that never does (h2), until the connection is found dead.
+/// Maximum size of an incoming HTTP/2 frame, large enough for a batch of log entries. The default of 16 KiB costs a
+/// socket write and a reader wakeup per frame. Until a connection is found dead, h2 buffers this much of an incomplete
+/// frame, and six times as much of an incomplete header.
 const FRAME_BYTES_MAX: u32 = 128 << 10;
 
-/// No header of ours is longer; bounds what the headers of a request may make the node hold.
+/// Bounds the memory of a request's headers. No legitimate headers are longer.
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 
-/// Streams that a client opened and reset at once (a known attack) before its connection is closed.
+/// Number of streams that a client may open and reset at once before its connection is closed (HTTP/2 Rapid Reset
+/// attack).
 const PENDING_RESETS_MAX: usize = 64;
 
-/// Whose health is told: of the node as a whole, under the empty name that probes ask for, and of each service that is for
-/// others than its peers.
+/// Service names for health checks: the empty name, which probes use for the whole node, and the client-facing
+/// services.
 const HEALTH_OF: [&str; 3] = ["", "kv.v1.KvService", "kv.admin.v1.AdminService"];
 
 /// How long streams, and then connections, may take to end once the node stops.
 const END: Duration = Duration::from_secs(2);
 
-/// The listener while it runs.
+/// The running gRPC listener.
 pub struct Grpc {
     serving: Serving,
     streams: TaskTracker,
     stop_streams: CancellationToken,
     health: HealthReporter,
-    /// All services behind their gate, for other protocols of this process.
+    /// All services behind the authentication middleware, for in-process calls from other protocols.
     pub routes: axum::Router,
-    /// Of all clients.
+    /// The connection limiter that all protocols share.
     pub places: Arc<places::Places>,
-    /// Of all watches.
+    /// The change feeds that all watches share.
     pub feeds: Arc<Feeds>,
 }
 
-/// What is served.
+/// The services that the gRPC listener exposes.
 pub struct Services {
-    /// The data interface is made from this.
+    /// The request server behind the key-value API.
     pub server: Server,
     /// The other services of the node: admin, peers, Raft.
     pub others: Routes,
 }
 
 impl Grpc {
-    /// Begins to serve.
+    /// Starts serving on `port`.
     pub async fn start(port: Port, services: Services, config: &Config) -> Self {
         let readiness = Arc::clone(&port.readiness);
         let (health, health_service) = tonic_health::server::health_reporter();
         let serving = Serving::default();
         let (connections, places) = incoming(port, config, &serving);
-        let (streams, stop_streams) = (TaskTracker::new(), CancellationToken::new());
+        let streams = TaskTracker::new();
+        let stop_streams = CancellationToken::new();
         let api = KvApi::new(services.server.clone(), streams.clone(), stop_streams.clone());
-        let (routes, feeds) = (axum::Router::new(), Arc::clone(api.feeds()));
+        let routes = axum::Router::new();
+        let feeds = Arc::clone(api.feeds());
         let mut grpc = Self { serving, places, routes, feeds, streams, stop_streams, health };
         let shared = Arc::clone(services.server.shared());
         let admission = Arc::clone(&shared.admission);
-        let (tasks, stop) = (grpc.serving.tasks(), grpc.serving.stop());
+        let tasks = grpc.serving.tasks();
+        let stop = grpc.serving.stop();
         tasks.spawn(supervise("transaction recovery", services.server.clone(), stop.clone(), Server::end_transactions));
         tasks.spawn(supervise("lease cleanup", services.server, stop.clone(), Server::end_leases));
         let api = KvServiceServer::new(api)
@@ -129,9 +134,10 @@ impl Grpc {
         grpc
     }
 
-    /// Has `grpc.health.v1` say what `/readyz` does, for the node as a whole and for each service that clients call.
+    /// Keeps `grpc.health.v1` in step with `/readyz`, for the whole node and each client-facing service.
     async fn follow(&self, readiness: Arc<Readiness>) {
-        let (health, stop) = (self.health.clone(), self.serving.stop().clone());
+        let health = self.health.clone();
+        let stop = self.serving.stop().clone();
         let mut said = readiness.is_ready();
         set_serving(&health, said).await;
         self.serving.tasks().spawn(async move {
@@ -147,19 +153,18 @@ impl Grpc {
 
 #[tonic::async_trait]
 impl Listener for Grpc {
-    /// Connections are told to go away and keep the streams they have: the other nodes' messages, which a hand-over of leadership
-    /// takes, and requests that are being answered.
+    /// Sends GOAWAY. Open streams continue: requests in flight, and the Raft messages that leader transfer needs.
     async fn stop_accepting(&self) {
         set_serving(&self.health, false).await;
         self.serving.stop_accepting().cancel();
     }
 
-    /// Ends pipelined streams once they answered what they have.
+    /// Closes pipelined streams once their pending requests have completed.
     async fn drain(&self) {
         self.stop_streams.cancel();
         self.streams.close();
         if tokio::time::timeout(END, self.streams.wait()).await.is_err() {
-            tracing::info!(streams = self.streams.len(), "streams that did not end in time are cut");
+            tracing::info!(streams = self.streams.len(), "aborting streams that did not finish in time");
         }
     }
 
@@ -193,7 +198,8 @@ async fn set_serving(health: &HealthReporter, serving: bool) {
     }
 }
 
-/// So that tools need no .proto files. Some, as the official client for Python, know only the older protocol.
+/// Adds gRPC server reflection, so that tools need no .proto files. Some, such as the official Python client, support
+/// only v1alpha.
 fn with_reflection(routes: Routes) -> Routes {
     let schemas = || {
         tonic_reflection::server::Builder::configure()
@@ -203,7 +209,7 @@ fn with_reflection(routes: Routes) -> Routes {
     match (schemas().build_v1(), schemas().build_v1alpha()) {
         (Ok(service), Ok(older)) => routes.add_service(service).add_service(older),
         (Err(error), _) | (_, Err(error)) => {
-            tracing::warn!(%error, "reflection is not served");
+            tracing::warn!(%error, "cannot serve gRPC reflection");
             routes
         }
     }

@@ -1,9 +1,9 @@
-//! The HTTP port: `/metrics`, `/livez` and `/readyz`, and the way to REST and the console.
+//! The HTTP listener: `/metrics`, the `/livez` and `/readyz` probes, the REST API and the web console.
 //!
-//! Invariants: `/livez` answers while the process runs its event loop, also before the node has started; `/readyz`
-//! answers 200 only when every check passes.
+//! Invariants: `/livez` responds whenever the event loop runs, even before the node has started; `/readyz` returns 200
+//! only when every check passes.
 //!
-//! Not here: the checks (readiness); routes and pages (kv-web); grpc.health.v1 (grpc).
+//! Not here: the checks (`observe::readiness`); REST routes and pages (kv-web); `grpc.health.v1` (`grpc`).
 
 mod connections;
 mod contain;
@@ -45,29 +45,30 @@ use crate::observe::metrics::Telemetry;
 use crate::observe::readiness::{Check, Readiness};
 use crate::time::now_ms;
 
-/// A scrape takes milliseconds.
+/// How long shutdown waits for requests in flight. A scrape takes milliseconds.
 const END: Duration = Duration::from_secs(1);
 
-/// Longest life of a connection that is no client's: scrapers connect again, and connections that say nothing give their places back.
+/// Maximum lifetime of a connection that does not use REST or the console. Scrapers reconnect, and idle connections
+/// release their permits.
 const CONNECTION_LIFE: Duration = Duration::from_secs(30);
 
-/// What the endpoints tell of.
+/// The node state behind the HTTP endpoints.
 pub struct Status {
     telemetry: Arc<Telemetry>,
     readiness: Arc<Readiness>,
     node: OnceLock<Arc<NodeShared>>,
-    /// While the node serves.
+    /// Set only while the node serves requests.
     web: ArcSwapOption<(Web, Arc<Places>)>,
 }
 
 impl Status {
-    /// Of a node that has not started yet.
+    /// Creates the state of a node that has not started yet.
     #[must_use]
     pub fn new(telemetry: Arc<Telemetry>, readiness: Arc<Readiness>) -> Self {
         Self { telemetry, readiness, node: OnceLock::new(), web: ArcSwapOption::empty() }
     }
 
-    /// The node has started.
+    /// Marks the node as started, and enables REST and the console.
     pub fn started(&self, node: Arc<NodeShared>, grpc: &Grpc) {
         let bridge = Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node) };
         let web = Web::new(Arc::new(bridge), node.config.memory().requests);
@@ -76,11 +77,11 @@ impl Status {
     }
 }
 
-/// The listener while it runs.
+/// The running HTTP listener.
 pub struct Http(Serving, Arc<Status>);
 
 impl Http {
-    /// Begins to serve so many connections at once; scrapers and probes are few.
+    /// Starts serving. `connections_max` limits the connections of scrapers and probes, which are few.
     #[must_use]
     pub fn start(listener: TcpListener, status: Arc<Status>, tls: Arc<Acceptor>, connections_max: u32) -> Self {
         Self::serve((listener, tls), status, (connections_max, CONNECTION_LIFE))
@@ -107,12 +108,12 @@ impl Http {
     }
 }
 
-/// It tells how the node is until that has stopped.
+/// Probes and metrics stay available until the node has stopped.
 #[tonic::async_trait]
 impl Listener for Http {
     async fn drain(&self) {
         let Some(serving) = self.1.web.swap(None) else { return };
-        // Each request that is being answered holds it.
+        // Every request in flight holds a reference.
         let answered = async {
             while Arc::strong_count(&serving) > 1 {
                 tokio::time::sleep(END / 100).await;
@@ -131,7 +132,7 @@ async fn web(
     ConnectInfo(from): ConnectInfo<Remote>,
     mut request: Request,
 ) -> Response {
-    // A client of gRPC that took the wrong port would read a body as a message, and say nothing that helps.
+    // A gRPC client on the wrong port would parse a body as a message and report a confusing error.
     if request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
         && request.uri().path().starts_with("/kv.")
     {
@@ -140,7 +141,7 @@ async fn web(
     let refuse = |error| ([(CONNECTION, "close")], Problem::from(error)).into_response();
     let Some(serving) = status.web.load_full() else {
         return refuse(ServiceError::NotReady {
-            why: "it is starting or stopping; /readyz says more".to_owned(),
+            why: "it is starting or stopping; see /readyz for details".to_owned(),
             retry_after: END,
         });
     };
@@ -149,9 +150,9 @@ async fn web(
         .get()
         .is_none_or(|node| is_kept_out(from.address.ip(), node.view.load().access().is_required(), &node.config))
     {
-        let what =
-            "use REST or the console of an open cluster: close it, or start its nodes with --open-to-the-network"
-                .to_owned();
+        let what = "use REST or the console of an insecure cluster: run `kvctl security enable`, or start its nodes \
+             with --open-to-the-network"
+            .to_owned();
         return refuse(ServiceError::PermissionDenied { who: "another machine".to_owned(), what });
     }
     let (web, places) = &*serving;
@@ -161,13 +162,14 @@ async fn web(
     web.answer(request).await
 }
 
-/// This port may have been opened for metrics alone, more widely than that of gRPC; and nobody expects an open Redis on the network.
+/// Returns whether a remote client of an insecure cluster must be rejected. The HTTP port may be exposed more widely
+/// than gRPC just for metrics, and operators do not expect an unauthenticated Redis port on the network.
 pub(super) fn is_kept_out(caller: IpAddr, is_closed: bool, config: &Config) -> bool {
     !(is_closed || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 
-/// Metrics tell names of keyspaces and how busy they are: in a closed cluster they are for those who may observe it, and for the
-/// node's own machine.
+/// Serves `/metrics`. Metrics reveal keyspace names and load, so in a secure cluster a remote caller needs the observe
+/// permission.
 async fn metrics(
     State(status): State<Arc<Status>>,
     ConnectInfo(from): ConnectInfo<Remote>,
@@ -186,7 +188,7 @@ async fn metrics(
     }
     let format = Format::negotiate(headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()));
     let write = move || format.convert(scrape::text(&status.telemetry.registry, status.node.get().map(AsRef::as_ref)));
-    // Off the async threads: it looks up tables and the disk.
+    // Use a blocking thread, because a scrape queries the storage engine and the disk.
     let Ok(text) = kv_raft::blocking::spawn_blocking(write).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };

@@ -1,9 +1,10 @@
-//! Answers a call whose caller is about to give up and that is not answered yet: its message did not come in time, or what
-//! serves it is late. At the caller's end the transport says CANCELLED, without a reason.
+//! Middleware that returns `DEADLINE_EXCEEDED` just before a call's `grpc-timeout` expires, whether the request body or
+//! the handler is late. The client would otherwise see `CANCELLED` from its transport, without a reason.
 //!
-//! Invariants: a call that is due when it comes is not begun; what serves another has until [`due`] to answer better.
+//! Invariants: a call that is already overdue on arrival is not started; a handler has until [`due`] to return a more
+//! specific error.
 //!
-//! Not here: deadlines of calls that came whole (serve, services).
+//! Not here: deadlines of fully received requests (`serve`, `services`).
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,12 +18,12 @@ use tonic::Status;
 use crate::errors;
 use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
 
-/// Lets a call be served in its caller's time.
+/// Runs a call within its `grpc-timeout`.
 pub(super) async fn answer(request: Request, next: Next) -> Response {
     let header = request.headers().get("grpc-timeout").map(|value| value.as_bytes());
     match grpc_timeout(header) {
         GrpcTimeout::Given(given) => in_time(given, next.run(request)).await,
-        // What is wrong with it is for the service to say.
+        // The service reports a missing or malformed timeout.
         GrpcTimeout::Absent | GrpcTimeout::Malformed => next.run(request).await,
     }
 }
@@ -33,7 +34,7 @@ async fn in_time(given: Duration, serve: impl Future<Output = Response>) -> Resp
         return late(Outcome::NotApplied);
     }
     let last_moment = (due + given) / 2;
-    // It may have been begun.
+    // The handler may have started, so the outcome is unknown.
     tokio::time::timeout(last_moment, serve).await.unwrap_or_else(|_| late(Outcome::Unknown))
 }
 

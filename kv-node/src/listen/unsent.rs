@@ -1,16 +1,15 @@
-//! Answers on their way out: what their readers have not taken yet is counted, and dropped if room is short and they take
-//! nothing.
+//! Protects the node's memory from slow clients: tracks gRPC responses until they are sent, and drops stalled ones when
+//! the response budget runs low.
 //!
 //! Invariants:
-//! - what an answer holds (its permit) is held until the transport has taken all of it;
-//! - the transport gets an answer in pieces of [`PIECE`], which hold on to nothing but themselves, and the next only when
-//!   the reader has announced room for it. So of an answer without a reader it has one piece, and of one whose reader
-//!   announced room and takes nothing from the connection no more than its send buffer (400 KiB) until the connection's
-//!   keepalive ends it;
-//! - an answer that takes up room while room is short, and of which nothing is taken from one look to the next
-//!   ([`LOOK`]), is dropped with all it holds; one that waits for its next message is never dropped.
+//! - a response keeps its admission permit until the transport has taken all of it;
+//! - the transport gets a response in independent chunks of [`PIECE`], and the next chunk only when flow control
+//!   allows. It thus buffers one chunk of an unread response. If the client opened its window but does not read the
+//!   socket, it buffers at most its send buffer (400 KiB) until keepalive closes the connection;
+//! - while the budget is low, a response that makes no progress between two checks ([`LOOK`]) is dropped with all its
+//!   resources. A stream that waits for its next message is never dropped.
 //!
-//! Not here: how much may be held (admission); readers that vanish, whose answers the transport drops itself.
+//! Not here: the budget (`admission`); disconnected clients, whose responses the transport drops.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -31,13 +30,13 @@ use tonic::Status;
 use crate::admission::{Admission, Permit};
 use crate::panics;
 
-/// As much is handed to the transport at once: a frame of HTTP/2.
+/// Size of the chunks passed to the transport: one HTTP/2 frame.
 const PIECE: usize = 16 << 10;
 
-/// Between two looks for answers that nobody reads.
+/// Interval between checks for stalled responses.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Every answer on its way out; cheap to clone.
+/// Registry of all responses that are being sent. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct Unsent(Arc<Mutex<Answers>>);
 
@@ -47,39 +46,39 @@ struct Answers {
     on_their_way: BTreeMap<u64, Arc<Mutex<Answer>>>,
 }
 
-/// One answer, for the transport and for whoever looks after dead readers.
+/// One response, shared between the transport and the check for stalled clients.
 struct Answer {
-    /// None once it ended or was dropped.
+    /// `None` once the response has ended or was dropped.
     content: Option<Content>,
     state: State,
 }
 
 struct Content {
     body: Body,
-    /// What the body has given and the transport has not taken.
+    /// Data that the body has produced and the transport has not taken.
     rest: Bytes,
-    /// Whether a piece was cut off it.
+    /// Whether `rest` is the remainder of a larger buffer.
     cut: bool,
     _permit: Option<Arc<Permit>>,
 }
 
 #[derive(Clone, Copy)]
 enum State {
-    /// The reader took all there is: the next message is waited for.
+    /// The client has read everything, and the stream waits for its next message.
     AwaitsMessage,
-    /// The reader took something since the last look.
+    /// The client has read data since the last check.
     Read,
-    /// The reader took nothing since the last look.
+    /// The client has read nothing since the last check.
     Unread,
 }
 
-/// Why an answer ends before all of it is sent.
+/// The error that aborts a stalled response.
 #[derive(Debug, thiserror::Error)]
-#[error("the answer was not read for {LOOK:?}, and the node needed its room")]
+#[error("the response was not read for {LOOK:?}, and the node needed its memory")]
 struct NotRead;
 
 impl Unsent {
-    /// Looks after a response on its way out.
+    /// Registers a response and wraps its body to track progress.
     pub(super) fn watch(&self, response: Response) -> Response {
         let (mut parts, body) = response.into_parts();
         let permit = parts.extensions.remove::<Arc<Permit>>();
@@ -96,18 +95,18 @@ impl Unsent {
         Response::from_parts(parts, Body::new(Watched { unsent: self.clone(), number, answer }))
     }
 
-    /// Drops what nobody reads whenever room for answers is short, until `stop`.
+    /// Drops stalled responses whenever the response budget is low, until `stop` is cancelled.
     pub(super) async fn run(self, admission: Arc<Admission>, stop: CancellationToken) {
         while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
             let dropped = self.look(admission.answers_need_room());
             if dropped > 0 {
-                tracing::warn!(answers = dropped, "answers that nobody reads are dropped: their room is needed");
+                tracing::warn!(answers = dropped, "dropped unread responses to free memory");
             }
         }
     }
 
-    /// Looks at each answer, and drops those of which nothing was taken since the last look if room is short; gives how
-    /// many.
+    /// Checks every response. If the budget is low, drops those without progress since the last check. Returns how many
+    /// were dropped.
     fn look(&self, room_is_short: bool) -> usize {
         let answers: Vec<_> = self.0.lock().on_their_way.values().cloned().collect();
         answers.iter().filter_map(|answer| answer.lock().look(room_is_short)).count()
@@ -115,7 +114,7 @@ impl Unsent {
 }
 
 impl Answer {
-    /// What was dropped.
+    /// Checks this response, and returns its content if it must be dropped.
     fn look(&mut self, room_is_short: bool) -> Option<Content> {
         match self.state {
             State::AwaitsMessage => None,
@@ -139,7 +138,7 @@ impl Content {
         Frame::trailers(trailers)
     }
 
-    /// The next piece of what the body gave. A slice of more than itself would keep all of it in memory.
+    /// Returns the next chunk. A part of a larger buffer is copied, because a slice would keep the whole buffer alive.
     fn piece(&mut self) -> Frame<Bytes> {
         let piece = self.rest.split_to(self.rest.len().min(PIECE));
         let is_slice = !self.rest.is_empty() || self.cut;
@@ -148,7 +147,7 @@ impl Content {
     }
 }
 
-/// The body that the transport asks for the next piece.
+/// The response body that the transport polls for chunks.
 struct Watched {
     unsent: Unsent,
     number: u64,

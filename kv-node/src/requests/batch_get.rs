@@ -1,4 +1,4 @@
-//! Reads several keys of one state.
+//! The `BatchGet` request: reads several keys from one consistent state of a shard.
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
@@ -91,9 +91,9 @@ async fn find(
         }
     };
     if found.len() < keys.len() {
-        // Of this field alone, by which kv-client knows that it has to ask in parts.
+        // kv-client splits the request when `keys` is the only invalid field.
         let why =
-            format!("with their values are more than the {BATCH_GET_BYTES_MAX} bytes of an answer: ask for fewer");
+            format!("with their values exceed the response limit of {BATCH_GET_BYTES_MAX} bytes: ask for fewer keys");
         return Err(ServiceError::invalid("keys", why));
     }
     Ok((found, at))

@@ -1,4 +1,4 @@
-//! Writes and deletes several keys, all or none, if all conditions hold.
+//! The `BatchWrite` request: atomically writes and deletes several keys if all its conditions hold.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_reply::Response;

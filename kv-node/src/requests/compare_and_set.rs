@@ -1,4 +1,4 @@
-//! Writes or deletes one key if it is as expected.
+//! The `CompareAndSet` request: writes or deletes one key if a condition on that key holds.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::FIRST;
@@ -18,14 +18,14 @@ impl Kind for CompareAndSetRequest {
     fn check(&self, faults: &mut Faults) {
         match &self.condition {
             Some(condition) => faults.condition(&"condition", condition),
-            None => faults.add("condition", "is needed: it names the key"),
+            None => faults.add("condition", "is required: it names the key"),
         }
         if let Some(value) = &self.new_value {
             faults.value("new_value", value);
         }
         faults.expiry(&"expiry", self.expiry.as_ref());
         if self.expiry.is_some() && self.new_value.is_none() {
-            faults.add("expiry", "needs a new_value, which it is of");
+            faults.add("expiry", "requires new_value");
         }
     }
 
@@ -37,7 +37,7 @@ impl Kind for CompareAndSetRequest {
         way.one(self.condition.as_ref().map_or(&[][..], |condition| &condition.key))
     }
 
-    /// Whoever is refused is told what the key holds.
+    /// Also requires read permission, because a failed comparison returns the current value.
     fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
         let key: &[u8] = self.condition.as_ref().map_or(&[], |condition| &condition.key);
         touch(Verb::Read, Reach::Key(key)).and_then(|()| touch(Verb::Write, Reach::Key(key)))
@@ -79,7 +79,7 @@ impl Write for CompareAndSetRequest {
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
         let Keys::One(key) = keys else { return Err(mixed_up()) };
         let condition = self.condition.as_ref().and_then(|wire| condition(wire, key));
-        let condition = condition.ok_or_else(|| ServiceError::invalid("condition.expected", "is needed"))?;
+        let condition = condition.ok_or_else(|| ServiceError::invalid("condition.expected", "is required"))?;
         let operation = match &self.new_value {
             Some(value) => put(key, value, self.expiry.as_ref()),
             None => Operation::Delete { key },

@@ -1,4 +1,4 @@
-//! Deletes one key.
+//! The `Delete` request: deletes one key.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_reply::Response;

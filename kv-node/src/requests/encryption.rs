@@ -1,6 +1,6 @@
-//! The values of a request and of its answer, wherever they stand, for keyspaces that seal them.
+//! Encrypts the values in requests and decrypts the values in responses, for the keyspaces of encrypted tenants.
 //!
-//! Invariants: every kind is named: a new one does not compile before it says where its values are.
+//! Invariants: the matches are exhaustive, so a new kind of request does not compile until its values are handled here.
 
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -14,7 +14,7 @@ use kv_proto::pb::v1::{Condition, KeyValue, WriteOperation};
 use crate::errors::internal;
 use crate::security::tenants::sealer::{SEAL_BYTES, Sealer};
 
-/// Seals all values of a request.
+/// Encrypts all values in a request.
 pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceError> {
     match request {
         Request::Put(put) => put.value = sealed(sealer, &put.key, &put.value)?,
@@ -36,7 +36,7 @@ pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceErro
         | Request::Scan(_)
         | Request::TakeSnapshot(_)
         | Request::TakeTurn(_) => {}
-        // Between nodes: it was sealed by the one that coordinates.
+        // Only nodes send this request, and the coordinator has already encrypted its values.
         Request::Participate(_) => {}
     }
     Ok(())
@@ -56,7 +56,8 @@ fn seal_writes(
     Ok(())
 }
 
-/// What is there may have been sealed by any of the tenant's keys.
+/// Rewrites a value comparison to match under each of the tenant's keys, since any of them may have encrypted the
+/// stored value.
 fn seal_condition(condition: &mut Condition, sealer: &Sealer) -> Result<(), ServiceError> {
     if let Some(Expected::Value(value)) = &condition.expected {
         let marks = sealer.marks(&condition.key, value).ok_or_else(not_sealed)?;
@@ -68,17 +69,17 @@ fn seal_condition(condition: &mut Condition, sealer: &Sealer) -> Result<(), Serv
 fn sealed(sealer: &Sealer, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
     let most = VALUE_BYTES_MAX - SEAL_BYTES;
     if value.len() > most {
-        let why = format!("is {} bytes; at most {most} in a keyspace whose values are sealed", value.len());
+        let why = format!("is {} bytes; at most {most} in an encrypted keyspace", value.len());
         return Err(ServiceError::invalid("value", why));
     }
     sealer.seal(key, value).ok_or_else(not_sealed)
 }
 
 fn not_sealed() -> ServiceError {
-    internal("a value could not be sealed", Outcome::NotApplied)
+    internal("cannot encrypt a value", Outcome::NotApplied)
 }
 
-/// Opens all values of an answer.
+/// Decrypts all values in a response.
 pub fn decrypt(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceError> {
     let entries: &mut [KeyValue] = match response {
         Response::Get(get) => get.entry.as_mut_slice(),
@@ -94,9 +95,9 @@ pub fn decrypt(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceEr
         | Response::TakeTurn(_)
         | Response::Failure(_) => return Ok(()),
     };
-    // Of a scan for keys alone there is none.
+    // A keys-only scan returns empty values.
     for entry in entries.iter_mut().filter(|entry| !entry.value.is_empty()) {
-        let lost = || internal("a value does not open with the keys of its tenant", Outcome::Unknown);
+        let lost = || internal("cannot decrypt a value with its tenant's keys", Outcome::Unknown);
         entry.value = sealer.open(&entry.key, &entry.value).ok_or_else(lost)?;
     }
     Ok(())

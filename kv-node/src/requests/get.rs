@@ -1,4 +1,4 @@
-//! Reads one key.
+//! The `Get` request: reads one key.
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;

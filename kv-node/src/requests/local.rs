@@ -1,6 +1,8 @@
-//! This node's own replica at work for a request: what it proposes and reads.
+//! Executes a request on the local replica: pre-write checks, Raft proposals, and read views at the requested
+//! consistency.
 //!
-//! Not here: which replica (router); what is particular to a kind of request (requests); what a command does (kv-raft).
+//! Not here: choosing the replica (`router`); behaviour specific to a request kind (`requests`); applying commands
+//! (kv-raft).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,66 +25,70 @@ use crate::errors::{self, internal};
 use crate::node::NodeShared;
 use crate::router::{Situation, Space};
 
-/// A node follows what the catalog says within this time.
+/// Retry delay while the node activates a new feature level from the catalog.
 const TAKES_UP: Duration = Duration::from_millis(20);
 
-/// What a request is served with.
+/// The context in which the local replica serves one request.
 pub struct Call<'a> {
     /// The node.
     pub shared: &'a NodeShared,
     /// The catalog the request was routed by.
     pub catalog: &'a Arc<CatalogView>,
-    /// Its keyspace.
+    /// The request's keyspace.
     pub space: Space,
-    /// Its shard.
+    /// The request's shard.
     pub shard: &'a ShardInfo,
-    /// The replica that serves.
+    /// The local replica of the shard.
     pub replica: &'a Replica,
-    /// When the caller gives up.
+    /// The request's deadline.
     pub deadline: Instant,
 }
 
 impl Call<'_> {
-    /// Of a response that shows what was committed up to this timestamp.
+    /// Returns the header for a response that reflects all commits up to `seen`.
     fn header_at(&self, seen: Timestamp) -> ResponseHeader {
-        let (shard, node_id) = (self.shard, self.shared.node().0);
+        let shard = self.shard;
+        let node_id = self.shared.node().0;
         ResponseHeader { shard_id: shard.id().0, epoch: shard.epoch().0, node_id, timestamp: self.shared.told(seen) }
     }
 
-    /// Of a response to what was read up to now.
+    /// Returns the header for a response that reflects the replica's latest commit.
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
         self.header_at(self.replica.last_commit())
     }
 
-    /// Whether the shard holds all of these keys, as far as its log is applied here.
+    /// Returns whether the shard owns all of `keys`, according to the locally applied log.
     #[must_use]
     pub fn holds(&self, keys: &KeyRange) -> bool {
         self.replica.range().is_ok_and(|(range, _)| range.covers(keys))
     }
 
-    /// What the request was routed by.
+    /// Returns the routing state that the request was routed with.
     #[must_use]
     pub fn situation(&self) -> Situation<'_> {
         self.shared.situation(self.catalog)
     }
 
-    /// Whether there is room for a write. A leader that hands over because of its disk still writes meanwhile: half of the
-    /// reserve is left for that.
+    /// Fails if the disk is too full for a write. A leader that is transferring leadership because of its disk still
+    /// accepts writes: half of the disk reserve is kept for that.
     pub fn check_room(&self) -> Result<(), ServiceError> {
         let hands_over = || !self.replica.may_lead() && !self.shared.host.context().refuses_entries();
         self.shared.admission.admit_write().or_else(|refused| if hands_over() { Ok(()) } else { Err(refused) })
     }
 
-    /// Whether all nodes know what a write is to put into the log.
+    /// Fails unless the cluster has reached feature level `needed`.
     pub fn check_level(&self, needed: u32) -> Result<(), ServiceError> {
         check_level(self.shared, self.catalog, needed)
     }
 
-    /// Refuses what would change a keyspace that takes no writes of this caller. That is judged by the newest catalog there is here, as the last
-    /// thing before the log: whatever a request had to wait for, and whichever node it came to.
+    /// Rejects a change to a keyspace that cluster replication has made read-only for this caller.
+    ///
+    /// This is the last check before the Raft log and uses the newest local catalog, so it holds however long the
+    /// request waited and whichever node received it.
     pub fn check_link(&self, request: &Request) -> Result<(), ServiceError> {
-        let (view, number) = (self.shared.view.load(), super::header(request).link);
+        let view = self.shared.view.load();
+        let number = super::header(request).link;
         if (number == 0 && view.links().is_none()) || !super::changes_keys(request) {
             return Ok(());
         }
@@ -91,7 +97,7 @@ impl Call<'_> {
         Err(ServiceError::KeyspaceClosed { name, why })
     }
 
-    /// Proposes a write now; its answer comes later, under a number.
+    /// Proposes a write without waiting. Its result arrives later in the given slot of the result set.
     pub fn propose(
         &self,
         command: EncodedCommand,
@@ -102,21 +108,22 @@ impl Call<'_> {
         proposed.map_err(|error| errors::propose(error, &self.situation(), self.shard))
     }
 
-    /// What became of a write that was proposed, and the header of its response.
+    /// Converts a proposal's result into the state machine's reply and a response header.
     pub fn reply(&self, answer: ProposeResult) -> Result<(ResponseHeader, Reply), ServiceError> {
         let reply = answer.map_err(|error| errors::propose(error, &self.situation(), self.shard))?;
         Ok((reply.commit().map_or_else(|| self.header(), |commit| self.header_at(commit)), reply))
     }
 
-    /// Has what is written next come after all that the caller has seen.
+    /// Advances the hybrid logical clock, so that the next write is ordered after everything the client has seen.
     pub fn follow(&self, header: &RequestHeader) {
-        // What is too far ahead comes from a wild clock.
+        // A timestamp that is too far ahead comes from a faulty clock, and is ignored.
         let _ = self.shared.clock.observe(Timestamp(header.seen_timestamp));
     }
 
-    /// The state to read these keys from, and the timestamp to read at if one was asked for. Transactions over several shards that may
-    /// have changed them are waited for; if there are many, those that come until they are read make reading fail, see
-    /// [`Call::released`].
+    /// Returns a read view for the keys, and the snapshot timestamp if the request has one.
+    ///
+    /// Waits for prepared cross-shard transactions that may have changed the keys. A multi-key read can still fail on a
+    /// lock, and must then wait with [`Call::released`].
     pub async fn view(
         &self,
         options: Option<&ReadOptions>,
@@ -129,17 +136,17 @@ impl Call<'_> {
             Err(_) => return Err(errors::deadline("read", Outcome::NotApplied)),
         };
         let is_stale = matches!(mode, ReadMode::Stale { .. });
-        // A node without a time goes by the log alone.
+        // Without a confirmed clock, only the log decides which keys have expired.
         let now = || Timestamp::from_millis(self.shared.clock.millis().unwrap_or(0));
         let by_clock = |view: ReadView| if is_stale { view.as_of(now()) } else { view };
         if mode == (ReadMode::Stale { max_staleness: None }) {
-            // Whoever takes a state of any age does not wait for a newer one.
+            // A read that accepts any staleness never waits for transactions.
             return Ok((by_clock(view), at));
         }
         if self.replica.is_unlocked() || (at.is_none() && !matches!(among, Among::Keys([_]))) {
             return Ok((by_clock(view).heeding_locks(), at));
         }
-        // Boxed: reads that meet no transaction would carry its space.
+        // Boxed to keep the future small for reads that meet no transaction.
         match timeout_at(self.deadline, Box::pin(self.replica.settled(among, at))).await {
             Ok(Ok(view)) => Ok((by_clock(view).heeding_locks(), at)),
             Ok(Err(error)) => Err(errors::read(error, &self.situation(), self.shard, asked(at))),
@@ -147,7 +154,7 @@ impl Call<'_> {
         }
     }
 
-    /// A key that was read, as it is told. Of a lease what is left, by this replica's clock.
+    /// Converts a stored entry to the wire format. A lease's TTL is measured by this replica's clock.
     #[must_use]
     pub fn key_value(&self, key: Bytes, found: Versioned) -> KeyValue {
         let ends = found.ends;
@@ -159,22 +166,23 @@ impl Call<'_> {
         }
     }
 
-    /// Holds a key for a transaction that had to begin again.
+    /// Reserves a key for a retrying transaction. Does nothing if `owner` is 0.
     pub fn reserve(&self, key: &Bytes, owner: u64) {
         if owner != 0 {
             self.shared.reservations.hold(key, owner);
         }
     }
 
-    /// Waits for the transactions that kept many keys from being read. While what this gives lives, no others are prepared.
+    /// Waits for the transactions whose locks blocked a multi-key read. New prepares yield to the read while the
+    /// returned guard lives.
     pub async fn released(&self, transactions: &[TransactionId]) -> Result<Waits<'_>, ServiceError> {
         let first = self.replica.read_first();
         let released = timeout_at(self.deadline, self.replica.released(transactions)).await;
         released.map(|()| first).map_err(|_| errors::locked(self.shard.id()))
     }
 
-    /// Whether something that was read has expired since by this node's clock, and the log does not know it yet: then it is to be
-    /// read again, once the log does. A replica that does not lead goes by the log alone.
+    /// Returns whether a read must be repeated because an entry has expired by this node's clock but not yet in the
+    /// log. In that case it first waits for the log to reach the expiry time. Followers rely on the log alone.
     pub async fn has_expired(&self, at: Option<Timestamp>, expires: Option<Timestamp>) -> Result<bool, ServiceError> {
         let Some(expires) = expires.filter(|_| at.is_none() && self.replica.is_leader()) else { return Ok(false) };
         if self.shared.clock.millis().is_none_or(|now_ms| expires.millis() > now_ms) {
@@ -187,24 +195,24 @@ impl Call<'_> {
         }
     }
 
-    /// Why reading at this timestamp failed.
+    /// Converts the error of a read at timestamp `at`.
     #[must_use]
     pub fn failed(&self, error: DataError, at: Option<Timestamp>) -> ServiceError {
         if matches!(error, DataError::TooOld { .. }) && !self.space.keeps_history {
-            let why = "the keyspace keeps no history (its retention is 0), and no snapshot that was taken then is kept";
+            let why = "the keyspace keeps no history (its retention is 0), and no snapshot is pinned at that timestamp";
             return ServiceError::SnapshotUnavailable { asked: asked(at), why: why.to_owned() };
         }
         errors::data(error, self.shard, asked(at))
     }
 
-    /// Work that may wait for the disk, off the async threads; given up at the deadline.
+    /// Runs a disk read on a blocking thread, and stops waiting for it at the deadline.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
         let places = Arc::clone(&self.shared.disk_reads);
         let done = async move {
-            // Held until the work is done, also if nobody waits for it any more.
+            // The thread keeps the permit until it finishes, even if the request has timed out.
             let place = places.acquire_owned().await;
             kv_raft::blocking::spawn_blocking(move || {
                 let _place = place;
@@ -220,16 +228,16 @@ impl Call<'_> {
     }
 }
 
-/// Whether all nodes know what is of this level.
+/// Fails unless the cluster has reached feature level `needed`.
 #[inline]
 pub fn check_level(shared: &NodeShared, catalog: &CatalogView, needed: u32) -> Result<(), ServiceError> {
     let level = shared.host.context().level();
     if needed <= level {
         return Ok(());
     }
-    // A level that is on its way here may be in force already: this node's copy of the catalog can be behind.
+    // A pending level may already be active, because this node's copy of the catalog can lag.
     if needed <= catalog.feature_levels().1 {
-        let why = "it is taking up a new feature level (`kvctl upgrade status` shows what that waits for)".to_owned();
+        let why = "it is activating a new feature level (see `kvctl upgrade status` for progress)".to_owned();
         return Err(ServiceError::NotReady { why, retry_after: TAKES_UP });
     }
     let why = format!(

@@ -9,11 +9,12 @@ use kv_proto::pb::v1::pipeline_call::Request;
 
 use super::kind_mut;
 
-/// Has what a request writes cease to exist after this many milliseconds at the latest; refuses what nobody could say that of.
+/// Caps the TTL of every key that the request writes at `max_ms`. Rejects keys attached to a lease, whose lifetime has
+/// no bound.
 pub fn limit_age(request: &mut Request, max_ms: u64, now_ms: u64) -> Result<(), ServiceError> {
     let mut is_leased = false;
     let mut limit = |expiry: &mut Option<Expiry>| match expiry.as_ref().and_then(|expiry| expiry.when.as_ref()) {
-        // A lease itself holds the name of its owner.
+        // The key of a lease is exempt: it holds only its owner's name.
         Some(When::LeaseMs(_)) => {}
         Some(When::LeaseId(_)) => is_leased = true,
         Some(When::AfterMs(after)) if *after <= max_ms => {}
@@ -24,7 +25,8 @@ pub fn limit_age(request: &mut Request, max_ms: u64, now_ms: u64) -> Result<(), 
     if is_leased {
         let most = Duration::from_millis(max_ms);
         let why = format!(
-            "is that of a lease, which may last for ever: nothing in this keyspace exists for longer than {most:?}"
+            "names a lease, which can be renewed forever, but keys in this keyspace have a maximum age of \
+             {most:?}"
         );
         return Err(ServiceError::invalid("expiry", why));
     }

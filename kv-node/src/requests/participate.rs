@@ -1,4 +1,5 @@
-//! A step of a transaction over several shards, as one of them is asked for it by the transaction's coordinator.
+//! The `Participate` request: one step of two-phase commit (prepare, inquire, finish or forget), which the coordinator
+//! of a cross-shard transaction sends to a participating shard.
 
 use std::time::Duration;
 
@@ -22,13 +23,13 @@ use super::{
 use crate::requests::validate::Faults;
 use crate::router::creating;
 
-/// How long a part that is to be applied waits for company, unless somebody waits for it.
+/// How long a finish step may wait to share a log entry, unless a request is blocked on the transaction.
 const FINISH: Duration = Duration::from_millis(1);
 
-/// The same of what only frees memory.
+/// How long a forget step, which only frees memory, may wait to share a log entry.
 const FORGET: Duration = Duration::from_millis(100);
 
-/// Length of a shard among the participants.
+/// Size of one shard id in the encoded participant list.
 const SHARD_BYTES: usize = 8;
 
 fn writes(request: &ParticipateRequest) -> Writes<'_> {
@@ -39,13 +40,13 @@ impl Kind for ParticipateRequest {
     fn check(&self, faults: &mut Faults) {
         let header = self.header.as_ref();
         if header.is_none_or(|header| header.session.is_none()) {
-            faults.add("header.session", "is needed: it names the transaction");
+            faults.add("header.session", "is required: it names the transaction");
         }
         if header.is_none_or(|header| header.shard_id == 0) {
-            faults.add("header.shard_id", "is needed: it names the participant");
+            faults.add("header.shard_id", "is required: it names the participant");
         }
         if self.step() == TransactionStep::Unspecified {
-            faults.add("step", "is needed");
+            faults.add("step", "is required");
         }
         let shards = self.participants.len() / SHARD_BYTES;
         let is_whole = self.participants.len().is_multiple_of(SHARD_BYTES);
@@ -53,7 +54,7 @@ impl Kind for ParticipateRequest {
         if self.step() == TransactionStep::Prepare && !(is_whole && (2..=most).contains(&shards)) {
             faults.add("participants", format!("names {shards} shards; between 2 and {most}"));
         }
-        // Longer than was asked for by what preparing may take.
+        // The coordinator extends the client's `keep_ms` by the time that preparing may take.
         let longest = SNAPSHOT_MS_MAX + 2 * u64::from(TIMEOUT_MS_MAX);
         if self.keep_ms > longest {
             faults.add("keep_ms", format!("is {}; at most {longest}", self.keep_ms));
@@ -97,12 +98,14 @@ impl Kind for ParticipateRequest {
         writes(self).level().max(if self.since == 0 { TRANSACTIONS } else { SCHEDULES })
     }
 
-    /// What was prepared holds locks until it ends, which takes no more room than it has.
+    /// Only prepares need disk space. Resolution releases locks and needs no more space than the prepared transaction
+    /// has.
     fn needs_room(&self) -> bool {
         self.step() == TransactionStep::Prepare
     }
 
-    /// Its client was answered before: the next thing that it does would wait for an entry that holds nothing else.
+    /// The client already has its response. Without a delay, its next write would queue behind a log entry that holds
+    /// only this step.
     fn patience(&self) -> Duration {
         match self.step() {
             TransactionStep::Finish => FINISH,
@@ -132,7 +135,7 @@ impl Write for ParticipateRequest {
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
         let step = match self.step() {
-            TransactionStep::Unspecified => return Err(ServiceError::invalid("step", "is needed")),
+            TransactionStep::Unspecified => return Err(ServiceError::invalid("step", "is required")),
             TransactionStep::Prepare => Step::Prepare {
                 participants: &self.participants,
                 began: Timestamp(self.began),

@@ -1,9 +1,12 @@
-//! A batch whose keys lie in several shards: the parts that it is cut into, and what their answers make together. Pure.
+//! Divides a cross-shard transaction into one part per shard, and combines the participants' votes into a verdict. Does
+//! no I/O.
 //!
-//! Invariants: the first part is that of the first operation's shard, the transaction's home, and the others follow by their shards'
-//! ids, so that a batch which comes again finds the parts that were prepared; what is said to be not applied never will be.
+//! Invariants:
+//! - the first part belongs to the primary shard, which is the shard of the first operation. The others follow in shard
+//!   id order, so a resent batch matches the parts that were already prepared;
+//! - a transaction that is reported as not applied is never applied later.
 //!
-//! Not here: asking the shards (serve, transact).
+//! Not here: sending the parts to the shards (`serve::txn::coordinator`).
 
 use std::collections::BTreeMap;
 
@@ -27,24 +30,25 @@ use super::writes::{Writes, end_of_range};
 use crate::errors::{internal, yielded};
 use crate::router::{Situation, Space, creating};
 
-/// What a batch has one shard do.
+/// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Part {
-    /// Each with its position in the batch.
+    /// The conditions on this shard, each with its index in the batch.
     pub conditions: Vec<(u32, Condition)>,
-    /// In their order.
+    /// The operations on this shard, in batch order.
     pub operations: Vec<WriteOperation>,
-    /// What is done if a condition does not hold, at whichever shard; None if nothing is then.
+    /// The operations to apply if a condition fails on any shard. `None` if the transaction has no such branch.
     pub otherwise: Option<Vec<WriteOperation>>,
-    /// If not 0: changes of all keys wait, and the state is kept for so long.
+    /// If nonzero, the part is a snapshot: it blocks changes to all keys, and pins the state for this many
+    /// milliseconds.
     pub keep_ms: u64,
-    /// Since an earlier moment, if this is not 0.
+    /// If nonzero, also pins the history since this timestamp.
     pub since: u64,
-    /// The keys it is kept of.
+    /// The key range that the snapshot must cover.
     pub kept: Option<KeptRange>,
 }
 
-/// The parts of a batch, that of its home first.
+/// Divides a batch into its parts, with the primary shard first.
 pub fn parts(
     request: &Request,
     situation: &Situation<'_>,
@@ -96,16 +100,16 @@ fn check_count(parts: &BTreeMap<ShardId, Part>) -> Result<(), ServiceError> {
     if parts.len() <= TRANSACTION_SHARDS_MAX {
         return Ok(());
     }
-    let why = format!("are of {} shards or more; at most {TRANSACTION_SHARDS_MAX}", parts.len());
+    let why = format!("span {} shards or more; at most {TRANSACTION_SHARDS_MAX}", parts.len());
     Err(ServiceError::invalid("operations", why))
 }
 
-/// What is left of a range after its first part; None if nothing is.
+/// Returns the rest of `range` after its leading `part`, or `None` if nothing remains.
 fn after(range: &KeyRange, part: &KeyRange) -> Option<KeyRange> {
     (part.end() != range.end()).then(|| KeyRange::new(part.end().clone(), range.end().clone()))?
 }
 
-/// The condition on a range of encoded keys, as a client would have it.
+/// Converts a range of encoded keys back into a range condition on user keys.
 fn no_others(space: &Space, range: &KeyRange) -> Condition {
     let is_open = range.end() == keys::keyspace_range(space.id).end();
     let decode = |key: &Bytes| keys::decode(space.layout, key).unwrap_or_default();
@@ -113,7 +117,7 @@ fn no_others(space: &Space, range: &KeyRange) -> Condition {
     Condition { key: decode(range.start()), expected: Some(Expected::NoOthersBefore(before)) }
 }
 
-/// The parts of a snapshot: all shards of a keyspace.
+/// Returns the parts of a snapshot: one for each shard of the keyspace.
 #[must_use]
 pub fn parts_of_snapshot(
     &TakeSnapshotRequest { keep_ms, since, .. }: &TakeSnapshotRequest,
@@ -126,38 +130,38 @@ pub fn parts_of_snapshot(
     shards.iter().map(|shard| (shard.id(), part(&shard.range))).collect()
 }
 
-/// What became of a transaction, from what its participants say.
+/// The outcome of a transaction according to its participants' responses.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
-    /// All have prepared it, or one has committed it.
+    /// All participants have prepared, or one has committed.
     Committed {
-        /// When, and which of the two.
+        /// The commit timestamp and the branch that was taken.
         commit: Commit,
         /// How many deletes found a key.
         deleted: u32,
     },
     /// A condition does not hold.
     Refused {
-        /// The first such one.
+        /// The index of the first failed condition.
         condition: u32,
-        /// Its key as it is.
+        /// The current entry of that condition's key.
         current: Option<KeyValue>,
     },
-    /// It was given up.
+    /// A participant has aborted the transaction.
     Aborted,
-    /// A participant prepares it no more, and remembers no more what became of it.
+    /// A participant will not prepare the transaction, and no longer remembers its outcome.
     Forgotten,
-    /// Nobody knows yet: a participant did not answer, or could not do it now.
+    /// Undecided, because a participant did not respond or returned an error.
     Open {
-        /// What it said.
+        /// That participant's error.
         error: ServiceError,
-        /// Whether another one has prepared it.
+        /// Whether another participant has prepared.
         prepared: bool,
     },
 }
 
 impl Verdict {
-    /// As metrics name it.
+    /// Returns the value of the `outcome` metric label.
     #[must_use]
     pub fn label(&self) -> &'static str {
         match self {
@@ -169,17 +173,23 @@ impl Verdict {
     }
 }
 
-/// What the answers of all participants say together.
+/// Combines the responses of all participants into a verdict.
 #[must_use]
 pub fn judge(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict {
-    let (mut at, mut otherwise, mut deleted, mut deleted_otherwise) = (Timestamp(0), false, 0, 0);
-    let (mut committed, mut prepared, mut aborted, mut forgotten) = (None, false, false, false);
+    let mut at = Timestamp(0);
+    let mut otherwise = false;
+    let mut deleted = 0;
+    let mut deleted_otherwise = 0;
+    let mut committed = None;
+    let mut prepared = false;
+    let mut aborted = false;
+    let mut forgotten = false;
     let mut refused: Option<(u32, Option<KeyValue>)> = None;
     let mut open: Option<ServiceError> = None;
     for answer in answers {
         let answer = match answer {
             Ok(answer) => answer,
-            // One that may have been applied says more than one that was not.
+            // An unknown outcome takes precedence over "not applied".
             Err(error) if open.is_none() || error.outcome() == Outcome::Unknown => {
                 open = Some(error);
                 continue;
@@ -189,13 +199,15 @@ pub fn judge(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict
         let own = Timestamp(answer.commit_timestamp);
         match answer.state() {
             TransactionState::Prepared => {
-                (at, otherwise, prepared) = (at.max(own), otherwise || answer.otherwise, true);
+                at = at.max(own);
+                otherwise = otherwise || answer.otherwise;
+                prepared = true;
                 deleted += answer.deleted;
                 deleted_otherwise += answer.deleted_otherwise;
             }
             TransactionState::Committed => {
                 committed = Some(Commit { at: own, otherwise: answer.otherwise });
-                // Only one of the two counts.
+                // Only the sum of the committed branch is used.
                 deleted += answer.deleted;
                 deleted_otherwise += answer.deleted;
             }
@@ -213,7 +225,7 @@ pub fn judge(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict
         deleted: if commit.otherwise { deleted_otherwise } else { deleted },
     };
     match (committed, refused, open) {
-        // What the others deleted is to be told as well.
+        // The response needs the delete counts of all participants.
         (Some(_), _, Some(error)) => Verdict::Open { error, prepared: true },
         (Some(commit), _, None) => all_of(commit),
         (None, Some((condition, current)), _) => Verdict::Refused { condition, current },
@@ -224,7 +236,7 @@ pub fn judge(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict
     }
 }
 
-/// What the client is told of a batch that was tried first at `began`.
+/// Converts a verdict into the client's response. `began` is the timestamp of the first attempt.
 pub fn response(
     verdict: Verdict,
     header: ResponseHeader,

@@ -1,4 +1,4 @@
-//! Writes one key.
+//! The `Put` request: writes one key.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_reply::Response;

@@ -1,4 +1,4 @@
-//! Reads a page of keys: which ranges it takes, and the cursor that carries the scan on.
+//! The `Scan` request: reads one page of a key range, and returns a cursor for the next page.
 
 pub mod cursor;
 pub mod page;
@@ -19,7 +19,7 @@ use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{self, Faults};
 
-/// What one entry is taken to weigh before it is read.
+/// Estimated bytes per entry, for admission control before the page is read.
 const ENTRY_ESTIMATE: usize = 4 << 10;
 
 impl Kind for ScanRequest {
@@ -31,7 +31,7 @@ impl Kind for ScanRequest {
         usize::try_from(self.page_size).unwrap_or(0).saturating_mul(ENTRY_ESTIMATE).min(PAGE_BYTES_MAX)
     }
 
-    /// A page is of the shard that holds the position: that of the cursor, or the first of the scan.
+    /// Routes to the shard that owns the cursor's position, or the scan's start if there is no cursor.
     fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
         let bounds = Bounds::new(way.space.id, way.space.layout, self);
         let from = bounds.resume(&self.cursor)?;
@@ -64,7 +64,7 @@ impl KindResponse for ScanResponse {
     }
 }
 
-/// `path` stands before the names of its fields.
+/// Validates a scan. `path` prefixes the field names in violations.
 pub(super) fn check(scan: &ScanRequest, path: &str, faults: &mut Faults) {
     for (field, bound) in [("start", &scan.start), ("end", &scan.end), ("prefix", &scan.prefix)] {
         if bound.len() > KEY_BYTES_MAX {
@@ -76,7 +76,7 @@ pub(super) fn check(scan: &ScanRequest, path: &str, faults: &mut Faults) {
     }
     let bounded = !scan.start.is_empty() || !scan.end.is_empty();
     if bounded && !scan.prefix.is_empty() {
-        faults.add(format!("{path}prefix"), "cannot be together with start or end");
+        faults.add(format!("{path}prefix"), "cannot be combined with start or end");
     }
     if !scan.end.is_empty() && scan.end <= scan.start {
         faults.add(format!("{path}end"), "must come after start");
@@ -104,7 +104,7 @@ pub(super) async fn read(
         }
     }
     let shard = call.shard;
-    // A scan of one named shard ends with it; another goes on in the next shard.
+    // A scan that names a shard ends there. Any other scan continues in the next shard.
     let one_shard = validate::header_of(&scan.header).shard_id != 0;
     let next = match page.next {
         Some(next) => Some(next),
@@ -131,7 +131,7 @@ async fn read_page(
     loop {
         let (view, at) = call.view(scan.read.as_ref(), among).await?;
         if !view.range().covers(&call.shard.range) {
-            // The rest would be left out.
+            // The shard has shrunk, so the cursor would skip the rest of its former range.
             return Err(range_changed());
         }
         let job = page::Job {
@@ -142,7 +142,7 @@ async fn read_page(
             entries_max: usize::try_from(scan.page_size).unwrap_or(1),
             keys_only: scan.keys_only,
             at,
-            // The other half is for its way back: a page that came too late would be read again and again.
+            // Leave half of the time for the response: a page that arrives too late would be retried forever.
             deadline: (Instant::now() + call.deadline.saturating_duration_since(Instant::now()) / 2).into_std(),
         };
         let clock = call.shared.clock.clone();

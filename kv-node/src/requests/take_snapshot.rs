@@ -1,4 +1,4 @@
-//! Takes a snapshot of a keyspace: a moment that can be read in all of its shards.
+//! The `TakeSnapshot` request: pins one MVCC timestamp at which all shards of a keyspace can be read consistently.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
@@ -26,7 +26,7 @@ impl Kind for TakeSnapshotRequest {
         0
     }
 
-    /// The keyspace's one shard, if it has no more.
+    /// Routes to the keyspace's only shard. Fails with `CrossShard` if there are several.
     fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
         let first = way.situation.view.shard_of_key(keys::keyspace_range(way.space.id).start());
         let first = first.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
@@ -64,7 +64,8 @@ impl Kind for TakeSnapshotRequest {
     }
 }
 
-/// Keeps this moment, or all since an earlier one; nothing without a time.
+/// Returns the operations that pin a snapshot, plus the history from `since` if that is nonzero. Returns none if
+/// `keep_ms` is 0.
 pub(super) fn cut<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operation<'k>> {
     let since = (keep_ms > 0 && since > 0).then_some(Operation::Since { at: Timestamp(since) });
     (keep_ms > 0).then_some(Operation::Cut { keep_ms }).into_iter().chain(since)

@@ -1,4 +1,5 @@
-//! Waits for the turn of a transaction that has to begin again, or ends it.
+//! The `TakeTurn` request: a transaction that lost a conflict waits in the keyspace's FIFO retry queue, so that it does
+//! not starve. A request without keys ends its turn.
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
@@ -11,7 +12,7 @@ use crate::requests::validate::{self, Faults};
 impl Kind for TakeTurnRequest {
     fn check(&self, faults: &mut Faults) {
         if self.header.as_ref().is_none_or(|header| header.reserve == 0) {
-            faults.add("header.reserve", "is needed: it names the transaction");
+            faults.add("header.reserve", "is required: it names the transaction");
         }
         faults.count("keys", self.keys.len());
         for (position, key) in self.keys.iter().enumerate() {
@@ -23,7 +24,7 @@ impl Kind for TakeTurnRequest {
         self.keys.iter().map(|key| key.len()).sum()
     }
 
-    /// One leader decides for a keyspace: that of the empty key.
+    /// A keyspace's retry queue is on the leader of the shard that owns the empty key.
     fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
         way.one(b"")
     }

@@ -1,4 +1,5 @@
-//! Does one thing if all conditions hold, and another if one does not.
+//! The `Transact` request: an atomic if/then/else like etcd's `Txn`. Applies `operations` if all conditions hold, and
+//! `otherwise` if any fails.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_reply::Response;

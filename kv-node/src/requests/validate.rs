@@ -1,12 +1,13 @@
-//! What may be wrong with requests by themselves, before anything is looked up: headers, times and what kinds have in common. Pure.
+//! Stateless request validation: headers, timeouts, and the fields that several request kinds share.
 //!
 //! Invariants:
-//! - all faults of a request are found, not only the first (the list is cut at [`VIOLATIONS_MAX`]);
-//! - a request that passes is within every limit of kv-proto, limits;
-//! - a request without fault costs no allocation here.
+//! - all violations are reported together, up to [`VIOLATIONS_MAX`];
+//! - a valid request is within every limit in `kv_proto::limits`;
+//! - validating a valid request allocates nothing.
 //!
-//! Not here: which fields a kind has (requests); what depends on the catalog, as an unknown keyspace or a stale epoch (router); a
-//! cursor of another scan (scan). A name that is not UTF-8, like any malformed protobuf, is refused by the decoder before a request exists.
+//! Not here: the fields of each kind (`requests`); checks that need the catalog, such as an unknown keyspace or a stale
+//! epoch (`router`); cursors (`scan`). The decoder has already rejected malformed protobuf, including names that are
+//! not UTF-8.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -25,12 +26,12 @@ use kv_proto::pb::v1::{
 };
 use kv_raft::command::SessionTag;
 
-/// Most faults listed in one answer; a batch of 4096 bad keys is told in fewer words. An error has room for as many
-/// (kv-proto, errors).
+/// Maximum number of violations listed in one error, matching the capacity in `kv_proto::errors`. Further ones are only
+/// counted.
 pub const VIOLATIONS_MAX: usize = 24;
 
-/// An answer is due this long before its caller gives up: a tenth of the time, within these bounds. The lower one is what
-/// timers need to fire in order.
+/// Bounds of the margin by which a response precedes the client's timeout. The margin is a tenth of the timeout. The
+/// lower bound lets timers fire in order.
 const ANSWER_ON_ITS_WAY: RangeInclusive<Duration> = Duration::from_millis(2)..=Duration::from_millis(50);
 
 /// The header of a request that came without one.
@@ -51,29 +52,29 @@ static NO_HEADER: RequestHeader = RequestHeader {
     lease_caller: None,
 };
 
-/// What `grpc-timeout` said.
+/// The parsed `grpc-timeout` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrpcTimeout {
-    /// There was none.
+    /// The request has no such header.
     Absent,
-    /// It was not as the gRPC specification has it.
+    /// The value violates the gRPC specification.
     Malformed,
-    /// How long the caller waits.
+    /// The client's timeout.
     Given(Duration),
 }
 
-/// The header of a request; an empty one if it has none.
+/// Returns the request's header, or an empty header if it has none.
 #[must_use]
 pub fn header_of(header: &Option<RequestHeader>) -> &RequestHeader {
     header.as_ref().unwrap_or(&NO_HEADER)
 }
 
-/// Checks a question for routes; gives how long its caller waits.
+/// Validates a `ListRoutes` request and returns its timeout.
 pub fn list_routes(request: &ListRoutesRequest, cluster_id: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
     Faults::default().finish(header_of(&request.header), cluster_id, grpc)
 }
 
-/// The session of a checked write.
+/// Returns the exactly-once session of a validated write.
 #[must_use]
 pub fn session_tag(header: &RequestHeader) -> Option<SessionTag> {
     let Session { client_id, sequence, lowest_unfinished } = header.session.as_ref()?;
@@ -84,7 +85,7 @@ pub fn session_tag(header: &RequestHeader) -> Option<SessionTag> {
     })
 }
 
-/// The shorter of both; None if neither is there.
+/// Returns the shorter of `timeout_ms` and `grpc-timeout`, or `None` if both are absent.
 fn timeout(header: &RequestHeader, grpc: GrpcTimeout, faults: &mut Faults) -> Option<Duration> {
     let most = Duration::from_millis(TIMEOUT_MS_MAX.into());
     let asked = (header.timeout_ms != 0).then(|| Duration::from_millis(header.timeout_ms.into()));
@@ -107,21 +108,21 @@ fn timeout(header: &RequestHeader, grpc: GrpcTimeout, faults: &mut Faults) -> Op
     }
 }
 
-/// When a call is to be answered whose caller gives up after `given`: a little earlier, so that it learns the reason and
-/// the outcome. At that time the transport would tell it CANCELLED and no more.
+/// Returns the server's timeout for a client timeout of `given`. It is slightly shorter, so that the client receives a
+/// reason and an outcome instead of the transport's bare `CANCELLED`.
 #[must_use]
 pub fn due(given: Duration) -> Duration {
     given.saturating_sub((given / 10).clamp(*ANSWER_ON_ITS_WAY.start(), *ANSWER_ON_ITS_WAY.end()))
 }
 
-/// What is wrong with a request, as far as it was looked at.
+/// Collects the validation errors of one request.
 #[derive(Default)]
 pub struct Faults {
     violations: Vec<Violation>,
     more: usize,
 }
 
-/// A caller of another cluster has nothing to learn from its other faults.
+/// Rejects a request for another cluster. Its other violations are irrelevant.
 fn check_cluster(header: &RequestHeader, cluster_id: &str) -> Result<(), ServiceError> {
     if header.cluster_id.is_empty() || header.cluster_id == cluster_id {
         return Ok(());
@@ -131,7 +132,7 @@ fn check_cluster(header: &RequestHeader, cluster_id: &str) -> Result<(), Service
 }
 
 impl Faults {
-    /// A fault of a field.
+    /// Records a violation of `field`.
     pub fn add(&mut self, field: impl Into<String>, description: impl Into<String>) {
         if self.violations.len() < VIOLATIONS_MAX {
             self.violations.push(Violation { field: field.into(), description: description.into() });
@@ -140,7 +141,7 @@ impl Faults {
         }
     }
 
-    /// A moment, or a time until it.
+    /// Validates an expiry: a TTL, an absolute time or a lease.
     pub fn expiry(&mut self, field: &dyn Display, expiry: Option<&Expiry>) {
         let Some(expiry) = expiry else { return };
         let (name, given, most) = match expiry.when {
@@ -148,14 +149,14 @@ impl Faults {
             Some(When::AtMs(ms)) => ("at_ms", ms, EXPIRES_MS_MAX),
             Some(When::LeaseMs(ms)) => ("lease_ms", ms, TTL_MS_MAX),
             Some(When::LeaseId(id)) => ("lease_id", id, u64::MAX),
-            None => return self.add(field.to_string(), "says neither after_ms nor at_ms nor lease_ms nor lease_id"),
+            None => return self.add(field.to_string(), "must set one of after_ms, at_ms, lease_ms and lease_id"),
         };
         if !(1..=most).contains(&given) {
             self.add(format!("{field}.{name}"), format!("is {given}; between 1 and {most}"));
         }
     }
 
-    /// Looks at the header as well; gives how long the caller waits.
+    /// Validates the header, then returns the request's timeout or all violations.
     pub fn finish(
         mut self,
         header: &RequestHeader,
@@ -167,7 +168,7 @@ impl Faults {
         match timeout(header, grpc, &mut self) {
             None if self.violations.is_empty() => Err(ServiceError::DeadlineMissing),
             None => {
-                self.add("header.timeout_ms", "is needed, or grpc-timeout");
+                self.add("header.timeout_ms", "is required unless grpc-timeout is set");
                 Err(self.into_error())
             }
             Some(_) if !self.violations.is_empty() => Err(self.into_error()),
@@ -175,7 +176,7 @@ impl Faults {
         }
     }
 
-    /// The same for what goes on until somebody ends it.
+    /// Like [`Self::finish`], for streams that run until they are cancelled.
     pub fn finish_without_deadline(mut self, header: &RequestHeader, cluster_id: &str) -> Result<(), ServiceError> {
         check_cluster(header, cluster_id)?;
         self.header(header);
@@ -186,7 +187,7 @@ impl Faults {
         if self.more > 0
             && let Some(last) = self.violations.last_mut()
         {
-            last.description.push_str(&format!(" (and {} more faults)", self.more));
+            last.description.push_str(&format!(" (and {} more errors)", self.more));
         }
         ServiceError::Invalid { violations: self.violations }
     }
@@ -214,7 +215,7 @@ impl Faults {
         }
     }
 
-    /// A key, which may be neither empty nor too long.
+    /// Checks that a key is neither empty nor too long.
     pub fn key(&mut self, field: &str, key: &[u8]) {
         if key.is_empty() {
             self.add(field, "is empty");
@@ -222,19 +223,19 @@ impl Faults {
         self.at_most(field, key.len(), KEY_BYTES_MAX);
     }
 
-    /// A value, which may not be too long.
+    /// Checks that a value is not too long.
     pub fn value(&mut self, field: &str, value: &[u8]) {
         self.at_most(field, value.len(), VALUE_BYTES_MAX);
     }
 
-    /// A limit in bytes.
+    /// Checks a size limit in bytes.
     pub fn at_most(&mut self, field: &str, bytes: usize, most: usize) {
         if bytes > most {
             self.add(field, format!("is {bytes} bytes; at most {most}"));
         }
     }
 
-    /// What a read promises.
+    /// Validates the consistency options of a read.
     pub fn read(&mut self, read: Option<&ReadOptions>) {
         let Some(read) = read else { return };
         let Ok(consistency) = Consistency::try_from(read.consistency) else {
@@ -245,13 +246,13 @@ impl Faults {
             self.add("read.max_staleness_ms", "is only for CONSISTENCY_STALE");
         }
         match (consistency, read.snapshot_timestamp) {
-            (Consistency::Snapshot, 0) => self.add("read.snapshot_timestamp", "is needed for CONSISTENCY_SNAPSHOT"),
+            (Consistency::Snapshot, 0) => self.add("read.snapshot_timestamp", "is required for CONSISTENCY_SNAPSHOT"),
             (Consistency::Snapshot, _) | (_, 0) => {}
             (_, _) => self.add("read.snapshot_timestamp", "is only for CONSISTENCY_SNAPSHOT"),
         }
     }
 
-    /// A condition; the path of its field is only written down if there is a fault.
+    /// Validates a condition. The field's path is formatted only if there is a violation.
     pub fn condition(&mut self, field: &impl Display, condition: &Condition) {
         if condition.key.is_empty() || condition.key.len() > KEY_BYTES_MAX {
             self.key(&format!("{field}.key"), &condition.key);
@@ -264,17 +265,19 @@ impl Faults {
                 self.at_most(&format!("{field}.sealed_as"), marks.len(), VALUE_BYTES_MAX)
             }
             Some(Expected::Value(_) | Expected::CommitTimestamp(_) | Expected::Exists(_)) => {}
-            Some(Expected::NoOthersBefore(_)) => self.add(format!("{field}.no_others_before"), "is of a batch only"),
-            None => self.add(format!("{field}.expected"), "is needed: value, commit_timestamp or exists"),
+            Some(Expected::NoOthersBefore(_)) => {
+                self.add(format!("{field}.no_others_before"), "is allowed only in a batch")
+            }
+            None => self.add(format!("{field}.expected"), "is required: value, commit_timestamp or exists"),
         }
     }
 
-    /// A condition on a range, which may begin with the first key and end with the last.
+    /// Validates a range condition. Empty bounds extend to the start and the end of the keyspace.
     pub fn range(&mut self, field: &impl Display, start: &[u8], before: &[u8]) {
         if start.len() > KEY_BYTES_MAX {
             self.key(&format!("{field}.key"), start);
         }
-        // The first of all keys after a longest one is a byte longer.
+        // The successor of a maximum-length key is one byte longer.
         if before.len() > KEY_BYTES_MAX + 1 {
             self.at_most(&format!("{field}.no_others_before"), before.len(), KEY_BYTES_MAX + 1);
         }
@@ -283,7 +286,7 @@ impl Faults {
         }
     }
 
-    /// How many operations, conditions or keys a batch holds.
+    /// Checks the number of operations, conditions or keys in a batch.
     pub fn count(&mut self, field: &str, count: usize) {
         if count > BATCH_OPERATIONS_MAX {
             self.add(field, format!("holds {count}; at most {BATCH_OPERATIONS_MAX}"));

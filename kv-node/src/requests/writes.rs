@@ -1,4 +1,5 @@
-//! The conditions and operations of a request, for every kind that has them.
+//! Validation, routing, authorization and encoding of the conditions and operations that `BatchWrite`, `Transact` and
+//! `Participate` requests share.
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::requests::validate::Faults;
 
-/// What a request does if all conditions hold, and otherwise.
+/// A batch: its conditions, the operations to apply if all hold, and those to apply otherwise.
 pub(super) struct Writes<'a> {
     pub(super) conditions: &'a [WireCondition],
     pub(super) operations: &'a [WriteOperation],
@@ -26,14 +27,15 @@ pub(super) struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Finds what is wrong with each of them, and with their length.
+    /// Validates every condition and operation, and the batch's total size.
     pub(super) fn check(&self, faults: &mut Faults) {
         for (position, condition) in self.conditions.iter().enumerate() {
             let field = format_args!("conditions[{position}]");
             match end_of_range(condition) {
-                // What has expired at one shard may not have at another, and only keys that are named are locked against that.
+                // Shards may disagree on whether a key has expired, and only individually named keys are locked against
+                // that.
                 Some(_) if !self.otherwise.is_empty() => {
-                    faults.add(format!("{field}.no_others_before"), "is not for a request with otherwise");
+                    faults.add(format!("{field}.no_others_before"), "cannot be combined with otherwise");
                 }
                 Some(before) => faults.range(&field, &condition.key, before),
                 None => faults.condition(&field, condition),
@@ -48,7 +50,7 @@ impl<'a> Writes<'a> {
         faults.at_most("operations", self.bytes(), BATCH_BYTES_MAX);
     }
 
-    /// Each key of a range is looked at once.
+    /// Rejects overlapping range conditions, so that no key is examined twice.
     fn check_overlaps(&self, faults: &mut Faults) {
         let ranges = self.conditions.iter().enumerate();
         let mut ranges: Vec<_> = ranges
@@ -57,7 +59,7 @@ impl<'a> Writes<'a> {
         ranges.sort_unstable();
         for ((_, before, _), (start, _, position)) in ranges.iter().zip(ranges.iter().skip(1)) {
             if before.is_empty() || start < before {
-                faults.add(format!("conditions[{position}].no_others_before"), "overlaps another range: make them one");
+                faults.add(format!("conditions[{position}].no_others_before"), "overlaps another range: merge the two");
             }
         }
     }
@@ -67,7 +69,7 @@ impl<'a> Writes<'a> {
         conditions.saturating_add(self.operations.iter().chain(self.otherwise).map(WriteOperation::bytes).sum())
     }
 
-    /// In the order in which [`Self::changes`] takes them.
+    /// Returns the user keys, in the order that [`Self::changes`] expects.
     pub(super) fn keys(&self) -> impl Iterator<Item = &'a Bytes> + Clone + use<'a> {
         let conditions = self.conditions.iter().map(|condition| &condition.key);
         conditions.chain(self.operations.iter().chain(self.otherwise).map(WriteOperation::key))
@@ -84,7 +86,7 @@ impl<'a> Writes<'a> {
         operations.any(|one| matches!(&one.operation, Some(WireOperation::Put(put)) if !frees_pages(put, keyspace)))
     }
 
-    /// The shard that holds all of them, and their encoded keys.
+    /// Returns the shard that owns all keys, and the encoded keys.
     pub(super) fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
         let keys = way.space.encode_all(self.keys());
         let shard = way.situation.shard_of_all(way.header, &keys)?;
@@ -101,7 +103,7 @@ impl<'a> Writes<'a> {
         Ok((shard, if ends.is_empty() { Keys::Many(keys) } else { Keys::WithRanges { keys, ends } }))
     }
 
-    /// Whoever is refused is told what the key of a condition holds.
+    /// Reports each key access. A condition counts as a read, because its failure returns the current value.
     pub(super) fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
         for condition in self.conditions {
             touch(
@@ -118,7 +120,7 @@ impl<'a> Writes<'a> {
         operations.try_for_each(|operation| touch(Verb::Write, Reach::Key(operation.key())))
     }
 
-    /// From which level on the log may hold all of these.
+    /// Returns the minimum feature level for the whole batch.
     pub(super) fn level(&self) -> u32 {
         let of = |operation: &WriteOperation| match &operation.operation {
             Some(WireOperation::Put(put)) => level_of(put.expiry.as_ref()),
@@ -130,14 +132,14 @@ impl<'a> Writes<'a> {
         self.operations.iter().chain(self.otherwise).map(of).max().unwrap_or(FIRST).max(own)
     }
 
-    /// The key of the condition that did not hold.
+    /// Returns the key of the condition with this index.
     pub(super) fn key_of(&self, condition: u32) -> Bytes {
         let named = usize::try_from(condition).ok().and_then(|position| self.conditions.get(position));
         named.map(|condition| condition.key.clone()).unwrap_or_default()
     }
 
-    /// What they change, after `operations`. Whether there is an otherwise is the caller's to say: that of a
-    /// transaction may have its operations on other shards.
+    /// Returns the batch in the log format, with its operations appended to `operations`. `has_otherwise` is explicit
+    /// because that branch may have all its operations on other shards.
     pub(super) fn changes(
         &self,
         keys: &'a Keys,
@@ -150,7 +152,8 @@ impl<'a> Writes<'a> {
             Keys::One(_) | Keys::Scan { .. } => return Err(mixed_up()),
         };
         let missing = || ServiceError::invalid("operations", "is not complete");
-        let (mut keys, mut ends) = (keys.iter(), ends.iter());
+        let mut keys = keys.iter();
+        let mut ends = ends.iter();
         let mut conditions = Vec::with_capacity(self.conditions.len());
         for (wire, key) in self.conditions.iter().zip(&mut keys) {
             conditions.push(match end_of_range(wire) {
@@ -170,7 +173,7 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Where a range ends, if that is what a condition is of.
+/// Returns the exclusive end key if the condition applies to a range.
 pub(super) fn end_of_range(condition: &WireCondition) -> Option<&Bytes> {
     if let Some(WireExpected::NoOthersBefore(before)) = &condition.expected { Some(before) } else { None }
 }
@@ -183,7 +186,7 @@ fn check_operation((field, position): (&str, usize), operation: &WriteOperation,
         None => return faults.add(format!("{field}[{position}]"), "is neither put nor delete nor expire"),
     };
     faults.expiry(&format_args!("{field}[{position}].{kind}.expiry"), expiry);
-    // The path is only written down if there is a fault.
+    // Format the field's path only if there is a violation.
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         faults.key(&format!("{field}[{position}].{kind}.key"), key);
     }
@@ -211,7 +214,7 @@ pub(super) fn for_each_expiry(operations: &mut [WriteOperation], visit: ExpiryVi
     }
 }
 
-/// Whether a put is the row that has the sweep delete the pages of a Redis value, and then the row itself.
+/// Returns whether a put is a garbage marker, which makes the sweeper delete a Redis value's pages and then the marker.
 fn frees_pages(put: &PutOperation, keyspace: &str) -> bool {
     put.value.is_empty()
         && Sort::Garbage.matches(&put.key)

@@ -1,11 +1,11 @@
-//! What becomes of a node whose disk was full when it had to write: it waits for room and begins anew.
+//! Recovery after a write failed on a full disk: the node waits for free space and then restarts.
 //!
-//! Memory cannot be trusted after a write that failed, so the process starts its own program again, under its own id: whoever
-//! looks after it sees a node that goes on. That node reads its folder as after any crash.
+//! In-memory state cannot be trusted after a failed write, so the process re-executes itself and recovers as after a
+//! crash. Its process id stays the same, so a supervisor sees no exit.
 //!
-//! Invariants: nothing is served meanwhile but how the node is; the data folder is left as it is.
+//! Invariants: while waiting, the node serves only its health endpoints and leaves its data unchanged.
 //!
-//! Not here: how a disk is kept from being full (disk).
+//! Not here: keeping the disk from filling up (`node::disk`).
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
@@ -25,24 +25,25 @@ use crate::observe::readiness::{Check, Readiness};
 use crate::open_files::OpenFiles;
 use crate::run::{RunError, Signals};
 
-/// A start writes some of it, and then the rows that are applied again from the log.
+/// Free space needed for a restart, which writes files of its own and then replays the log.
 const ROOM: u64 = 64 << 20;
 
-/// A start also deletes what was left half written, so with less room it is tried all the same, but seldom.
+/// Delay before a restart even without enough space. Startup deletes half-written files, which may free enough.
 const TRY: Duration = Duration::from_secs(30);
 
-/// Room that was there all the time may not be enough, or not for this user: each start that fails reads the whole log.
+/// Delay before a restart if space never appeared to be short. It may be insufficient or unavailable to this user, and
+/// every failed start reads the whole log.
 const HAD_ROOM: Duration = Duration::from_secs(10);
 
-/// Between looks.
+/// Interval between checks of the free space.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A file of this name is written and removed to see whether the disk takes anything.
+/// The temporary file that tests whether the disk accepts writes.
 const PROBE: &str = "room.probe";
 const PROBE_BYTES: usize = 1 << 20;
 
-/// Whether a failure, as it is told, is that the disk is full or what this user may take of it. RocksDB tells its errors apart by
-/// text only, which is the system's.
+/// Returns whether an error message reports a full disk or an exceeded disk quota. RocksDB exposes these only as the
+/// operating system's text.
 #[must_use]
 pub fn is_cause(why: &str) -> bool {
     let is_said = |errno: Errno| {
@@ -52,12 +53,13 @@ pub fn is_cause(why: &str) -> bool {
     is_said(Errno::NOSPC) || is_said(Errno::DQUOT)
 }
 
-/// Until there is room; false if the node is told to stop before. Says how the node is where that is asked.
+/// Serves the health endpoints until a restart is worth trying. Returns false if a stop signal arrives first.
 pub async fn wait(config: &Config, why: &str) -> Result<bool, RunError> {
     let folder = config.data_dir.display();
     tracing::error!(
         why,
-        "the disk is full: the node begins anew once there is room. Free space or grow the disk; delete nothing in {folder}"
+        "the disk is full: the node restarts once space is available. Free space or grow the disk; delete \
+         nothing in {folder}"
     );
     let mut signals = Signals::new()?;
     let readiness = Arc::new(Readiness::default());
@@ -88,14 +90,14 @@ pub async fn wait(config: &Config, why: &str) -> Result<bool, RunError> {
     Ok(has_room)
 }
 
-/// The free bytes if the disk takes a write. What else may be wrong with it the next start tells.
+/// Returns the free bytes, or `None` if a test write runs out of space. The next start reports any other disk error.
 fn room(folder: &Path) -> Option<u64> {
     let probe = folder.join(PROBE);
     let written = std::fs::create_dir_all(folder).and_then(|()| File::create(&probe)).and_then(|mut file| {
         file.write_all(&vec![1; PROBE_BYTES])?;
         file.sync_all()
     });
-    // It is only in the way of nobody; the next one writes it again.
+    // A leftover file is harmless, and the next probe overwrites it.
     let _ = std::fs::remove_file(&probe);
     match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => None,

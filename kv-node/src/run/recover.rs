@@ -1,13 +1,17 @@
-//! `kv-node unsafe-recover-shard`: the last resort for a shard whose majority is gone for good.
+//! `kv-node unsafe-recover-shard`: the last resort for a shard that has permanently lost its quorum, like etcd's
+//! `--force-new-cluster`.
 //!
-//! Works on the data folder of a stopped node. Its replica becomes the only voter; whatever the others had acknowledged
-//! and this one had not received is lost. When the node runs again the catalog follows: the other replicas are dropped,
-//! and new ones are created as the keyspace asks for.
+//! It runs on the data directory of a stopped node and makes that node's replica the only voter. Acknowledged writes
+//! that this replica had not received are lost. After the node restarts, the controller drops the other replicas and
+//! creates as many new ones as the keyspace requires.
 //!
-//! Invariants: refuses a folder that a process uses; changes nothing unless the loss is accepted in words; the nodes that had
-//! the other voters are refused from then on while they have their old data, with which they would go on without this one.
+//! Invariants:
+//! - a data directory that is in use is refused;
+//! - nothing changes unless the operator explicitly accepts the data loss;
+//! - the nodes of the other voters are fenced while they keep their old data, with which they could form a second
+//!   quorum.
 //!
-//! Not here: what is written into the log (kv-raft, recovery).
+//! Not here: rewriting the Raft log (`kv_raft::recovery`).
 
 use std::collections::BTreeSet;
 
@@ -23,38 +27,38 @@ use crate::config::Config;
 use crate::identity::{DataFolder, IdentityError, Stage, starts};
 use crate::node::start::{StartError, open_engines};
 
-/// Why nothing was changed.
+/// Why a shard recovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// A process uses the data folder.
+    /// Another process is using the data directory.
     #[error("{0}: stop the node first; nothing was changed")]
     InUse(IdentityError),
-    /// The data folder is not one.
+    /// The path is not a valid data directory.
     #[error(transparent)]
     Identity(IdentityError),
-    /// There is no node's data in it.
-    #[error("{0} holds no member of a cluster: name the node's data folder with --data-dir; nothing was changed")]
+    /// The directory holds no data of a cluster member.
+    #[error("{0} holds no member of a cluster: pass the node's data directory with --data-dir; nothing was changed")]
     NotAMember(String),
-    /// An engine does not open.
+    /// A storage engine cannot be opened.
     #[error(transparent)]
     Engines(#[from] StartError),
-    /// The shard cannot be recovered from here.
+    /// The shard cannot be recovered from this node's data.
     #[error("{0}; no shard was changed")]
     Refused(RecoveryError),
-    /// Its log failed, before or after the first change.
-    #[error("the recovery is not finished: mend the cause and run it again, which does anew whatever this run began")]
+    /// The Raft log failed, possibly after it was changed.
+    #[error("the recovery is not finished: fix the cause and run it again, which repeats all its steps")]
     Unfinished(#[source] RecoveryError),
-    /// The other nodes are not shut out yet.
-    #[error("the other nodes of the shard are not noted as given up: {0}; mend the cause and run it again")]
+    /// The shard's other nodes have not been fenced yet.
+    #[error("cannot fence the shard's other nodes: {0}; fix the cause and run it again")]
     NotNoted(IdentityError),
 }
 
-/// What was done.
+/// The result of a shard recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// To the log.
+    /// The changes to the Raft log.
     pub report: RecoveryReport,
-    /// The nodes that had the other voters, but for those that are kept.
+    /// The fenced nodes: those of the other voters, except the ones that the operator keeps.
     pub given_up: Vec<NodeId>,
 }
 
@@ -77,8 +81,10 @@ impl From<IdentityError> for RecoverError {
     }
 }
 
-/// Makes this folder's replica the only voter of its shard. `kept` are nodes that are not gone.
-/// Boxed here for the same reason as the run of a node.
+/// Makes the replica in this data directory the only voter of its shard. The nodes in `kept` still exist and are not
+/// fenced.
+///
+/// The future is boxed here so that each calling binary does not compile it again.
 #[must_use]
 pub fn recover<'a>(
     config: &'a Config,
@@ -97,7 +103,7 @@ async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Resul
     engines.data.close().await;
     engines.log.close().await;
     let report = report?;
-    // What the log last said of its group, and the catalog, which may lie further back or be lost.
+    // Combine the log's last membership with the catalog, which may be stale or lost.
     let view = CurrentCatalog::open(folder.catalog_file(), false)?.load();
     let placed = view.shard(shard).into_iter().flat_map(|shard| &shard.descriptor.replicas);
     let members = report.former.iter().flat_map(|former| former.nodes().map(|(_, member)| NodeId(member.node)));
@@ -108,14 +114,14 @@ async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Resul
     Ok(Recovered { report, given_up })
 }
 
-/// What was done, for the person who did it.
+/// Formats the result of a recovery for the operator.
 #[must_use]
 pub fn describe(Recovered { report, given_up }: &Recovered) -> String {
     let others = match given_up.as_slice() {
-        [] => "No other node is given up.".to_owned(),
-        [only] => format!("Node {only} is given up: with its old data it is not let in again."),
+        [] => "No other node is fenced.".to_owned(),
+        [only] => format!("Node {only} is fenced: it cannot rejoin with its old data."),
         several => {
-            format!("Nodes {} are given up: with their old data they are not let in again.", list(several))
+            format!("Nodes {} are fenced: they cannot rejoin with their old data.", list(several))
         }
     };
     let transactions = match report.unfinished.as_slice() {
@@ -140,8 +146,8 @@ pub fn describe(Recovered { report, given_up }: &Recovered) -> String {
 fn describe_unfinished(transaction: &Unfinished) -> String {
     let shards: Vec<_> = transaction.participants.iter().collect();
     format!(
-        "Transaction {} has a part here that may not be applied yet, and others in shards {}: it ends once they answer. If one of them was \
-         recovered as well, compare what it wrote there.",
+        "Transaction {} has a part here that may not be applied yet, and others in shards {}: it is resolved \
+         once they respond. If one of them was also recovered, check the transaction's writes there.",
         transaction.id,
         list(&shards)
     )

@@ -1,9 +1,11 @@
-//! Who calls, and whether it may: whoever asks anything of a node ends in one [`Caller`](caller::Caller).
+//! Authentication and role-based authorization. Every request is attributed to one [`Caller`](caller::Caller).
 //!
-//! Invariants: calls of the data interface are checked on the very keys that they name, before anything is told of where these lie;
-//! a call that is not listed is refused; rights are those of the newest catalog that the node knows, also on streams that are open.
+//! Invariants:
+//! - data requests are authorized on the exact keys that they name, before any routing information is revealed;
+//! - methods without an access rule are denied;
+//! - permissions come from the node's newest catalog, even on streams that are already open.
 //!
-//! Not here: what roles allow (catalog, rights); certificates (keyring, kv-net); the way in (listen, gate).
+//! Not here: the permissions of roles (`catalog`); certificates (`keyring`, kv-net); the middleware (`listen::gate`).
 
 pub mod warrant;
 pub mod caller;

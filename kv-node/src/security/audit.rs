@@ -1,13 +1,15 @@
-//! Who did what on this node, in files that show whether somebody changed them.
+//! The node's tamper-evident audit log.
 //!
-//! Logins, refusals and changes of the cluster are always recorded, reads and writes of keys where a keyspace asks for it. Each line
-//! holds the hash of the one before; nodes note each other's latest ones, so that whoever changes a line unnoticed has to change the files
-//! of all nodes.
+//! Logins, denied requests and administrative changes are always recorded. Reads and writes are recorded if their
+//! keyspace enables auditing. The lines form a hash chain, and nodes record each other's latest hashes, so hiding an
+//! edit requires changing the files of all nodes.
 //!
-//! Invariants: no request of the data interface waits for the disk; what could not be recorded is counted in the next line; the answer to a
-//! change of the cluster comes once its line is on disk; no key and no value stands in a line, but a keyed hash of a key.
+//! Invariants:
+//! - data requests never wait for the log; the next line counts the events that were dropped;
+//! - an administrative change is acknowledged only after its line is on disk;
+//! - lines contain no keys or values, only HMACs of keys.
 //!
-//! Not here: the form of lines (chain), the files (folder), asking for them (services, access).
+//! Not here: the line format (`chain`); the files (`files`); queries (`services::admin::audit`).
 
 pub mod chain;
 pub mod folder;
@@ -28,22 +30,22 @@ use tokio::sync::oneshot;
 use self::chain::Event;
 use self::folder::Folder;
 
-/// Events that wait for the disk; beyond that they are counted and lost.
+/// Capacity of the queue to the writer thread. Further events are dropped and counted.
 const WAITING: usize = 8192;
 
-/// Written at once.
+/// Maximum number of queued events that join one write.
 const AT_ONCE: usize = 1024;
 
-/// What is refused again and again is told once in this time, with its number.
+/// Repeated denials are summarized in one line with a count per window of this length.
 const REPEATED: Duration = Duration::from_secs(60);
 
-/// Different refusals that are told apart.
+/// Maximum number of distinct denials that are counted separately.
 const TOLD_APART: usize = 1024;
 
-/// How often each node's latest line is noted.
+/// Interval between records of each peer's latest line.
 const NOTED: Duration = Duration::from_secs(60);
 
-/// Records what happens on a node; clones share the files. The default records nothing.
+/// A handle to the node's audit log. Clones share the files. The default handle records nothing.
 #[derive(Clone, Default)]
 pub struct Audit(Option<Arc<Shared>>);
 
@@ -56,7 +58,7 @@ struct Shared {
     noted: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// What was refused, and how often since that was told.
+/// A denial, and how often it has recurred since it was last logged.
 struct Refused {
     last: Event,
     told: Instant,
@@ -64,24 +66,27 @@ struct Refused {
 }
 
 impl Audit {
-    /// Goes on with the files in a folder.
+    /// Opens the audit log in a directory and continues its hash chain.
     ///
     /// # Errors
-    /// If they cannot be read or written.
+    /// Fails if the files cannot be read or written.
     pub fn open(path: &Path, node: u64) -> std::io::Result<Self> {
         let folder = Folder::open(path, node)?;
         let mark = Arc::new(Mutex::new(folder.mark()));
         let folder = Arc::new(Mutex::new(folder));
         let (events, waiting) = sync_channel(WAITING);
         let lost = Arc::<AtomicU64>::default();
-        let (writes, marks, counts) = (Arc::clone(&folder), Arc::clone(&mark), Arc::clone(&lost));
+        let writes = Arc::clone(&folder);
+        let marks = Arc::clone(&mark);
+        let counts = Arc::clone(&lost);
         let writer = std::thread::Builder::new().name("audit".to_owned());
         writer.spawn(move || write(&waiting, (&writes, &marks), &counts))?;
-        let (refused, noted) = (Mutex::default(), Mutex::default());
+        let refused = Mutex::default();
+        let noted = Mutex::default();
         Ok(Self(Some(Arc::new(Shared { events, folder, lost, mark, refused, noted }))))
     }
 
-    /// Records an event, soon.
+    /// Queues an event without waiting for the disk.
     pub fn record(&self, event: Event) {
         let Some(shared) = &self.0 else { return };
         if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) = shared.events.try_send((event.cut(), None))
@@ -98,11 +103,12 @@ impl Audit {
             shared.lost.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        // The writer ends with the process only.
+        // The writer thread runs until the process exits.
         let _ = written.await;
     }
 
-    /// Records that somebody was refused; the same again only once its minute is over, with its number: nobody pushes other lines out so.
+    /// Records a denied request. Repeats within a minute are only counted, so that a client cannot flood other lines
+    /// out of the log.
     pub fn refused(&self, event: Event) {
         let Some(shared) = &self.0 else { return };
         let event = event.cut();
@@ -117,7 +123,7 @@ impl Audit {
         });
         let mut same = [event.who.clone(), event.from.clone(), event.does.clone()];
         if refused.len() >= TOLD_APART && !refused.contains_key(&same) {
-            // Somebody invents names: calls alone are told apart then.
+            // A client may be inventing names, so group further denials by method alone.
             same = [String::new(), String::new(), event.does.clone()];
         }
         if let Some(refused) = refused.get_mut(&same) {
@@ -131,13 +137,13 @@ impl Audit {
         told.into_iter().for_each(|event| self.record(event));
     }
 
-    /// The latest line.
+    /// Returns the number and hash of the latest line.
     #[must_use]
     pub fn mark(&self) -> Option<AuditMark> {
         self.0.as_ref().map(|shared| shared.mark.lock().clone())
     }
 
-    /// Notes another node's latest line now and then.
+    /// Records a peer's latest line, at most once per interval.
     pub fn saw(&self, node: u64, mark: &AuditMark) {
         let Some(shared) = &self.0 else { return };
         let mut noted = shared.noted.lock();
@@ -149,14 +155,14 @@ impl Audit {
         self.record(Event::of_mark(node, mark));
     }
 
-    /// Reads the files; None if nothing is recorded. Blocking.
+    /// Returns a reader for the files, or `None` if auditing is disabled. Blocks on disk I/O.
     #[must_use]
     pub fn folder(&self) -> Option<folder::Reader> {
         self.0.as_ref().map(|shared| shared.folder.lock().reader())
     }
 }
 
-/// What stands for a key in the log, which tells nothing of it to whoever does not know the cluster's secret.
+/// Returns the HMAC that represents a key in the log. It reveals nothing about the key without the cluster secret.
 #[must_use]
 pub fn keyed(secret: Option<&ClusterSecret>, key: &[u8]) -> String {
     let secret = secret.map_or([0; 32], |secret| secret.derive("audit"));
@@ -179,7 +185,7 @@ fn write(waiting: &Receiver<Waiting>, (folder, mark): (&Mutex<Folder>, &Mutex<Au
         if let Err(error) = appended.map(|newest| *mark.lock() = newest) {
             lost.fetch_add(before + done.len() as u64, Ordering::Relaxed);
             if !std::mem::replace(&mut said, true) {
-                tracing::error!(%error, "the audit log cannot be written: events are counted, and lost");
+                tracing::error!(%error, "the audit log cannot be written: events are dropped and counted");
             }
         } else {
             said = false;

@@ -1,16 +1,14 @@
-//! What this node proves itself with, and whom it believes: from the cluster's secret, and from a certificate that its operator
-//! brings for clients.
+//! The node's TLS identity and trust anchors. They come from the cluster secret and from optional files: a
+//! client-facing certificate, a client CA and an identity provider's keys.
 //!
-//! Files are looked at again while the node runs, so that a secret or a certificate can be replaced without a restart; and the
-//! node's own certificate is made anew long before it expires.
+//! The files are reloaded periodically, so secrets and certificates can be rotated without a restart. The node's own
+//! certificate is renewed long before it expires.
 //!
-//! Invariants: a file that cannot be read or does not fit changes nothing: what was in force stays, and a warning says why.
+//! Invariants: an unreadable or invalid file leaves the previous keys in use, and logs a warning.
 //!
-//! Not here: who may do what (access); TLS itself (kv-net).
+//! Not here: authorization (`access`); TLS itself (kv-net).
 
-use std::fs::{self, OpenOptions};
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,25 +24,26 @@ use kv_net::tls::secret::{ClusterSecret, SecretError};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::atomic_file;
 use crate::catalog::CatalogView;
 use crate::config::Config;
 use crate::security::access::credentials::Invitation;
 use crate::security::access::jwt::Provider;
 
-/// How long the node's own certificate is valid, and how old it gets.
+/// Validity period of the node's own certificate, and the age at which it is renewed.
 const VALID: Duration = Duration::from_secs(90 * 24 * 3600);
 const RENEWED: Duration = Duration::from_secs(24 * 3600);
 
-/// A clock that was moved by more leaves the certificate with wrong dates.
+/// A larger jump of the wall clock triggers a renewal, because the certificate's dates would be wrong.
 const CLOCK_SET: Duration = Duration::from_secs(600);
 
-/// Between two looks at the files.
+/// Interval between reloads of the files.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// In the data folder: the secret as the node was told it when it joined.
+/// The file in the data directory that stores the cluster secret received when joining.
 const TOLD: &str = "cluster-secret";
 
-/// By which a node is reached from its own machine.
+/// Loopback names to include in the node's certificate.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Why the node's keys cannot be used.
@@ -53,36 +52,36 @@ pub enum KeyringError {
     /// A file that cannot be read.
     #[error("{setting}: {path} cannot be read: {error}")]
     Unreadable {
-        /// That names the file.
+        /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         error: std::io::Error,
     },
-    /// It holds no secret.
+    /// The file contains no valid cluster secret.
     #[error("cluster_secret_file: {path}: {error}")]
     Secret {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         error: SecretError,
     },
-    /// It holds no token.
-    #[error("join_token_file: {0} holds no token of `kvctl node token`")]
+    /// The file contains no valid join token.
+    #[error("join_token_file: {0} holds no join token: create one with `kvctl node token`")]
     Token(PathBuf),
-    /// The file holds no keys of a provider.
+    /// The JWKS file is invalid.
     #[error("jwks_file: {path} {why}")]
     Provider {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         why: String,
     },
-    /// The certificate for clients.
+    /// The client-facing certificate or its key is invalid.
     #[error("tls_cert and tls_key: {0}")]
     Certificate(#[from] SetupError),
-    /// The CAs of client certificates.
+    /// The CA file for client certificates is invalid.
     #[error("tls_client_ca: {path} {error}")]
     ClientCa {
         /// The file.
@@ -90,7 +89,7 @@ pub enum KeyringError {
         /// Why it cannot be used.
         error: SetupError,
     },
-    /// The node's own certificate.
+    /// The node's own certificate cannot be issued.
     #[error(transparent)]
     Issue(#[from] IssueError),
 }
@@ -104,23 +103,24 @@ struct Files {
     jwks: Option<Vec<u8>>,
 }
 
-/// What was last taken from them, and when.
+/// The file contents in use, and when they were loaded.
 struct InForce {
     files: Files,
     since: Instant,
-    /// The same by the clock that certificates go by, which may have been set since.
+    /// The load time by the wall clock, which certificates use and which may have jumped since.
     date: SystemTime,
 }
 
 impl InForce {
-    /// Whether the node's own certificate is to be made anew.
+    /// Returns whether the node's own certificate is due for renewal.
     fn is_old(&self) -> bool {
-        let (lasted, dated) = (self.since.elapsed(), self.date.elapsed());
+        let lasted = self.since.elapsed();
+        let dated = self.date.elapsed();
         lasted > RENEWED || dated.is_err() || dated.is_ok_and(|dated| dated.abs_diff(lasted) > CLOCK_SET)
     }
 }
 
-/// The node's keys; both ends of its connections follow them.
+/// The node's current secrets and certificates, for both incoming and outgoing connections.
 #[derive(Default)]
 pub struct Keyring {
     acceptor: Arc<Acceptor>,
@@ -129,85 +129,80 @@ pub struct Keyring {
     secrets: ArcSwap<Vec<ClusterSecret>>,
     invitation: Mutex<String>,
     provider: ArcSwapOption<Provider>,
-    /// Of the operator's certificate; 0 without one.
+    /// Expiry time of the client-facing certificate, or 0 if there is none.
     expires_ms: AtomicU64,
 }
 
 impl Keyring {
-    /// From the files that the configuration names; an empty one if it names none.
+    /// Loads the configured files. The keyring is empty if none are configured.
     ///
     /// # Errors
-    /// Which file is at fault, and why.
+    /// Fails with the name of the file that is unreadable or invalid.
     pub fn open(config: &Config) -> Result<Self, KeyringError> {
         let keyring = Self::default();
         keyring.reload(config)?;
         Ok(keyring)
     }
 
-    /// Takes the cluster's secret from the node that let this one in, and keeps it in the data folder.
+    /// Stores the cluster secret that this node received when it joined, and starts using it.
     pub fn adopt(&self, config: &Config, secrets: &str) -> Result<(), KeyringError> {
         let path = config.data_dir.join(TOLD);
         let unwritable = |error| KeyringError::Unreadable { setting: "data_dir", path: path.clone(), error };
-        let beside = path.with_extension("new");
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside);
-        let written = file.and_then(|mut file| {
-            file.write_all(secrets.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&beside, &path)
-        });
-        written.map_err(unwritable)?;
+        atomic_file::replace(&path, secrets.as_bytes(), atomic_file::PRIVATE_MODE)
+            .map_err(|error| unwritable(error.source))?;
         self.reload(config)
     }
 
-    /// The token by which a node joins that does not know the secret; empty without one.
+    /// Returns the join token of a node that lacks the cluster secret, or an empty string.
     #[must_use]
     pub fn invitation(&self) -> String {
         self.invitation.lock().clone()
     }
 
-    /// Secures what is accepted.
+    /// Returns the TLS acceptor for incoming connections.
     #[must_use]
     pub fn acceptor(&self) -> &Arc<Acceptor> {
         &self.acceptor
     }
 
-    /// Secures what is dialled to other nodes.
+    /// Returns the TLS connector for connections to other nodes.
     #[must_use]
     pub fn connector(&self) -> &Connector {
         &self.connector
     }
 
-    /// The cluster's secret, and others that are still believed; none if this node knows none.
+    /// Returns the current cluster secret, followed by others that are still trusted. Empty if the node has none.
     #[must_use]
     pub fn secrets(&self) -> Arc<Vec<ClusterSecret>> {
         self.secrets.load_full()
     }
 
-    /// The identity provider whose tokens count, if there is one.
+    /// Returns the trusted identity provider, if one is configured.
     #[must_use]
     pub fn provider(&self) -> Option<Arc<Provider>> {
         self.provider.load_full()
     }
 
-    /// Until when the certificate that the operator brought is valid, in milliseconds since 1970; 0 without one.
+    /// Returns when the client-facing certificate expires, in milliseconds since the Unix epoch, or 0 if there is none.
     #[must_use]
     pub fn expires_ms(&self) -> u64 {
         self.expires_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether nodes that speak no TLS are spoken to: while a cluster that was open gets its secret, node by node.
+    /// Applies the cluster's security mode. Plaintext peers are allowed until authentication is required, so that an
+    /// insecure cluster can roll out its secret node by node.
     pub fn follow_mode(&self, view: &CatalogView) {
         self.connector.set_may_be_plain(view.version() > 0 && !view.access().is_required());
         self.acceptor.set_closed(view.access().is_required());
     }
 
-    /// Follows the files until cancelled.
+    /// Reloads the files periodically until cancelled.
     pub async fn follow(&self, config: &Config, cancel: CancellationToken) {
         let mut said = String::new();
         while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
             let why = self.reload(config).map_or_else(|error| error.to_string(), |()| String::new());
             if why != said && !why.is_empty() {
-                tracing::warn!(why, "the keys in force stay");
+                tracing::warn!(why, "cannot reload the key files; the previous keys stay in use");
             }
             said = why;
         }
@@ -238,7 +233,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Trusts the cluster that a token is of, and nobody else.
+    /// Trusts only the CA that the join token names.
     fn take_invitation(&self, config: &Config, text: &str) -> Result<(), KeyringError> {
         let text = text.trim_start_matches('\u{feff}').trim();
         let authority = Invitation::read(text).and_then(|invitation| invitation.authority.parse().ok());
@@ -262,7 +257,7 @@ impl Keyring {
         self.connector.renew(Trust::Peers(believed), Some(own))?;
         self.secrets.store(Arc::new(secrets.to_vec()));
         self.expires_ms.store(expires_ms, Ordering::Relaxed);
-        tracing::info!(authority = %authority.fingerprint(), "connections are secured");
+        tracing::info!(authority = %authority.fingerprint(), "TLS certificates loaded");
         Ok(())
     }
 }
@@ -276,13 +271,14 @@ impl Files {
             let secrets = ClusterSecret::parse_all(&String::from_utf8_lossy(&text));
             secrets.map_err(|error| KeyringError::Secret { path: path.clone(), error })
         });
-        let (client_ca, jwks) = (read("tls_client_ca", &config.tls_client_ca)?, read("jwks_file", &config.jwks_file)?);
+        let client_ca = read("tls_client_ca", &config.tls_client_ca)?;
+        let jwks = read("jwks_file", &config.jwks_file)?;
         let certificate = read("tls_cert", &config.tls_cert)?.zip(read("tls_key", &config.tls_key)?);
         Ok(Self { secrets: secrets.transpose()?, certificate, client_ca, jwks })
     }
 }
 
-/// A file's content; None if no file is named.
+/// Returns a file's content, or `None` if the setting is empty.
 fn read(setting: &'static str, path: &Path) -> Result<Option<Vec<u8>>, KeyringError> {
     if path.as_os_str().is_empty() {
         return Ok(None);
@@ -290,7 +286,7 @@ fn read(setting: &'static str, path: &Path) -> Result<Option<Vec<u8>>, KeyringEr
     fs::read(path).map(Some).map_err(|error| KeyringError::Unreadable { setting, path: path.to_owned(), error })
 }
 
-/// By which clients reach the node.
+/// Returns the subject alternative names for the node's certificate.
 fn names(config: &Config) -> Vec<String> {
     let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
     let ip = config.listen.ip();

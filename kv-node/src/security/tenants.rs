@@ -1,6 +1,6 @@
-//! Tenants: groups of keyspaces with limits and, if they are sealed, keys of their own.
+//! Multi-tenancy. A tenant is a group of keyspaces with quotas and, optionally, its own keys for encryption at rest.
 //!
-//! Not here: the records (catalog); applying all this to a request (serve, policy).
+//! Not here: tenant records (`catalog`); applying quotas and encryption to a request (`serve::policy`).
 
 pub mod exported;
 pub mod quotas;

@@ -1,9 +1,9 @@
-//! A request on its way to another node.
+//! Prepares a request for forwarding to another node.
 //!
-//! Invariants: the session stays as it is, so that a write that is sent twice is applied once; the time left shrinks,
-//! the hops grow.
+//! Invariants: the session is unchanged, so a write that is sent twice is applied once; each hop reduces the timeout
+//! and increments the hop count.
 //!
-//! Not here: whether to forward, and to whom (router); the connection (kv-client).
+//! Not here: choosing the target (`router`); the connection (kv-client).
 
 use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::RequestHeader;
@@ -17,7 +17,7 @@ use crate::requests;
 use crate::router::{Hosted, Need, RoutePlan};
 
 impl Server {
-    /// Where something goes that only a shard's leader does, after these nodes turned out not to lead.
+    /// Routes an operation to the shard's leader, excluding the nodes in `tried`.
     #[must_use]
     pub fn leader_of(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
         let own = self.shared.host.replica(shard.id()).as_deref().map(hosted);
@@ -32,7 +32,7 @@ pub(super) fn hosted(replica: &Replica) -> Hosted {
     Hosted { leads, leader: leader.map(|leader| leader.node) }
 }
 
-/// The request as the next node, of this `cluster`, is to see it.
+/// Updates a request's header for the next hop within `cluster`.
 #[must_use]
 pub(super) fn onward(mut request: Request, cluster: String, deadline: Instant) -> Request {
     let header = requests::header_mut(&mut request);

@@ -14,21 +14,21 @@ use tokio::time::Instant;
 use super::Server;
 use crate::catalog::ShardInfo;
 
-/// How long a caller that knows a newer catalog waits for this node to have it too: a few rounds of following. Answered at
-/// once, it would only come back here.
+/// How long a request waits for this node's catalog to catch up: a few refresh rounds. After an immediate error the
+/// client would only retry here.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
 impl Server {
-    /// Waits for a newer catalog; what the caller asked for is then looked up in whatever there is.
+    /// Waits briefly for a catalog newer than version `known`.
     pub(super) async fn catch_up(&self, known: u64, deadline: Instant) {
         let mut version = self.shared.current.watch();
         let until = deadline.min(Instant::now() + CATCH_UP);
-        // What does not come in time is answered as a stale route, which says what this node knows.
+        // After a timeout, routing returns a stale-route error with this node's view.
         let _ = tokio::time::timeout_at(until, version.wait_for(|version| *version > known)).await;
     }
 
-    /// Waits until this node's catalog shows that the range of a shard was changed, which its replica knows already. False if it does
-    /// not in time.
+    /// Waits until this node's catalog shows a range change that the replica has already applied. Returns false on a
+    /// timeout.
     pub(super) async fn await_range(&self, shard: &ShardInfo, deadline: Instant) -> bool {
         let mut version = self.shared.current.watch();
         let is_shown = || self.shared.view.load().shard(shard.id()).is_none_or(|now| now.range != shard.range);
@@ -36,7 +36,7 @@ impl Server {
         tokio::time::timeout_at(deadline.min(Instant::now() + CATCH_UP), shown).await.is_ok()
     }
 
-    /// The replica of a shard that has no leader, if it was cut off another one just now.
+    /// Returns the local replica if `error` reports that a new split child has no leader yet.
     pub(super) fn newborn(&self, error: &ServiceError) -> Option<Arc<Replica>> {
         let shard = if let ServiceError::NoLeader { shard, .. } = error {
             *shard
@@ -48,7 +48,7 @@ impl Server {
         self.shared.host.replica(shard).filter(|replica| replica.is_newborn())
     }
 
-    /// Waits until such a shard has a leader, and returns whether it has one.
+    /// If `error` concerns a new split child, waits for its first leader. Returns whether one was elected.
     pub(super) async fn await_newborn(&self, error: &ServiceError, deadline: Instant) -> bool {
         let Some(replica) = self.newborn(error) else { return false };
         let mut leader = replica.watch_leader();

@@ -1,12 +1,13 @@
-//! Finds the leases that have ended among those with keys in the shards that this node leads, and has those keys deleted.
+//! Deletes the keys of expired or revoked leases in the shards that this node leads.
 //!
-//! The key of a lease may lie in any shard of the keyspace, its home. A lease is checked at its home as soon as a replica on this
-//! node has applied its deletion. A periodic poll of all leases covers homes without a replica here, failed checks and new leaders.
+//! A lease's own key may be in any shard of the keyspace, called its lease shard. A lease is checked there as soon as a
+//! replica on this node has applied its deletion. A periodic poll of all leases covers lease shards without a local
+//! replica, failed checks and new leaders.
 //!
-//! Invariants: nothing is deleted before the home has confirmed that the lease is gone; a shard that cannot answer or cannot
-//! delete delays no other shard.
+//! Invariants: no key is deleted before the lease shard has confirmed that the lease is gone; a shard that cannot
+//! respond or cannot delete delays no other shard.
 //!
-//! Not here: how a lease expires and how keys are deleted (kv-raft, replica, leases); who may use a lease (lease_access).
+//! Not here: expiring leases and applying the deletions (kv-raft); authorization (`lease_access`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,7 +39,7 @@ const HINT_INTERVAL: Duration = Duration::from_millis(100);
 /// Leases that one read checks.
 const LEASES_PER_READ: usize = 2048;
 
-/// Homes that are read concurrently.
+/// Maximum number of lease shards that are read concurrently.
 const CONCURRENT_HOMES: usize = 64;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,7 +85,7 @@ impl Server {
         }
     }
 
-    /// Adds the leases that `leases_of` names for each replica, by their home. Returns how many it named.
+    /// Adds the leases that `leases_of` returns for each replica, grouped by lease shard. Returns their number.
     fn add_candidates(
         &self,
         by_home: &mut BTreeMap<ShardId, Candidates>,
@@ -110,7 +111,7 @@ impl Server {
         count
     }
 
-    /// Checks leases at their home and releases the keys of those that are gone. Returns `home`.
+    /// Checks leases at their lease shard and releases the keys of those that are gone. Returns `home`.
     async fn release_ended(&self, home: ShardId, candidates: Candidates) -> ShardId {
         let mut leases: Vec<LeaseId> = candidates.iter().map(|(lease, _)| *lease).collect();
         leases.dedup();

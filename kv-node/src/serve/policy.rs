@@ -1,10 +1,10 @@
-//! What a keyspace asks of every request that touches it: a tenant's limits, sealed values, the greatest age of keys, and a record of who
-//! did what.
+//! Applies a keyspace's policy to a request: tenant rate limits and quotas, encryption at rest, maximum key age and
+//! auditing.
 //!
-//! Invariants: it is applied once, by the node that a caller asks; values are sealed before anything is sent on or proposed, and opened
-//! on their way to the caller.
+//! Invariants: the policy is applied once, by the node that the client contacted; values are encrypted before they are
+//! forwarded or proposed, and decrypted on their way back to the client.
 //!
-//! Not here: what callers may do at all (access).
+//! Not here: authentication and authorization (`security::access`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,34 +23,34 @@ use crate::security::tenants::quotas::Left;
 use crate::security::tenants::sealer::Sealer;
 use crate::time::now_ms;
 
-/// Deletes free space within about this time, and nodes tell each other of it.
+/// Retry delay at the storage quota: roughly the time for deletions to free space and for nodes to report it.
 const SPACE: Duration = Duration::from_secs(10);
 
-/// What a policy asks about a request.
+/// The properties of a request that quotas and auditing need.
 pub struct Use<'r> {
     /// The name of the call.
     pub does: &'r str,
-    /// Whether it may change anything.
+    /// Whether the request is a write.
     pub is_write: bool,
-    /// Whether it may take more space.
+    /// Whether the request may increase storage use.
     pub adds: bool,
-    /// The keys that it names.
+    /// Returns the request's keys. Called only if the request is audited.
     pub keys: &'r dyn Fn() -> Vec<&'r [u8]>,
 }
 
 impl Server {
-    /// Applies the policy of the request's keyspace, if it has one; what its answer is to be opened with.
+    /// Applies the policy of the request's keyspace. Returns the cipher for the response if the keyspace is encrypted.
     pub(super) fn apply_policy(
         &self,
         caller: &Caller,
         view: &CatalogView,
         request: &mut Request,
     ) -> Result<Option<Arc<Sealer>>, ServiceError> {
-        // What a node sends on was asked there.
+        // The forwarding node has already applied the policy.
         if !view.policies().is_any() || requests::header(request).hops > 0 {
             return Ok(None);
         }
-        // A keyspace that is not known here is looked for when the call is placed.
+        // Routing handles a keyspace that this node does not know.
         let Ok(space) = self.shared.situation(view).space(requests::header(request)) else { return Ok(None) };
         let Some(policy) = view.policies().of(space.id.0) else { return Ok(None) };
         let is_write = requests::is_write(request);
@@ -58,7 +58,7 @@ impl Server {
         let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
         let keys = || requests::audit_keys(request);
         self.account(caller, view, policy, &Use { does, is_write, adds, keys: &keys })?;
-        // What is copied from another cluster ends when it does there.
+        // Keys replicated from a primary cluster keep their original expiry.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
         }
@@ -67,7 +67,7 @@ impl Server {
         Ok(Some(sealer))
     }
 
-    /// Counts a request against its tenant's limits, and records it if that is asked for.
+    /// Charges a request to its tenant's limits, and audits it if the policy requires that.
     pub fn account(
         &self,
         caller: &Caller,
@@ -93,8 +93,9 @@ impl Server {
         }
         if used.adds && self.shared.quotas.is_full(tenant, now) {
             let message = format!(
-                "tenant {:?} exceeded its storage quota of {}: raise it with `kvctl tenant update`, or delete keys \
-                 (deleted keys count until the snapshot of any recent export or backup has expired)",
+                "the storage space of tenant {:?} has reached its quota of {}: raise it with `kvctl tenant \
+                 update`, or delete keys (deleted keys count until the snapshot of any recent export or backup \
+                 has expired)",
                 tenant.name,
                 bytesize::ByteSize(tenant.bytes)
             );

@@ -1,6 +1,6 @@
-//! What is noted of a call when it ends.
+//! Records completed requests for metrics, the slow-request log, traces and the key heat map.
 //!
-//! Not here: how long that is kept (activity).
+//! Not here: storing and expiring these records (`observe::activity`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
@@ -19,9 +19,11 @@ use crate::requests::{self, Keys};
 use crate::security::access::caller::UNCHECKED;
 
 impl Server {
-    /// Counts and records a call that has its answer.
+    /// Records a completed request.
     pub(super) fn record_end(&self, request: &Request, arrived: Instant, served: &Served) {
-        let (took, kind, header) = (arrived.elapsed(), requests::position(request), requests::header(request));
+        let took = arrived.elapsed();
+        let kind = requests::position(request);
+        let header = requests::header(request);
         let (answered, failure, counted) = match served {
             Ok((response, _)) => {
                 (response.header(), None, if requests::is_write(request) { Counted::Write } else { Counted::Read })
@@ -48,13 +50,14 @@ impl Server {
 
     #[cold]
     fn record_more(&self, request: &Request, served: &Served, mut record: Record, wanted: Wanted) {
-        let (header, view) = (requests::header(request), self.shared.view.load());
+        let header = requests::header(request);
+        let view = self.shared.view.load();
         let situation = self.shared.situation(&view);
         match served.as_ref().map_err(|told| &told.error) {
-            // Strangers push nothing out that users may ask for.
+            // Unauthenticated clients must not evict the records of real users.
             Err(ServiceError::Unauthenticated { .. }) => return,
             Err(ServiceError::NotReady { why, .. }) if why == UNCHECKED => return,
-            // Only what was found good is routed.
+            // Only valid requests can be routed.
             Err(
                 ServiceError::Invalid { .. } | ServiceError::ClusterMismatch { .. } | ServiceError::DeadlineMissing,
             ) => {}
@@ -96,7 +99,7 @@ impl Server {
         } else if !requests::is_write(request) {
             Stages::One("read")
         } else if answered.epoch == 0 {
-            // A coordinator answers for no shard in particular.
+            // Only a coordinator's response has no shard epoch.
             Stages::One("transaction")
         } else {
             let timeline = self.shared.host.context().timeline();

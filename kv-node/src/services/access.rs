@@ -1,8 +1,9 @@
-//! `kv.access.v1.AccessService`: users log in, and those who may manage them do.
+//! `kv.access.v1.AccessService`: login, and the management of users, roles, API keys and tenants.
 //!
-//! Invariants: a password and a key are known to the node that was asked alone: what is sent on and stored is a hash.
+//! Invariants: only the node that the client contacted sees a password or an API key. It forwards and stores only a
+//! hash.
 //!
-//! Not here: what is decided (catalog, edits, access); who may call what (access, methods).
+//! Not here: the catalog changes (`catalog::edits::access`); access rules for methods (`security::access::methods`).
 
 mod tenants;
 mod keys;
@@ -47,23 +48,24 @@ use crate::security::access::credentials::{
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
-/// How long a token is valid.
+/// Lifetime of a login token.
 const TOKEN: Duration = Duration::from_secs(3600);
 
-/// One answer for both, so that nobody learns who has a password.
+/// One message for both cases, to prevent user enumeration.
 const WRONG: &str = "user or password is wrong";
 
-/// How long a token lets a node in, and the most that may be asked for.
+/// Default and maximum lifetime of a join token.
 const INVITATION: Duration = Duration::from_secs(3600);
 const INVITATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Each check of a password takes a processor for tens of milliseconds: more at once would keep requests waiting.
+/// Maximum number of concurrent password hashes. Each occupies a CPU for tens of milliseconds, so more would delay
+/// requests.
 const PASSWORDS_AT_ONCE: usize = 2;
 
-/// More that wait are turned away.
+/// Maximum number of pending password hashes. Further requests are rejected.
 const PASSWORDS_WAITING: usize = 64;
 
-/// The service.
+/// The implementation of `AccessService`.
 pub struct AccessApi {
     admin: AdminApi,
     checks: Semaphore,
@@ -71,13 +73,13 @@ pub struct AccessApi {
 }
 
 impl AccessApi {
-    /// With the means to change the catalog.
+    /// Creates the service, which changes the catalog through `admin`.
     #[must_use]
     pub fn new(admin: AdminApi) -> Self {
         Self { admin, checks: Semaphore::new(PASSWORDS_AT_ONCE), waiting: Semaphore::new(PASSWORDS_WAITING) }
     }
 
-    /// Works on a password, beside few others.
+    /// Runs a password hash on a blocking thread, with bounded concurrency.
     async fn work<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {
         let _waits = self.waiting.try_acquire().map_err(|_| overloaded("the queue for passwords"))?;
         let _place = self.checks.acquire().await.map_err(|_| overloaded("the queue for passwords"))?;
@@ -85,7 +87,8 @@ impl AccessApi {
         done.map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied })
     }
 
-    /// Makes a change, and waits until every node knows it.
+    /// Commits a catalog change and waits for it to reach every node. The response lists the nodes that it did not
+    /// reach.
     async fn spread<M, T>(
         &self,
         request: Request<M>,
@@ -102,12 +105,13 @@ impl AccessApi {
         Ok(response)
     }
 
-    /// Records that something was given which is no change.
+    /// Audits a call that discloses a secret without changing the catalog.
     async fn record<M: Sync>(&self, request: &Request<M>, does: &str, on: String) {
         let shared = self.admin.shared();
         let who = request.extensions().get::<Caller>().cloned().unwrap_or_default().name(shared.view.load().access());
         let from = Peer::origin(request.extensions().get());
-        let (does, outcome) = (does.to_owned(), "ok".to_owned());
+        let does = does.to_owned();
+        let outcome = "ok".to_owned();
         let event = Event { time_ms: now_ms(), who, from, does, on, outcome, ..Event::default() };
         shared.audit.record_durably(event).await;
     }
@@ -115,7 +119,7 @@ impl AccessApi {
     async fn log_in(&self, LoginRequest { user, password }: LoginRequest) -> Result<LoginResponse, ServiceError> {
         let shared = self.admin.shared();
         let secrets = shared.keyring.secrets();
-        let none = "this cluster has no secret, so it gives no tokens: see `kvctl cluster-secret`";
+        let none = "this cluster has no cluster secret, so it cannot issue tokens: see `kvctl cluster-secret`";
         let secret = secrets.first().ok_or_else(|| unknown(none))?;
         let principal = shared.view.load().access().user_by_name(&user).cloned();
         let kept = principal.as_ref().map(|principal| principal.user.password_hash.clone()).unwrap_or_default();
@@ -128,10 +132,10 @@ impl AccessApi {
         Ok(LoginResponse { token: credentials::token(secret, claims), expires_ms })
     }
 
-    /// The request with the hash of its password in the place of that.
+    /// Replaces the request's password with its hash.
     async fn hashed(&self, mut request: SaveUserRequest) -> Result<SaveUserRequest, ServiceError> {
         if !request.password_hash.is_empty() && !is_password_hash(&request.password_hash) {
-            return Err(ServiceError::invalid("password_hash", "is no Argon2 hash in the PHC form"));
+            return Err(ServiceError::invalid("password_hash", "is not an Argon2 hash in PHC format"));
         }
         let Some(password) = request.password.take() else { return Ok(request) };
         if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
@@ -144,7 +148,7 @@ impl AccessApi {
     }
 }
 
-/// Answers that name the nodes which do not know the change yet.
+/// A response that lists the nodes which its change has not reached yet.
 trait Spreads {
     fn unreached(&mut self) -> &mut Vec<u64>;
 }
@@ -178,16 +182,19 @@ fn client(leader: Channel) -> AccessServiceClient<Channel> {
 }
 
 fn no_randomness() -> ServiceError {
-    ServiceError::Internal { why: "the system gives no random bytes".to_owned(), outcome: Outcome::NotApplied }
+    ServiceError::Internal {
+        why: "the system's random number generator failed".to_owned(),
+        outcome: Outcome::NotApplied,
+    }
 }
 
-/// A request in the place of another one.
+/// Replaces a request's message, keeping its metadata and extensions.
 fn with<M, N>(request: Request<M>, message: N) -> Request<N> {
     let (metadata, extensions, _) = request.into_parts();
     Request::from_parts(metadata, extensions, message)
 }
 
-/// As others may see a user.
+/// Redacts a user's password hash and API key hashes.
 fn public(mut user: User) -> User {
     user.password_hash = if user.password_hash.is_empty() { String::new() } else { "set".to_owned() };
     user.keys.iter_mut().for_each(|key| key.hash = Default::default());
@@ -198,7 +205,7 @@ fn public(mut user: User) -> User {
 impl AccessService for AccessApi {
     async fn login(&self, request: Request<LoginRequest>) -> Result<Response<LoginResponse>, Status> {
         if Peer::is_overheard(request.extensions().get()) {
-            return Err(unknown("a password goes over TLS alone: connect with it, and change the password").into());
+            return Err(unknown("the password was sent without TLS: connect with TLS and change the password").into());
         }
         let from = Peer::origin(request.extensions().get());
         if request.get_ref().user.len() > USER_NAME_BYTES_MAX {
@@ -236,7 +243,8 @@ impl AccessService for AccessApi {
             Standing::Bound(principal) => {
                 response.name.clone_from(&principal.user.name);
                 response.roles.clone_from(&principal.user.roles);
-                let (roles, admin) = (&view.catalog().roles, admin_role());
+                let roles = &view.catalog().roles;
+                let admin = admin_role();
                 let has = |role: &&kv_proto::pb::access::v1::Role| principal.user.roles.contains(&role.name);
                 response.grants =
                     roles.iter().chain([&admin]).filter(has).flat_map(|role| role.grants.clone()).collect();
@@ -296,7 +304,9 @@ impl AccessService for AccessApi {
         let mut text = String::new();
         if message.key_id.is_empty() {
             let key = NewKey::draw().ok_or_else(no_randomness)?;
-            (message.key_id, message.hash, text) = (key.id, key.hash.into(), key.text);
+            message.key_id = key.id;
+            message.hash = key.hash.into();
+            text = key.text;
         }
         let decide = |records: &Records, message: &CreateKeyRequest| {
             let (change, key) = access::create_key(records, message, now_ms())?;
@@ -389,7 +399,7 @@ impl AccessService for AccessApi {
     ) -> Result<Response<CreateNodeTokenResponse>, Status> {
         let secrets = self.admin.shared().keyring.secrets();
         let none = || ServiceError::Refused {
-            why: "this cluster has no secret: new nodes need no token".into(),
+            why: "this cluster has no cluster secret, so new nodes need no join token".into(),
             force: String::new(),
         };
         let secret = secrets.first().ok_or_else(none)?;

@@ -1,8 +1,8 @@
-//! `kv.admin.v1.ActivityService`: asks all nodes what they answered lately.
+//! `kv.admin.v1.ActivityService`: gathers recent and slow requests, events and traffic statistics from all nodes.
 //!
-//! Invariants: a node that does not answer is named, and holds nothing up for longer than a second.
+//! Invariants: an unreachable node is listed in the response, and delays a query to it by at most one second.
 //!
-//! Not here: what is kept, and what explains a request (activity).
+//! Not here: recording requests and explaining their latency (`observe::activity`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -28,23 +28,23 @@ use crate::observe::activity::record::RequestId;
 use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX};
 use crate::time::now_ms;
 
-/// Records in an answer if its caller names no number, and at most.
+/// Default and maximum number of records in a response.
 const LIMIT: u32 = 20;
 const LIMIT_MAX: u32 = 1000;
-/// Of a list, so many requests of several attempts are followed to other nodes.
+/// Maximum number of retried requests per listing whose attempts are collected from other nodes.
 const FOLLOWED_MAX: usize = 20;
-/// Nodes answer from memory.
+/// Timeout for querying a node, which responds from memory.
 const WITHIN: Duration = Duration::from_secs(1);
-/// By then every node has closed a tick.
+/// Delay after which every node has finalized a tick's statistics.
 const CLOSED_MS: u64 = 500;
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// The service.
+/// The implementation of `ActivityService`.
 pub struct ActivityApi(pub Arc<NodeShared>);
 
 impl ActivityApi {
-    /// The answers of the members that are meant, and those of them that gave none.
+    /// Queries the selected nodes. Returns their responses, and the nodes that did not respond.
     async fn ask<M: Rpc>(&self, is_meant: impl Fn(u64) -> bool, message: &M) -> (Vec<(u64, M::Response)>, Vec<u64>) {
         let mut nodes: Vec<u64> =
             self.0.view.load().members().map(|node| node.node_id).filter(|node| is_meant(*node)).collect();
@@ -63,7 +63,8 @@ impl ActivityApi {
         } as usize;
         let id: Option<RequestId> = (!asked.id.is_empty()).then(|| asked.id.parse()).transpose()?;
         let (mut requests, unreached_node_ids): (Vec<RequestRecord>, _) = if asked.only_own {
-            let (activity, view) = (&self.0.activity, self.0.view.load());
+            let activity = &self.0.activity;
+            let view = self.0.view.load();
             let found = match id {
                 Some(id) => activity.find(id),
                 None if asked.recent => activity.recent(limit),
@@ -91,7 +92,8 @@ impl ActivityApi {
         Ok(ListRequestsResponse { requests, unreached_node_ids })
     }
 
-    /// Adds the attempts that other nodes of its shard saw: a caller that looks for a leader goes from one to the next.
+    /// Adds the attempts that the shard's other nodes recorded, since a client that searches for the leader tries
+    /// several.
     async fn follow(&self, request: &mut RequestRecord, silent: &[u64]) {
         let mut nodes = BTreeSet::from([NodeId(request.node_id)]);
         nodes.extend(self.0.view.load().shard(ShardId(request.shard_id)).into_iter().flat_map(|shard| shard.nodes()));
@@ -115,7 +117,8 @@ impl ActivityService for ActivityApi {
         let id = request.get_ref().id.parse::<RequestId>()?.to_string();
         let ListRequestsResponse { requests, mut unreached_node_ids } =
             self.requests(ListRequestsRequest { id, limit: LIMIT_MAX, ..Default::default() }).await?;
-        let (view, (since_us, until_us)) = (self.0.view.load_full(), window(&requests));
+        let view = self.0.view.load_full();
+        let (since_us, until_us) = window(&requests);
         let shards = requests.iter().filter_map(|record| view.shard(ShardId(record.shard_id)));
         let holders: BTreeSet<NodeId> = shards.flat_map(|shard| shard.nodes()).collect();
         let is_witness = |node| holders.contains(&NodeId(node)) && !unreached_node_ids.contains(&node);
@@ -133,10 +136,15 @@ impl ActivityService for ActivityApi {
     }
 
     async fn get_activity(&self, request: Request<GetActivityRequest>) -> Answer<GetActivityResponse> {
-        let (asked, view) = (request.into_inner(), self.0.view.load_full());
+        let asked = request.into_inner();
+        let view = self.0.view.load_full();
         let ticks = (u64::from(asked.window_seconds) * 1000).div_ceil(TICK_MS * STEPS as u64).max(1);
         if ticks > (TICKS_MAX / STEPS) as u64 {
-            return Err(ServiceError::invalid("window_seconds", "is more than nodes keep: at most 86400, a day").into());
+            return Err(ServiceError::invalid(
+                "window_seconds",
+                "exceeds the retained history: at most 86400, one day",
+            )
+            .into());
         }
         let keyspace = view.keyspace(&asked.keyspace).map(|keyspace| KeyspaceId(keyspace.keyspace_id));
         if keyspace.is_none() && !asked.keyspace.is_empty() {

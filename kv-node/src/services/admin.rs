@@ -1,10 +1,11 @@
-//! Nodes, keyspaces, shards, membership and status, for people and their tools.
+//! `kv.admin.v1.AdminService`: manages nodes, keyspaces, shards and replicas, and reports their status.
 //!
-//! Any node answers. What changes the catalog is decided where shard 1's leader is, and sent on there otherwise.
+//! Any node accepts these calls. It forwards changes to the leader of shard 1, which stores the catalog (the cluster's
+//! metadata).
 //!
-//! Invariants: nothing here decides.
+//! Invariants: the handlers contain no policy.
 //!
-//! Not here: what is refused and why (catalog, edits); the steps that follow (controller).
+//! Not here: validating changes (`catalog::edits`); carrying them out (`cluster::controller`).
 
 mod at_leader;
 mod gather;
@@ -57,28 +58,28 @@ use crate::node::status::node_status;
 use crate::time::now_ms;
 use crate::version::VERSION;
 
-/// A new keyspace is shown once its shards have leaders, or after this long.
+/// Maximum time that `CreateKeyspace` waits for the new shards to elect leaders.
 const READY: Duration = Duration::from_secs(5);
 
-/// Elections and lost connections are over soon; so much is left for the way back, too.
+/// Retry delay after an election or a lost connection. Also the margin for sending a response.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A check is answered with what is known after this long; large replicas take longer.
+/// Time after which a consistency check returns partial results. Large replicas take longer.
 const CHECK_WAIT: Duration = Duration::from_secs(3);
 
-/// The service.
+/// The implementation of `AdminService` and `SettingsService`.
 pub struct AdminApi {
     shared: Arc<NodeShared>,
 }
 
 impl AdminApi {
-    /// Of this node.
+    /// Creates the service for this node.
     #[must_use]
     pub fn new(shared: Arc<NodeShared>) -> Self {
         Self { shared }
     }
 
-    /// What the node's services share.
+    /// Returns the state that the node's services share.
     #[must_use]
     pub fn shared(&self) -> &Arc<NodeShared> {
         &self.shared
@@ -86,7 +87,8 @@ impl AdminApi {
 
     /// The tenants that have used up their space quota. An erased tenant takes no writes anyway, and is left out.
     fn full_tenants(&self, view: &CatalogView) -> Vec<FullTenant> {
-        let (quotas, now) = (&self.shared.quotas, std::time::Instant::now());
+        let quotas = &self.shared.quotas;
+        let now = std::time::Instant::now();
         let full = view.policies().tenants().filter(|tenant| !tenant.is_erased && quotas.is_full(tenant, now));
         full.map(|tenant| FullTenant {
             name: tenant.name.clone(),
@@ -96,7 +98,7 @@ impl AdminApi {
         .collect()
     }
 
-    /// An error as the caller gets it.
+    /// Converts an error to a gRPC status, adding the cause that this node can see.
     fn explained(&self, error: ServiceError) -> Status {
         self.shared.explain(error, None).into()
     }
@@ -105,11 +107,11 @@ impl AdminApi {
         self.shared.host.context().transport().alive(NodeId(node))
     }
 
-    /// Waits until the view satisfies a condition, or not; whoever looks afterwards sees which.
+    /// Waits at most `within` for the catalog view to satisfy `done`.
     async fn wait(&self, within: Duration, done: impl Fn(&CatalogView) -> bool) {
         let mut version = self.shared.current.watch();
         let waited = async { while !done(&self.shared.view.load()) && version.changed().await.is_ok() {} };
-        // What is not so in time is shown as it is.
+        // After a timeout, the caller reports the current state.
         let _ = tokio::time::timeout(within, waited).await;
     }
 
@@ -186,7 +188,7 @@ impl AdminService for AdminApi {
     async fn get_catalog(&self, _: Request<GetCatalogRequest>) -> Result<Response<GetCatalogResponse>, Status> {
         let view = self.shared.view.load();
         let mut catalog = view.catalog().clone();
-        // What users prove themselves by stays between nodes.
+        // Credential hashes are shared only between nodes.
         (catalog.users, catalog.roles) = Default::default();
         Ok(Response::new(GetCatalogResponse { catalog: Some(catalog), full_tenants: self.full_tenants(&view) }))
     }
@@ -199,7 +201,8 @@ impl AdminService for AdminApi {
         &self,
         request: Request<GetNodeStatusRequest>,
     ) -> Result<Response<GetNodeStatusResponse>, Status> {
-        let (shared, asked) = (Arc::clone(&self.shared), *request.get_ref());
+        let shared = Arc::clone(&self.shared);
+        let asked = *request.get_ref();
         if !self.may_observe(&request)? {
             let status =
                 Some(NodeStatus { node_id: shared.node().0, version: VERSION.to_owned(), ..Default::default() });

@@ -1,6 +1,6 @@
-//! `kv.v1.KvService`: decode, call, encode.
+//! `kv.v1.KvService`: the gRPC handlers for reads, writes, scans, pipelines and watches.
 //!
-//! Not here: any decision (serve and below).
+//! Not here: request logic (`serve`, `watch`).
 
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -42,7 +42,7 @@ use crate::{panics, requests};
 /// The response header of a `Pipeline` stream that identifies the user whose sessions its writes belong to; 0 without a user.
 const USER_ID: &str = "kv-user-id";
 
-/// The service.
+/// The implementation of `KvService`.
 pub struct KvApi {
     server: Server,
     limits: StreamLimits,
@@ -65,7 +65,7 @@ impl KvApi {
         Self { server, limits, feeds, tasks, stop }
     }
 
-    /// What its watches are told by.
+    /// Returns the change feeds that serve this node's watches.
     #[must_use]
     pub fn feeds(&self) -> &Arc<Feeds> {
         &self.feeds
@@ -76,12 +76,12 @@ fn grpc_timeout<T>(request: &Request<T>) -> GrpcTimeout {
     validate::grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()))
 }
 
-/// Whom the gate found to ask this.
+/// Returns the caller that the authentication middleware identified.
 fn caller<T>(request: &Request<T>) -> Caller {
     request.extensions().get().cloned().unwrap_or_default()
 }
 
-/// The call, under the name that its `traceparent` gives it.
+/// Unwraps a request, copying its W3C `traceparent` into its header.
 fn traced(request: Request<Call>) -> Call {
     let (metadata, _, mut call) = request.into_parts();
     if let Some(trace) =
@@ -92,18 +92,20 @@ fn traced(request: Request<Call>) -> Call {
     call
 }
 
-/// An answer of another kind than its call.
+/// Returns the error for a response that does not match its request's kind.
 fn mismatched() -> Status {
-    ServiceError::Internal { why: "an answer of another kind".to_owned(), outcome: Outcome::Unknown }.into()
+    ServiceError::Internal { why: "the response does not match the request kind".to_owned(), outcome: Outcome::Unknown }
+        .into()
 }
 
 macro_rules! answer {
     ($api:ident, $request:ident, $kind:ident) => {{
-        let (grpc, caller) = (grpc_timeout(&$request), caller(&$request));
+        let grpc = grpc_timeout(&$request);
+        let caller = caller(&$request);
         match $api.server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
             (Reply::$kind(response), permit) => {
                 let mut response = Response::new(response);
-                // Given back once the response is sent (unsent).
+                // `listen::unsent` releases the permit once the response is sent.
                 response.extensions_mut().insert(Arc::new(permit));
                 Ok(response)
             }
@@ -166,7 +168,8 @@ impl KvService for KvApi {
         &self,
         request: Request<ScanStreamRequest>,
     ) -> Result<Response<Self::ScanStreamStream>, Status> {
-        let (grpc, caller) = (grpc_timeout(&request), caller(&request));
+        let grpc = grpc_timeout(&request);
+        let caller = caller(&request);
         let request = request.into_inner();
         requests::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
         let first = Pages {
@@ -176,8 +179,7 @@ impl KvService for KvApi {
             left: if request.limit == 0 { u64::MAX } else { request.limit },
             grpc,
         };
-        // Each page is read when the transport asks for it, which is when it has taken the one before: the reader sets the
-        // pace.
+        // Backpressure: a page is read only after the transport has taken the previous one.
         let pages = futures::stream::try_unfold((Some(first), None), async |(pages, taken)| {
             drop::<Option<Permit>>(taken);
             match pages {
@@ -204,7 +206,9 @@ impl KvService for KvApi {
         };
         let inbound = request.into_inner().map(|message| message.map_err(|status| described(&status)));
         let (outbound, messages) = mpsc::channel(MESSAGES_UNSENT);
-        let (server, limits, stop) = (self.server.clone(), self.limits, self.stop.clone());
+        let server = self.server.clone();
+        let limits = self.limits;
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             let metrics = server.metrics();
             metrics.streams.inc();
@@ -284,7 +288,7 @@ struct Pages {
 }
 
 impl Pages {
-    /// A page, and what is left with the permit of the page.
+    /// Reads the next page. Returns it with the state for the following page, if any, and its permit.
     async fn next(mut self) -> Result<(ScanStreamResponse, (Option<Self>, Option<Permit>)), Status> {
         let left = i32::try_from(self.left).unwrap_or(i32::MAX);
         let mut request = self.scan.clone();

@@ -1,9 +1,10 @@
-//! Answers what other nodes ask: to be let in, the catalog, a step on a shard's membership.
+//! `kv.raft.v1.PeerService`: node-to-node calls for joining the cluster, fetching the catalog, distributing tenant
+//! keys, and the steps of membership changes, splits and merges.
 //!
-//! Invariants: only nodes of this cluster are answered; a step is taken only by the shard's leader and only if this node
-//! knows the shard at the very epoch the step was planned from.
+//! Invariants: only nodes of this cluster are served; a step runs only on the shard's leader, and only at the exact
+//! shard epoch that it was planned for.
 //!
-//! Not here: Raft messages (kv-raft, transport); what joins mean (catalog, edits).
+//! Not here: Raft messages (`kv_raft::transport`); the catalog change for a join (`catalog::edits`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,25 +41,25 @@ use crate::security::access::credentials::Invitation;
 use crate::security::tenants::ring::RingError;
 use crate::time::now_ms;
 
-/// Longest time an answer is held for a newer catalog.
+/// Maximum duration of a long poll for a newer catalog.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Time for an election, for this node's view to follow, or for entries to commit.
+/// Timeout for an election, for this node's catalog to catch up, or for entries to commit.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Between two looks.
+/// Poll interval while waiting for entries to commit.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A request to join is sent on once, to shard 1's leader; once more if that has just moved.
+/// A join is forwarded once to the catalog leader, and once more if leadership has just moved.
 const JOIN_HOPS_MAX: u32 = 2;
 
-/// The service.
+/// The implementation of `PeerService`.
 pub struct PeerApi {
     shared: Arc<NodeShared>,
 }
 
 impl PeerApi {
-    /// Of this node.
+    /// Creates the service for this node.
     #[must_use]
     pub fn new(shared: Arc<NodeShared>) -> Self {
         Self { shared }
@@ -72,29 +73,31 @@ impl PeerApi {
         Err(ServiceError::ClusterMismatch { ours: ours.to_owned(), theirs: theirs.to_owned() })
     }
 
-    /// The number of the token by which a node asks to be let in, empty if it needs none; and whether it is told the secret for it.
+    /// Authenticates a join. Returns the join token's id, which is empty if none is needed, and whether to send the
+    /// cluster secret.
     fn token_number(&self, request: &Request<JoinRequest>) -> Result<(Bytes, bool), ServiceError> {
         let view = self.shared.view.load();
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let text = &request.get_ref().token;
         if text.is_empty() {
             let is_let_in = caller == Caller::Node || !view.access().is_required();
-            let why = "a new node needs the cluster's secret (cluster_secret_file) or a token (`kvctl node token`)";
+            let why = "a new node needs the cluster secret (cluster_secret_file) or a join token (`kvctl node token`)";
             return if is_let_in { Ok((Bytes::new(), false)) } else { Err(unknown(why)) };
         }
         let invitation = Invitation::open(&self.shared.keyring.secrets(), text);
-        let invitation = invitation.ok_or_else(|| unknown("the node's token is not of this cluster"))?;
+        let invitation = invitation.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
         let is_member = view.members().any(|node| node.instance_id == request.get_ref().instance_id);
         let is_valid = invitation.expires_ms > now_ms();
         if !is_valid && !is_member {
-            return Err(unknown("the node's token has expired: `kvctl node token` makes another"));
+            return Err(unknown("the join token has expired: create another with `kvctl node token`"));
         }
         let is_secured = request.extensions().get::<Peer>().is_some_and(|peer| peer.is_secured);
         Ok((invitation.number.into(), is_valid && is_secured))
     }
 
     async fn let_in(&self, asked: &Request<JoinRequest>) -> Result<JoinResponse, ServiceError> {
-        let ((token_number, is_told), request) = (self.token_number(asked)?, asked.get_ref());
+        let (token_number, is_told) = self.token_number(asked)?;
+        let request = asked.get_ref();
         self.check_cluster(&request.cluster_id)?;
         self.check_address(request).await?;
         let decide = |records: &Records| {
@@ -110,9 +113,9 @@ impl PeerApi {
                 let onward = JoinRequest { hops: request.hops + 1, ..request.clone() };
                 let address = self.shared.peers.address(leader).map_err(SentOn::Failed)?;
                 let answer = self.shared.peers.join(&address, onward, PATIENCE).await;
-                // Whoever asks to be let in goes on asking, also others.
+                // No retry here: the joining node retries by itself, also at other nodes.
                 let answer = answer.inspect_err(|_| self.shared.editor.forget(leader)).map_err(SentOn::Failed)?;
-                // No version: it was decided elsewhere.
+                // Version 0 marks a join that another node committed.
                 Ok((answer, 0))
             }
             .boxed()
@@ -131,17 +134,18 @@ impl PeerApi {
         Ok(response)
     }
 
-    /// Whoever takes the place of a node makes it lost: not while that one is heard of, which tells of one address
-    /// given twice. A node that was wiped and started again falls silent within a second.
+    /// Rejects a join that would replace a live node, which suggests that two nodes were given one address. A replaced
+    /// node is marked as lost. After a wipe and restart, the old identity becomes unreachable within a second.
     fn check_vacant(&self, records: &Records, request: &JoinRequest) -> Result<(), ServiceError> {
         let transport = self.shared.host.context().transport();
         let replaced = nodes::replaced(records, request).filter(|node| transport.alive(NodeId(node.node_id)));
         replaced.map_or(Ok(()), |other| Err(occupied(other)))
     }
 
-    /// A member that moves to where another living one seems to be must be found there itself.
+    /// Rejects a member's move to the address of another live member, unless the moving member really responds there.
     async fn check_address(&self, request: &JoinRequest) -> Result<(), ServiceError> {
-        let (view, transport) = (self.shared.view.load_full(), self.shared.host.context().transport());
+        let view = self.shared.view.load_full();
+        let transport = self.shared.host.context().transport();
         let is_known = view.members().any(|node| node.instance_id == request.instance_id);
         let is_there = |node: &&Node| {
             let id = NodeId(node.node_id);
@@ -155,22 +159,25 @@ impl PeerApi {
     async fn newer(&self, request: &FetchCatalogRequest) -> Result<FetchCatalogResponse, ServiceError> {
         self.check_cluster(&request.cluster_id)?;
         if !request.followed_shards.is_empty() {
-            let (data, shards) = (self.shared.host.context().data().clone(), request.followed_shards.clone());
+            let data = self.shared.host.context().data().clone();
+            let shards = request.followed_shards.clone();
             let expect = move || data.expect_followers(shards.into_iter().map(ShardId));
             kv_raft::blocking::spawn_blocking(expect).await.map_err(|error| lost(&error))?;
         }
         let wait = Duration::from_millis(u64::from(request.wait_ms)).min(WAIT_MAX);
         let mut version = self.shared.current.watch();
         let is_newer = |version: &u64| *version > request.have_version;
-        // Who waited in vain is told the rest.
+        // After a timeout, the response still carries leaders, addresses and usage.
         let _ = tokio::time::timeout(wait, version.wait_for(is_newer)).await;
         let led = self.shared.host.replicas().into_iter().filter_map(|replica| {
             let leader = replica.leader()?;
-            // Of a shard that sleeps only its leader goes on telling: it was awake while a leader was elected.
+            // Only the leader keeps reporting a hibernated shard. The shard was awake when that leader was elected.
             if leader.replica != replica.replica() && replica.is_hibernated() {
                 return None;
             }
-            let (shard_id, term, leader_node_id) = (replica.shard().0, leader.term, leader.node.0);
+            let shard_id = replica.shard().0;
+            let term = leader.term;
+            let leader_node_id = leader.node.0;
             Some(LedShard { shard_id, term, leader_node_id })
         });
         let view = self.shared.view.load();
@@ -251,7 +258,7 @@ impl PeerApi {
         Ok(ReplicaStepResponse { leader: Some(leader), ..Default::default() })
     }
 
-    /// Waits until this node's view has reached the epoch; conflicts if it has passed it.
+    /// Waits until this node's catalog has the shard at the planned epoch. Any other epoch is a conflict.
     async fn at_epoch(&self, shard: ShardId, planned: u64) -> Result<Arc<ShardInfo>, ServiceError> {
         let known = |view: &CatalogView| view.shard(shard).cloned();
         let mut version = self.shared.current.watch();
@@ -262,7 +269,7 @@ impl PeerApi {
                 }
             }
         };
-        // What is not reached in time is a conflict below.
+        // A timeout becomes a conflict below.
         let _ = tokio::time::timeout(PATIENCE, reached).await;
         let info = known(&self.shared.view.load()).ok_or(ServiceError::ShardNotFound { shard })?;
         if info.descriptor.epoch != planned {
@@ -272,7 +279,7 @@ impl PeerApi {
         Ok(info)
     }
 
-    /// The leader's account once everything in its log is committed, its membership among it.
+    /// Returns the leader's status once its whole current log, including any membership change, is committed.
     async fn committed(&self, replica: &Replica, info: &ShardInfo) -> Result<ReplicaStatus, ServiceError> {
         let seen = replica.status();
         let until = Instant::now() + PATIENCE;
@@ -293,16 +300,16 @@ impl PeerApi {
     }
 }
 
-/// What a replica holds now.
+/// Returns a response with the replica's current range end and range epoch.
 fn with_range(replica: &Replica, info: &ShardInfo) -> Result<ReplicaStepResponse, ServiceError> {
     let (range, range_epoch) = replica.range().map_err(|error| crate::errors::data(error, info, 0))?;
     Ok(ReplicaStepResponse { range_end: range.end().clone(), range_epoch, ..Default::default() })
 }
 
-/// Keys of tenants go to nodes alone, also while the cluster is open.
+/// Requires a node certificate for access to tenant keys, even in an insecure cluster.
 fn check_secured<T>(request: &Request<T>) -> Result<(), ServiceError> {
     let is_node = request.extensions().get::<Peer>().is_some_and(|peer| peer.proven == Some(Holder::Node));
-    if is_node { Ok(()) } else { Err(unknown("keys of tenants are for nodes that know the cluster's secret")) }
+    if is_node { Ok(()) } else { Err(unknown("tenant keys are available only to nodes that have the cluster secret")) }
 }
 
 fn ring(error: RingError) -> ServiceError {
@@ -310,7 +317,7 @@ fn ring(error: RingError) -> ServiceError {
 }
 
 fn occupied(other: &Node) -> ServiceError {
-    let why = format!("it is not let in: node {} at its address {} is alive", other.node_id, other.address);
+    let why = format!("the join is refused: node {} at its address {} is alive", other.node_id, other.address);
     ServiceError::NotReady { why, retry_after: PATIENCE }
 }
 
@@ -327,7 +334,7 @@ fn check_shard(outcome: &CheckOutcome) -> CheckShardResponse {
     }
 }
 
-/// As the caller is told.
+/// Converts a membership error into a service error.
 fn membership(shard: ShardId, error: MembershipError, not_leader: &impl Fn() -> ServiceError) -> ServiceError {
     let retry_after = PATIENCE / 10;
     match error {
@@ -342,7 +349,7 @@ fn membership(shard: ShardId, error: MembershipError, not_leader: &impl Fn() -> 
     }
 }
 
-/// An error of a task that was lost, which only a stopping runtime causes.
+/// Converts the error of a cancelled task, which occurs only while the runtime shuts down.
 pub(super) fn lost(error: &tokio::task::JoinError) -> ServiceError {
     ServiceError::Internal { why: error.to_string(), outcome: Outcome::Unknown }
 }
@@ -393,7 +400,8 @@ impl PeerService for PeerApi {
     }
 
     async fn fetch_loads(&self, request: Request<FetchLoadsRequest>) -> Result<Response<FetchLoadsResponse>, Status> {
-        let (shared, asked) = (Arc::clone(&self.shared), *request.get_ref());
+        let shared = Arc::clone(&self.shared);
+        let asked = *request.get_ref();
         let shards = kv_raft::blocking::spawn_blocking(move || led_here(&shared, &asked)).await;
         Ok(Response::new(FetchLoadsResponse { shards: shards.map_err(|error| lost(&error))? }))
     }
@@ -402,7 +410,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<ReplicaStepRequest>,
     ) -> Result<Response<ReplicaStepResponse>, Status> {
-        // Dropped with a caller that has gone; the driver of the action asks for the step again.
+        // The step is cancelled if the caller disconnects. The controller then requests it again.
         Ok(Response::new(self.step(request.into_inner()).await?))
     }
 }

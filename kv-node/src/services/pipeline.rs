@@ -1,14 +1,15 @@
-//! One pipelined stream: many calls in flight, replies gathered as they become ready.
+//! The `Pipeline` RPC: multiplexes many concurrent calls over one bidirectional gRPC stream, and batches their replies
+//! in completion order.
 //!
 //! Invariants:
-//! - a stream has a bounded number of calls and bytes in flight (but for the message it is reading) and of unsent
-//!   replies: beyond either nothing more is read from it, so a slow reader slows only itself;
-//! - what a reply holds is held until the transport asks for more than the message it is in (a small message it gathers
-//!   into a piece with the next one);
-//! - when the client vanishes, all it had in flight is dropped;
-//! - a call that is invalid or panics fails alone; every call read is answered once, unless the stream ends first.
+//! - calls and bytes in flight (apart from the message being read) and unsent replies are bounded. At a limit the
+//!   stream is not read, so a slow client slows only itself;
+//! - a reply keeps its permit until the transport polls for the next message (the transport may coalesce small
+//!   messages);
+//! - a disconnect drops all of the client's calls in flight;
+//! - an invalid or panicking call fails alone; every call gets exactly one reply, unless the stream ends first.
 //!
-//! Not here: what a call does (serve); clients that are there and read nothing (unsent).
+//! Not here: executing a call (`serve`); connected clients that stop reading (`listen::unsent`).
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -36,34 +37,35 @@ use crate::observe::metrics::EdgeMetrics;
 use crate::serve::{Begun, Served};
 use crate::{panics, requests};
 
-/// Messages handed to the transport and not taken yet: one is sent while the next is gathered.
+/// Capacity of the queue to the transport: one message is sent while the next is assembled.
 pub const MESSAGES_UNSENT: usize = 2;
 
-/// Replies gathered into one message have at most so many bytes; a larger one goes alone.
+/// Maximum size of a batch of replies. A larger reply is sent alone.
 const GATHERED_BYTES: usize = 1 << 20;
 
-/// With this many bytes of replies waiting to be sent, nothing more is read and no call goes on.
+/// Bytes of unsent replies at which the stream stops reading and advancing calls.
 const UNSENT_BYTES: usize = 4 << 20;
 
 /// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that call may have
 /// been proposed, and its answer must not reach the next call in the same slot.
 const SLOTS: usize = 1 << (usize::BITS / 2);
 
-const _: () = assert!(2 * GATHERED_BYTES <= ANSWER_BYTES_MAX, "also with the tags and lengths of many small ones");
+const _: () =
+    assert!(2 * GATHERED_BYTES <= ANSWER_BYTES_MAX, "a batch must fit even with the framing of many small replies");
 
 /// How much one stream may have in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamLimits {
-    /// Calls.
+    /// Maximum number of calls.
     pub calls: usize,
-    /// Bytes of their requests.
+    /// Maximum total bytes of their requests.
     pub bytes: u64,
 }
 
-/// A message for the transport with what its replies hold.
+/// A message for the transport, with the permits of its replies.
 type Outgoing<H> = (Result<PipelineResponse, Status>, Vec<H>);
 
-/// Replies that wait to be sent, with what they hold.
+/// Completed replies that wait to be sent, with their sizes and permits.
 struct Ready<H> {
     replies: VecDeque<(PipelineReply, usize, Option<H>)>,
     bytes: usize,
@@ -76,7 +78,7 @@ impl<H> Ready<H> {
         self.replies.push_back((reply, bytes, held));
     }
 
-    /// One message.
+    /// Removes the next batch of replies as one message.
     fn take(&mut self, metrics: &EdgeMetrics) -> Outgoing<H> {
         let mut replies = Vec::with_capacity(self.replies.len());
         let mut holds = Vec::with_capacity(self.replies.len());
@@ -96,15 +98,15 @@ impl<H> Ready<H> {
     }
 }
 
-/// The messages of a stream as the transport asks for them.
+/// The response stream of a pipeline, which the transport polls.
 pub struct Unread<H> {
     messages: mpsc::Receiver<Outgoing<H>>,
-    /// Of the message that the transport is sending.
+    /// The permits of the message that the transport is sending.
     holds: Vec<H>,
 }
 
 impl<H> Unread<H> {
-    /// What [`run`] hands on.
+    /// Wraps the receiving end of the channel that [`run`] sends to.
     #[must_use]
     pub fn new(messages: mpsc::Receiver<Outgoing<H>>) -> Self {
         Self { messages, holds: Vec::new() }
@@ -122,30 +124,30 @@ impl<H: Unpin> Stream for Unread<H> {
     }
 }
 
-/// A call that was begun: what it came to, or what it waits for.
+/// The result of starting a call: either its final result or its pending state.
 pub type Beginning<S> = ControlFlow<Served<<S as Serve>::Held>, Begun<<S as Serve>::Proposed, <S as Serve>::Running>>;
 
-/// How the calls of one stream are served.
+/// Executes the calls of one stream.
 pub trait Serve {
-    /// What a call holds until its reply is sent.
+    /// The resources that a call keeps until its reply is sent.
     type Held;
-    /// A call that waits for its answer.
+    /// A write that waits for the result of its Raft proposal.
     type Proposed;
-    /// A call that goes on by itself.
+    /// A call that runs as a future.
     type Running: Future<Output = Served<Self::Held>>;
 
-    /// Begins a call; if it waits for an answer, that comes under this number, once.
+    /// Starts a call. A proposal's result is delivered once, under `number`.
     fn begin(&self, request: Box<Request>, number: usize) -> Beginning<Self>;
 
-    /// Answers that are there, by their numbers.
+    /// Polls for completed proposals, with their numbers.
     fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>>;
 
-    /// Ends a call that has its answer, or lets it go on.
+    /// Completes a write with its proposal's result, or continues it as a future.
     fn answered(&self, call: Self::Proposed, answer: ProposeResult) -> ControlFlow<Served<Self::Held>, Self::Running>;
 }
 
-/// Runs a stream until its client closed it and everything is answered, or the client vanished, or `stop`. The caller must
-/// poll it within a panic scope.
+/// Serves a stream until the client has closed it and has all replies, the client disconnects, or `stop` is cancelled.
+/// Must be polled within a panic scope.
 pub async fn run<S: Serve>(
     inbound: impl Stream<Item = Result<PipelineRequest, Status>>,
     outbound: mpsc::Sender<Outgoing<S::Held>>,
@@ -154,7 +156,7 @@ pub async fn run<S: Serve>(
     (metrics, stop): (&EdgeMetrics, CancellationToken),
 ) {
     let mut inbound = std::pin::pin!(inbound);
-    // Most writes wait in here: a future for each would cost more than all else that is done for it.
+    // Most writes wait in this slab. A future per write would cost more than all other work for it.
     let mut proposed = Slab::new();
     let mut first_number = 0_usize;
     let mut answers = VecDeque::new();
@@ -163,8 +165,8 @@ pub async fn run<S: Serve>(
     let mut ready = Ready { replies: VecDeque::new(), bytes: 0 };
     let mut open = true;
     loop {
-        // Everything that is done by now goes into one message. Beyond the bound calls stand still and answers wait, so that
-        // those in flight do not all read their values for a client that takes none.
+        // Batch all completed calls into one message. At the limit, stop advancing calls, so that they do not all load
+        // values for a client that is not reading.
         if answers.is_empty() {
             answers.extend(poll_fn(|context| serve.poll_answers(context)).now_or_never().into_iter().flatten());
         }
@@ -245,7 +247,7 @@ pub async fn run<S: Serve>(
                     }
                 }
                 Some(Err(status)) => {
-                    // If the client is there at all, it learns what it sent.
+                    // Report the undecodable message, if the client is still connected.
                     let _ = outbound.try_send((Err(status), Vec::new()));
                     return;
                 }
@@ -265,11 +267,11 @@ fn refused(has_request: bool) -> ServiceError {
     if has_request {
         ServiceError::invalid("calls", format!("one message carries at most {PIPELINE_CALLS_MAX}"))
     } else {
-        ServiceError::invalid("request", "is needed")
+        ServiceError::invalid("request", "is required")
     }
 }
 
-/// Mapped: an async block would have room for the call twice, before and while it runs.
+/// Turns a running call into its reply. Uses `map`, because an async block would store the call's future twice.
 fn to_reply<H>(
     id: u64,
     bytes: u64,

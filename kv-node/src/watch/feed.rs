@@ -1,9 +1,9 @@
-//! Reads what one shard changes once, and gives it to the watches that it concerns.
+//! A shard's change feed: reads committed changes once and fans them out to the subscribed watches.
 //!
-//! Invariants: the feed waits for nobody: who has no room is left behind and goes on by itself; whoever joins has all changes up to the
-//! feed's place.
+//! Invariants: the feed never waits for a subscriber. A subscriber with a full queue is detached and catches up by
+//! itself. A watch can subscribe only once it has all changes up to the feed's position.
 //!
-//! Not here: what a watch does with them (part).
+//! Not here: catching up and delivering to the client (`part`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,32 +24,35 @@ use tokio_util::sync::CancellationToken;
 
 use super::index::{Index, Which};
 
-/// Bytes that are read at once.
+/// Bytes of changes per read.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Portions that a watch has not taken yet, and their bytes, but for a single larger one; beyond it is left behind.
+/// Capacity of a subscriber's queue, in batches and in bytes. A single batch may be larger. On overflow the subscriber
+/// is detached.
 const UNTAKEN: usize = 8;
 const UNTAKEN_BYTES: usize = 128 << 10;
 
-/// Watches that nothing concerns are told of their place this often, while it moves: a few at a time, or all others would wait for them.
+/// Minimum interval between progress notifications while the position advances. They go out in small steps, so that
+/// they do not delay changes.
 const MARK: Duration = Duration::from_secs(2);
 const MARK_STEP: Duration = Duration::from_millis(20);
 const MARK_STEPS: usize = 100;
 
-/// And no more often than so many times that for each of them: thousands would cost more than what is told of changes.
+/// The interval grows by this much per subscriber. Notifying thousands would otherwise cost more than delivering the
+/// changes.
 const MARK_EACH: Duration = Duration::from_millis(10);
 const MARK_MAX: Duration = Duration::from_secs(15);
 
-/// Without watches a feed ends after this.
+/// Time after which a feed without subscribers stops.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// A replica that has heard of no leader for so long may know of no changes: its watches go elsewhere.
+/// Time without a leader after which a replica may be missing changes, so its watches move to another node.
 const LEADERLESS: Duration = Duration::from_secs(3);
 
-/// What concerns a watch.
+/// A batch of changes for one watch.
 pub(super) struct Portion {
     pub(super) changes: Vec<Change>,
-    /// With these it has all up to here.
+    /// The position up to which the watch is complete after this batch.
     pub(super) reached: Timestamp,
 }
 
@@ -59,19 +62,19 @@ impl Portion {
     }
 }
 
-/// A place among those who are given what concerns them.
+/// A watch's subscription to a feed.
 pub(super) struct Seat {
     portions: mpsc::Receiver<Portion>,
-    /// Up to where all that concerns it was given, once it was left behind.
+    /// The position up to which all matching changes were queued when the subscriber was detached.
     left_at: Arc<AtomicU64>,
-    /// Of the portions that were not taken yet.
+    /// Total bytes of the queued batches.
     untaken: Arc<AtomicUsize>,
     id: u64,
     feed: Arc<Feed>,
 }
 
 impl Seat {
-    /// What comes next; or the place from which on it has to read by itself.
+    /// Returns the next batch or, once detached, the position from which the watch must catch up.
     pub(super) async fn next(&mut self) -> Result<Portion, Timestamp> {
         let portion = self.portions.recv().await;
         let portion = portion.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
@@ -88,10 +91,10 @@ impl Drop for Seat {
 
 struct Member {
     which: Which,
-    /// Only keys of these.
+    /// Restricts the watch to these hash slots.
     slots: Option<Slots>,
     range: KeyRange,
-    /// What came up to here it has.
+    /// The position up to which the watch had all changes when it subscribed.
     joined_at: Timestamp,
     portions: mpsc::Sender<Portion>,
     left_at: Arc<AtomicU64>,
@@ -99,7 +102,7 @@ struct Member {
 }
 
 impl Member {
-    /// Whether there was room.
+    /// Queues a batch. Returns false if the queue is full.
     fn give(&self, portion: Portion) -> bool {
         let bytes = portion.bytes();
         let before = self.untaken.fetch_add(bytes, Ordering::Relaxed);
@@ -113,7 +116,7 @@ struct State {
     index: Index,
     members: BTreeMap<u64, Member>,
     next: u64,
-    /// Since when there are none.
+    /// Since when the feed has had no subscribers.
     empty: Option<Instant>,
     ended: bool,
 }
@@ -133,7 +136,7 @@ impl State {
         all.into_iter().for_each(|id| self.leave(id));
     }
 
-    /// Gives what was found to those whom it concerns.
+    /// Distributes changes to the matching subscribers, and advances the feed's position.
     fn give(&mut self, layout: Layout, found: Changes) {
         if found.range != self.range {
             let gone = self.members.iter().filter(|(_, member)| !found.range.covers(&member.range));
@@ -161,17 +164,17 @@ impl State {
         self.place = reached;
     }
 
-    /// Between two times that all are told of the place.
+    /// Returns the interval between rounds of progress notifications.
     fn mark_interval(&self) -> Duration {
         let members = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
         MARK_EACH.saturating_mul(members).clamp(MARK, MARK_MAX)
     }
 
-    /// Tells the next ones of the place; which comes after them, if any is left.
+    /// Notifies the next few subscribers of the position. Returns the id at which to continue, if any.
     fn mark(&self, from: u64) -> Option<u64> {
         let mut left = self.members.range(from..);
         for (_, member) in left.by_ref().take(self.members.len() / MARK_STEPS + 1) {
-            // Who has no room has something to come.
+            // A subscriber with a full queue has batches pending, and needs no notification.
             let reached = self.place.max(member.joined_at);
             let _ = member.portions.try_send(Portion { changes: Vec::new(), reached });
         }
@@ -179,7 +182,7 @@ impl State {
     }
 }
 
-/// See the module.
+/// Distributes the changes of one local replica to its watches.
 pub(super) struct Feed {
     follower: Follower,
     data: DataEngine,
@@ -205,17 +208,18 @@ impl Feed {
         self.state.lock().ended
     }
 
-    /// What was changed after a place, for those who read by themselves.
+    /// Reads the changes after a position from the change buffer, for a watch that is catching up.
     pub(super) fn after(&self, place: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
         self.follower.after(place, Some(range), PAGE_BYTES)
     }
 
-    /// What the replica holds now; None if it is gone. It stays for as long as somebody reads.
+    /// Returns a view of the replica's current state, or `None` if the replica is gone. The data stays readable while
+    /// the view lives.
     pub(super) fn view(&self) -> Option<ReadView> {
         self.data.view(self.follower.shard()).ok()
     }
 
-    /// The same where memory does not reach back so far, for keyspaces that keep old versions.
+    /// Reads changes that are older than the change buffer from disk. Works only in keyspaces that keep history.
     pub(super) async fn noted_after(&self, place: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
         let Some(view) = self.view() else { return Err(Gap::Ended) };
         let range = range.clone();
@@ -227,7 +231,8 @@ impl Feed {
         }
     }
 
-    /// Whether all is known that came after a place; what is gone by now is found out later.
+    /// Checks that the changes after a position are still available, and otherwise returns the oldest usable position.
+    /// Later reads detect any further loss.
     pub(super) fn knows(&self, place: Timestamp, range: &KeyRange) -> Result<(), Timestamp> {
         let Err(Gap::Since(since)) = self.follower.knows(place, range) else { return Ok(()) };
         match self.view().map(|view| view.noted_since(place)) {
@@ -236,7 +241,8 @@ impl Feed {
         }
     }
 
-    /// Gives what concerns a watch from this place on, if the feed is not ahead of it and the shard holds its keys.
+    /// Subscribes a watch at a position. Returns `None` if the feed has ended, is ahead of that position, or does not
+    /// cover the range.
     pub(super) fn join(
         self: &Arc<Self>,
         which: &Which,
@@ -253,7 +259,9 @@ impl Feed {
         let (sender, portions) = mpsc::channel(UNTAKEN);
         let left_at = Arc::new(AtomicU64::new(place.0));
         let untaken = Arc::<AtomicUsize>::default();
-        let (which, range, left) = (which.clone(), range.clone(), Arc::clone(&left_at));
+        let which = which.clone();
+        let range = range.clone();
+        let left = Arc::clone(&left_at);
         state.index.add(id, &which);
         let own = Arc::clone(&untaken);
         let member = Member { which, slots, range, joined_at: place, portions: sender, left_at: left, untaken: own };
@@ -262,11 +270,13 @@ impl Feed {
         Some(Seat { portions, left_at, untaken, id, feed: Arc::clone(self) })
     }
 
-    /// Until the shard is gone, nobody watches it any more, or `stop`.
+    /// Runs the feed until the replica is gone or leaderless, the feed is idle, or `stop` is cancelled.
     pub(super) async fn run(&self, mut leader: watch::Receiver<Option<LeaderInfo>>, stop: &CancellationToken) {
         let mut follower = self.follower.clone();
-        // The place that all are told of, or were, when that began, and who is next.
-        let (mut marked, mut marked_at, mut next) = (follower.reached(), Instant::now(), None);
+        // The latest round of progress notifications: its position, its start time and the next subscriber.
+        let mut marked = follower.reached();
+        let mut marked_at = Instant::now();
+        let mut next = None;
         let mut stepped_at = marked_at;
         let mut leaderless = None;
         loop {
@@ -280,7 +290,7 @@ impl Feed {
                         continue;
                     }
                 }
-                // More came at once than is kept: each finds out for itself whether that concerned it.
+                // A burst overflowed the change buffer. Each watch determines by itself whether it missed anything.
                 Err(Gap::Since(since)) => {
                     let mut state = self.state.lock();
                     state.all_leave();
@@ -289,9 +299,12 @@ impl Feed {
                 }
                 Err(Gap::Ended) => break,
             }
-            let (now, interval) = (Instant::now(), self.state.lock().mark_interval());
+            let now = Instant::now();
+            let interval = self.state.lock().mark_interval();
             if next.is_none() && place > marked && now >= marked_at + interval {
-                (marked, marked_at, next) = (place, now, Some(0));
+                marked = place;
+                marked_at = now;
+                next = Some(0);
             }
             if let Some(from) = next.filter(|_| now >= stepped_at + MARK_STEP) {
                 next = self.state.lock().mark(from);

@@ -1,18 +1,18 @@
-//! Which watches a key concerns. Pure.
+//! An index from a changed key to the watches that match it. Does no I/O.
 //!
-//! Invariants: what a key costs does not grow with the number of watches of other keys or prefixes.
+//! Invariants: the cost of a lookup does not grow with the number of watches on other keys or prefixes.
 
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
-/// The user's keys that a watch is of.
+/// The user keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Which {
     Key(Bytes),
-    /// Empty for all.
+    /// An empty prefix matches all keys.
     Prefix(Bytes),
-    /// From the first on and before the last; an empty one is no bound.
+    /// An inclusive start and an exclusive end. An empty bound means no limit.
     Range(Bytes, Bytes),
 }
 
@@ -28,11 +28,11 @@ impl Which {
 
 type Ids = Vec<u64>;
 
-/// Watches by what they are of.
+/// Watch ids by key, prefix and range.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     keys: HashMap<Bytes, Ids>,
-    /// By their length: a key has one prefix of each.
+    /// Grouped by length, so that a key needs one lookup per length.
     prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
     ranges: Vec<(u64, Which)>,
 }
@@ -72,7 +72,7 @@ impl Index {
         }
     }
 
-    /// Tells of each watch that a key concerns.
+    /// Calls `found` with the id of every watch that matches `key`.
     pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
         self.keys.get(key).into_iter().flatten().for_each(|id| found(*id));
         for (length, prefixes) in &self.prefixes {

@@ -1,13 +1,13 @@
 //! Ties a watch position to the cluster and keyspace generation that issued it. Pure.
 //!
-//! A place is only a timestamp, so another cluster would accept it and omit the differences between the two. Each position therefore has a
+//! A shard's position is only a timestamp, so another cluster would accept it and omit the differences between the two. Each position therefore has a
 //! **marker**: an extra part whose range lies behind all keyspaces, and whose start is
 //!
 //! ```text
 //! ff ff ff ff | generation (8 bytes, big endian) | cluster ID
 //! ```
 //!
-//! Clients of every release store and return all parts of a position, so they carry the marker without knowing of it. Its place is the
+//! Clients of every release store and return all parts of a position, so they carry the marker without knowing of it. Its `place` field is the
 //! highest timestamp, so that it never holds back a client that waits for all parts to reach a time.
 //!
 //! Invariant: an unmarked position is accepted in the keyspace that issued it, unless a shard was recovered by force since.
@@ -25,7 +25,7 @@ use kv_proto::timestamp::Timestamp;
 
 const PREFIX: [u8; 4] = u32::MAX.to_be_bytes();
 
-/// The place of a shard without commits. A watcher at this place holds no state that could be wrong.
+/// The position of a shard without commits. A watcher at this position holds no state that could be wrong.
 pub(super) const FIRST_PLACE: Timestamp = Timestamp(1);
 
 const OTHER_CLUSTER: &str = "the position is from another cluster";

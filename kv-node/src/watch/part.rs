@@ -1,8 +1,8 @@
-//! A part of a watch's keys, at the shard that holds them: read here, or at another node that has a replica.
+//! Follows the part of a watch that lies in one shard, from the local replica or through another node that has one.
 //!
-//! Invariants: a part ends where its keys are another shard's, at a place up to which all was told.
+//! Invariants: when its keys move to another shard, a part ends at a position up to which all changes were delivered.
 //!
-//! Not here: which shard that is (watching).
+//! Not here: finding the shard for a key range (`watcher`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,39 +20,40 @@ use tonic::Streaming;
 use super::feed::{Feed, Portion};
 use super::watching::Watching;
 
-/// Until the catalog shows what this node's replica knows already, or the other way round.
+/// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Where changes come from.
+/// The source of a part's changes.
 pub(super) enum Source {
     /// This node's replica.
     Near(Arc<Feed>),
     /// Another node.
     Far(Box<Far>),
-    /// None yet: another node has only reported the place, and the part is opened again from there.
+    /// No source yet: another node has only reported the position, from which the part is reopened.
     Pending,
 }
 
-/// A watch of this node at another one.
+/// A watch that this node has opened at another node.
 pub(super) struct Far {
     pub(super) answers: Streaming<WatchResponse>,
-    /// The other node goes on for as long as there may be requests.
+    /// Keeps the remote watch alive, which ends when this sender is dropped.
     pub(super) requests: mpsc::Sender<WatchRequest>,
 }
 
-/// See the module.
+/// The key range of a watch within one shard.
 pub(super) struct Part {
     pub(super) range: KeyRange,
-    /// All up to here was told.
+    /// The position up to which all changes were delivered.
     pub(super) place: Timestamp,
     pub(super) source: Source,
 }
 
-/// What is left of a part when it ends.
+/// Key ranges to watch, each with the position after which to resume.
 pub(super) type Left = Vec<(KeyRange, Timestamp)>;
 
 impl Part {
-    /// Tells of changes until the keys are elsewhere; fails if there is no way on.
+    /// Delivers changes until the source no longer serves the keys, and returns where to resume. Fails if the watch
+    /// cannot continue.
     pub(super) async fn follow(self, watching: &Watching) -> Result<Left, ServiceError> {
         let Self { range, place, source } = self;
         match source {
@@ -63,7 +64,8 @@ impl Part {
     }
 }
 
-/// Where it is found what was there before, if that is wanted; fails if the replica is gone: another node tells it.
+/// Returns a view for reading previous values, if the watch requests them. Fails if the replica is gone, so that
+/// another node takes over.
 fn past_of(feed: &Feed, watching: &Watching) -> Result<Option<ReadView>, Gap> {
     if watching.wants.previous { feed.view().map(Some).ok_or(Gap::Ended) } else { Ok(None) }
 }
@@ -76,10 +78,10 @@ async fn near(
 ) -> Result<Left, ServiceError> {
     let mut told = place;
     loop {
-        // By itself first, until it has all that the feed has.
+        // Catch up with the feed before subscribing.
         let found = match feed.after(place, &range) {
             Err(Gap::Since(_)) => {
-                // As many at once as may wait for the disk: whoever was away long has long to read.
+                // Share the limit on concurrent disk reads, because a watch that is far behind reads a lot.
                 let _place = watching.feeds.shared.disk_reads.acquire().await;
                 feed.noted_after(place, &range).await
             }
@@ -87,7 +89,7 @@ async fn near(
         };
         let mut found = match found {
             Ok(found) if found.range.covers(&range) => found,
-            // The keys are elsewhere, or another node knows what this one does not.
+            // The keys have moved, or another node may still have the changes that this one lacks.
             Ok(_) | Err(Gap::Ended | Gap::Since(_)) => {
                 if place > told {
                     watching.tell_all(&range, Portion { changes: Vec::new(), reached: place }, None).await?;
@@ -105,7 +107,7 @@ async fn near(
             continue;
         }
         if place > told {
-            // Nothing may come for long, and then the client goes on from here.
+            // Report progress now, so that the client can resume from here even if no change follows for long.
             watching.tell_all(&range, Portion { changes: Vec::new(), reached: place }, None).await?;
             told = place;
         }
@@ -139,9 +141,10 @@ async fn far(
     place: Timestamp,
     watching: &Watching,
 ) -> Result<Left, ServiceError> {
-    let (mut positions, mut begun) = (Positions::default(), Vec::new());
+    let mut positions = Positions::default();
+    let mut begun = Vec::new();
     positions.reach(&range, place);
-    // Whatever breaks the connection, another node knows the rest.
+    // If the connection breaks for any reason, the part resumes at another node.
     while let Ok(Some(WatchResponse { response: Some(response), .. })) = answers.message().await {
         match response {
             Response::Started(_) => {}
@@ -151,7 +154,7 @@ async fn far(
                 {
                     positions.reach(&own, Timestamp(told.place));
                 }
-                // Whole, or another node would tell it again from its begin.
+                // Relay only complete commands. After a failover, the next node would repeat a partial one.
                 let goes_on = changes.goes_on;
                 begun.push(changes);
                 if !goes_on {

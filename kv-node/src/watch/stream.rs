@@ -1,6 +1,6 @@
-//! The watches of one client.
+//! The `Watch` RPC: validates, starts and stops the watches that one client multiplexes over a gRPC stream.
 //!
-//! Invariants: a watch ends alone; all end with the stream.
+//! Invariants: a failing watch does not affect the others; all watches end with the stream.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,13 +35,13 @@ use crate::panics;
 use crate::requests::validate::{Faults, header_of};
 use crate::security::access::caller::Caller;
 
-/// Watches of one stream: each takes about a kibibyte.
+/// Maximum number of watches per stream. Each uses about 1 KiB.
 const WATCHES_MAX: usize = 16_384;
 
-/// Messages that the client has not taken: one is sent while the next is made.
+/// Capacity of the queue to the client: one message is sent while the next is built.
 pub const UNSENT: usize = 2;
 
-/// The watches that go on, by their ids.
+/// The active watches of a stream, by id. Removing an entry cancels its watch.
 type Running = Arc<Mutex<HashMap<u64, DropGuard>>>;
 
 impl Which {
@@ -110,13 +110,13 @@ pub async fn run(
                 running.lock().remove(&watch_id);
                 Ok(())
             }
-            None => Err(ServiceError::invalid("request", "is needed").into()),
+            None => Err(ServiceError::invalid("request", "is required").into()),
         };
         if let Err(error) = begun {
             feeds.stop.run_until_cancelled(out.send(ended(watch_id, &error))).await;
         }
     }
-    // Each watch holds this as well.
+    // Each watch also references the map, so dropping it would not cancel them.
     running.lock().clear();
 }
 
@@ -143,10 +143,10 @@ fn begin(
     which.check(&mut faults);
     let known = slots.and_then(Slots::from_pb);
     if slots.is_some() && known.is_none() {
-        faults.add("start.slots", format!("must be slots below {SLOTS}, the first first"));
+        faults.add("start.slots", format!("must be slots below {SLOTS}, in ascending order"));
     }
     if without_puts && without_deletes {
-        faults.add("start.without_deletes", "leaves nothing together with without_puts");
+        faults.add("start.without_deletes", "cannot be combined with without_puts");
     }
     let view = shared.view.load_full();
     let found = shared.situation(&view).space(&header).and_then(|space| {
@@ -164,7 +164,7 @@ fn begin(
     let (space, keyspace) = found?;
     let level = shared.host.context().level();
     if level < LEASES && (previous || without_puts || without_deletes || slots.is_some()) {
-        // Another node that is asked would not heed it.
+        // An older node would ignore these options in a forwarded watch.
         let why = format!(
             "such a watch needs feature level {LEASES}, and the cluster is at {level}: `kvctl upgrade finish` raises it"
         );
@@ -184,7 +184,7 @@ fn begin(
     if is_lost || after.iter().any(|(range, _): (&KeyRange, _)| !whole.covers(range)) {
         return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys").into());
     }
-    // The ranges of a hash keyspace are those of slots.
+    // In a hash keyspace, the encoded ranges already select the slots.
     let slots = known.filter(|_| space.layout == Layout::Range);
     let watching = Watching {
         id,
@@ -215,11 +215,12 @@ fn spawn(watching: Watching, from: Left, running: &Running) -> Result<(), Servic
             return Err(overloaded("the number of watches on this stream"));
         }
         if running.contains_key(&id) {
-            return Err(ServiceError::invalid("watch_id", "is another watch's on this stream"));
+            return Err(ServiceError::invalid("watch_id", "is already in use on this stream"));
         }
         running.insert(id, stop.clone().drop_guard());
     }
-    let (running, feeds) = (Arc::clone(running), Arc::clone(&watching.feeds));
+    let running = Arc::clone(running);
+    let feeds = Arc::clone(&watching.feeds);
     let tasks = feeds.tasks.clone();
     tasks.spawn(async move {
         feeds.metrics.watches.inc();
@@ -229,7 +230,7 @@ fn spawn(watching: Watching, from: Left, running: &Running) -> Result<(), Servic
                 watching.run(from).await
             });
             if let Err(error) = run.await.unwrap_or_else(|panicked| Err(panics::error(panicked).into())) {
-                // Dropped, it would end this before it is said.
+                // Keep the guard, because dropping it would cancel this task before the error is sent.
                 let _stop = running.lock().remove(&id);
                 let _ = watching.out.send(ended(id, &error)).await;
             }

@@ -1,8 +1,9 @@
-//! What a watch is told: its changes as messages of bounded length, with what was there before if it asked for that.
+//! Delivers changes to a watch's client: filters and decrypts them, adds previous values on request, and packs them
+//! into messages of bounded size.
 //!
-//! Invariants: what one request changed is told together: nothing of another part comes in between.
+//! Invariants: the changes of one request are sent consecutively, with no messages from other shards in between.
 //!
-//! Not here: where changes come from (part, feed).
+//! Not here: reading the changes (`part`, `feed`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,14 +24,14 @@ use super::watching::Watching;
 use crate::errors::internal;
 use crate::security::tenants::sealer::Sealer;
 
-/// Bytes of a message, but for a larger single change.
+/// Maximum size of a message, unless a single change is larger.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// Changes of which it is looked up at once what was there before.
+/// Maximum number of previous values per lookup.
 const LOOKED_UP: usize = 256;
 
 impl Watching {
-    /// Tells of changes that concern this watch, if there are any.
+    /// Sends the changes that match this watch. Returns whether there were any.
     pub(super) async fn tell(
         &self,
         range: &KeyRange,
@@ -49,7 +50,7 @@ impl Watching {
         Ok(has_news)
     }
 
-    /// Tells of changes, and of the place. `past` is where it is found what was there before.
+    /// Sends changes and the new position. Previous values are read from `past`.
     pub(super) async fn tell_all(
         &self,
         range: &KeyRange,
@@ -58,8 +59,10 @@ impl Watching {
     ) -> Result<(), ServiceError> {
         let sealer = self.sealer()?;
         let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.wants.takes(change)).collect();
-        let (mut message, mut bytes, mut last) = (WatchChanges::default(), 0, None);
-        // Other parts of the watch wait meanwhile: a client puts together what follows each other.
+        let mut message = WatchChanges::default();
+        let mut bytes = 0;
+        let mut last = None;
+        // Exclude the watch's other parts, because the client reassembles consecutive messages.
         let _alone = self.telling.lock().await;
         self.send_late_marker().await;
         while !left.is_empty() {
@@ -75,7 +78,8 @@ impl Watching {
                     self.send(Response::Changes(std::mem::take(&mut message))).await;
                     bytes = 0;
                 }
-                (bytes, last) = (bytes + own, Some(change.place));
+                bytes = bytes + own;
+                last = Some(change.place);
                 message.changes.extend(self.to_pb(change, before, sealer.as_deref())?);
             }
         }
@@ -85,7 +89,7 @@ impl Watching {
         Ok(())
     }
 
-    /// What another node told of one part.
+    /// Decrypts and relays the messages that another node sent for one part.
     pub(super) async fn pass_on(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
         if let Some(sealer) = self.sealer()? {
             let told = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
@@ -111,7 +115,7 @@ impl Watching {
         }
     }
 
-    /// What opens values now, if they are sealed and wanted. Another node gets them as they are.
+    /// Returns the cipher if values must be decrypted. A forwarding node receives them encrypted.
     fn sealer(&self) -> Result<Option<Arc<Sealer>>, ServiceError> {
         if self.wants.keys_only || self.header.hops > 0 { Ok(None) } else { self.feeds.shared.sealer(self.space.id.0) }
     }
@@ -147,9 +151,10 @@ impl Watching {
     }
 }
 
-/// What was there before the first changes, as many as fit a message.
+/// Reads the previous values of the first changes, as many as fit in a message.
 async fn replaced(past: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Option<Versioned>>, ServiceError> {
-    let (past, changes) = (past.clone(), changes.iter().take(LOOKED_UP).cloned().collect::<Vec<_>>());
+    let past = past.clone();
+    let changes = changes.iter().take(LOOKED_UP).cloned().collect::<Vec<_>>();
     match spawn_blocking(move || past.replaced(&changes, MESSAGE_BYTES)).await {
         Ok(Ok(before)) => Ok(before),
         Ok(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
@@ -160,7 +165,8 @@ async fn replaced(past: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Opt
 
 fn opened(sealer: &Sealer, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
     sealer.open(key, value).ok_or_else(|| {
-        let why = format!("key {:?} was sealed by a key of its tenant that is gone", key.escape_ascii().to_string());
+        let why =
+            format!("key {:?} was encrypted with a tenant key that no longer exists", key.escape_ascii().to_string());
         ServiceError::Refused { why, force: String::new() }
     })
 }

@@ -1,9 +1,11 @@
-//! One watch, from its begin to its end.
+//! The lifecycle of one watch: opens a part in each shard that it covers, and reopens parts after splits, merges and
+//! node failures.
 //!
-//! Invariants: it has begun once each part of its keys has a place that comes after all that was acknowledged before; it ends when
-//! its caller may not read the keys any more, or when the keyspace starts a new generation.
+//! Invariants: a new watch is confirmed only once every part has a position after all previously acknowledged writes; a
+//! watch ends when its caller loses read permission, or when the keyspace starts a new generation, as after a forced
+//! recovery.
 //!
-//! Not here: its parts (part); the stream it is told on (stream).
+//! Not here: following one shard (`part`); the client's gRPC stream (`stream`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,27 +44,27 @@ use crate::requests::scan::ranges::below;
 use crate::router::{Space, no_leader};
 use crate::security::access::caller::{Caller, Reach};
 
-/// A shard whose leader is lost has another one before that.
+/// Timeout for opening a part, long enough for a shard to replace a lost leader.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Nodes that are asked beside the first whether they know what changed after a place: all that have a replica, as a rule.
+/// Number of further nodes to try when a position is compacted on the first. This normally covers all replicas.
 const OTHERS_MAX: usize = 2;
 
-/// For another node to be reached.
+/// Timeout for connecting to another node.
 const REACH_WITHIN: Duration = Duration::from_secs(1);
 
-/// Shards that are asked at once where a watch begins.
+/// Maximum number of shards that are opened concurrently.
 const SHARDS_AT_ONCE: usize = 32;
 
-/// Between two looks whether the caller may still read the keys.
+/// Interval between rechecks of the caller's read permission.
 const CHECK: Duration = Duration::from_secs(30);
 
-/// What a watch is told of changes.
+/// Selects the changes and fields that a watch receives.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wants {
     pub(super) keys_only: bool,
-    /// What the keys held before.
+    /// Whether to include each key's previous value.
     pub(super) previous: bool,
     pub(super) puts: bool,
     pub(super) deletes: bool,
@@ -74,7 +76,7 @@ impl Wants {
     }
 }
 
-/// See the module.
+/// The server-side state of one watch.
 pub(super) struct Watching {
     pub(super) id: u64,
     pub(super) feeds: Arc<Feeds>,
@@ -86,15 +88,15 @@ pub(super) struct Watching {
     /// Whether the client has yet to receive the marker of its position.
     pub(super) needs_marker: AtomicBool,
     pub(super) which: Which,
-    /// Only keys of these, where the ranges that are watched do not say so already.
+    /// Restricts the watch to these hash slots, unless its encoded ranges already do.
     pub(super) slots: Option<Slots>,
     pub(super) wants: Wants,
-    /// Held while what belongs together is told.
+    /// Keeps the messages of one batch consecutive.
     pub(super) telling: Mutex<()>,
     pub(super) out: mpsc::Sender<WatchResponse>,
 }
 
-/// The encoded keys that hold all that a watch is of, and perhaps others.
+/// Returns a range of encoded keys that includes all watched keys, and possibly others.
 pub(super) fn span(space: &Space, which: &Which) -> KeyRange {
     let whole = || keys::keyspace_range(space.id);
     match which {
@@ -111,7 +113,7 @@ pub(super) fn span(space: &Space, which: &Which) -> KeyRange {
     }
 }
 
-/// The keys that are watched, each part after its place, or from now on where that is 0. None if the slots have none of them.
+/// Returns the ranges to watch with their start positions, where 0 means now. Empty if no watched key lies in `slots`.
 pub(super) fn begin(space: &Space, which: &Which, slots: Option<Slots>, after: &Positions) -> Left {
     let all: Left = if after.is_empty() {
         vec![(span(space, which), Timestamp(0))]
@@ -124,7 +126,7 @@ pub(super) fn begin(space: &Space, which: &Which, slots: Option<Slots>, after: &
 }
 
 impl Watching {
-    /// Whether the caller may read the keys, which are there.
+    /// Checks that the keyspace still exists and that the caller may read the watched keys.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
         let standing = self.feeds.shared.authenticate(&self.caller, &view)?;
@@ -156,9 +158,10 @@ impl Watching {
         Some(marker::encode(shared.cluster_id(), self.generation))
     }
 
-    /// Until it ends by itself, and why.
+    /// Runs the watch until it fails or the node stops.
     pub(super) async fn run(&self, from: Left) -> Result<(), Explained> {
-        let (mut version, mut checks) = (self.feeds.shared.current.watch(), interval(CHECK));
+        let mut version = self.feeds.shared.current.watch();
+        let mut checks = interval(CHECK);
         let opened = self.open(from).await?;
         let mut positions = Positions::default();
         opened.iter().for_each(|part| positions.reach(&part.range, part.place));
@@ -172,25 +175,25 @@ impl Watching {
                     Ok(()) => self.check()?,
                     Err(_) => return Ok(()),
                 },
-                // What proves who the caller is may have expired.
+                // The caller's credentials may have expired.
                 _ = checks.tick() => self.check()?,
             }
         }
     }
 
-    /// Follows a part to its end, and finds those that go on.
+    /// Follows a part until it ends, then opens the parts that replace it.
     async fn go_on(&self, part: Part) -> Result<Vec<Part>, ServiceError> {
         let left = part.follow(self).await?;
         self.open(left).await
     }
 
-    /// The parts of these keys, each after its place, or from now on where that is 0.
+    /// Opens one part per shard of each range, after the range's position. Position 0 means now.
     async fn open(&self, from: Left) -> Result<Vec<Part>, ServiceError> {
         let view = self.feeds.shared.view.load_full();
         let pieces = from.into_iter().flat_map(|(range, place)| {
             let held: Vec<KeyRange> =
                 view.shards_in(&range).iter().filter_map(|shard| shard.range.intersection(&range)).collect();
-            // What no shard holds now another will.
+            // Keep a range without a shard, because one will own it soon.
             let pieces = if held.is_empty() { vec![range] } else { held };
             pieces.into_iter().map(move |piece| (piece, place))
         });
@@ -199,12 +202,15 @@ impl Watching {
     }
 
     async fn open_piece(&self, piece: KeyRange, place: Timestamp) -> Result<Vec<Part>, ServiceError> {
-        let (mut until, mut tries, mut ignorant) = (Instant::now() + OPEN_WITHIN, 0, 0);
-        let (mut parts, mut left) = (Vec::new(), Some(piece));
+        let mut until = Instant::now() + OPEN_WITHIN;
+        let mut tries = 0;
+        let mut ignorant = 0;
+        let mut parts = Vec::new();
+        let mut left = Some(piece);
         while let Some(rest) = left.take() {
             match self.open_first(&rest, place, tries).await {
                 Ok(part) => {
-                    // The shard may hold less by now than it did.
+                    // The shard's range may have shrunk in the meantime.
                     let end = part.range.end().clone();
                     left = KeyRange::new(end.clone(), rest.end().clone())
                         .filter(|_| !end.is_empty() && end != *rest.end());
@@ -212,17 +218,18 @@ impl Watching {
                     until = Instant::now() + OPEN_WITHIN;
                 }
                 Err(error) => {
-                    // Whoever asked for another node looks elsewhere by itself.
+                    // A forwarding node does its own retries.
                     if Instant::now() >= until || self.header.hops > 0 {
                         return Err(error);
                     }
                     if matches!(error, ServiceError::PositionCollected { .. }) && ignorant < OTHERS_MAX {
-                        // Others may know more.
+                        // Other replicas may retain older changes.
                         ignorant += 1;
                     } else if !error.retry().helps() {
                         return Err(error);
                     }
-                    (left, tries) = (Some(rest), tries + 1);
+                    left = Some(rest);
+                    tries = tries + 1;
                     sleep(PAUSE).await;
                 }
             }
@@ -230,7 +237,7 @@ impl Watching {
         Ok(parts)
     }
 
-    /// The part of these keys that the first shard holds.
+    /// Opens the part of `keys` that lies in their first shard.
     async fn open_first(&self, keys: &KeyRange, place: Timestamp, tries: usize) -> Result<Part, ServiceError> {
         let shared = &self.feeds.shared;
         let view = shared.view.load_full();
@@ -241,12 +248,12 @@ impl Watching {
             let is_sound = !replica.is_quarantined() && !replica.is_frozen();
             is_sound && replica.leader().is_some()
         });
-        // A shard names a node that is lost until another one has taken its place.
+        // A shard lists a lost node until its replica is replaced.
         let others = shard.nodes().filter(|node| *node != shared.node());
         let mut others: Vec<(NodeId, &str)> = others.filter_map(|node| Some((node, view.address(node)?))).collect();
         let leader = shared.leaders.leader(shard.id()).map(|leader| leader.node);
         others.sort_by_key(|(node, _)| Some(*node) != leader);
-        // This node first, then the others in turn; whoever asked for another node asks the others by itself.
+        // Try this node first, then the others in rotation. A forwarded watch is never forwarded again.
         let own = usize::from(replica.is_some());
         let turn = if self.header.hops > 0 { 0 } else { tries.checked_rem(others.len() + own).unwrap_or(0) };
         let Some(replica) = replica.filter(|_| turn == 0) else {
@@ -254,7 +261,7 @@ impl Watching {
             let (_, address) = other.ok_or_else(|| no_leader(shard))?;
             return self.open_far(shard, address, range, place).await;
         };
-        // Changes are kept from here on.
+        // From here on, the replica buffers its changes.
         let feed = self.feeds.of(&replica, self.space.layout).await?;
         if self.wants.previous && !feed.view().is_some_and(|view| view.has_retention()) {
             return Err(not_ready("its shards are about to keep old versions"));
@@ -266,7 +273,7 @@ impl Watching {
             if !read.range().covers(&range) {
                 return Err(not_ready("its shards are changing"));
             }
-            // 0 means from now on, also for whoever goes on later.
+            // Never issue position 0, which would mean "now" when the client resumes.
             read.last_commit().max(FIRST_PLACE)
         } else {
             let known = feed.knows(place, &range);
@@ -276,7 +283,7 @@ impl Watching {
         Ok(Part { range, place, source: Source::Near(feed) })
     }
 
-    /// How a watch without a position finds its first place in a shard.
+    /// How a watch without a position finds its start position in a shard.
     ///
     /// `header.began` makes the watch a barrier (`docs/adr/0060`): a snapshot read has the leader commit an empty command if the shard
     /// is behind that timestamp.
@@ -310,7 +317,7 @@ impl Watching {
         };
         let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
         let (requests, sent) = mpsc::channel(1);
-        // There is room for the first.
+        // The new channel has capacity for this message.
         let _ = requests.try_send(start);
         let status = |status: tonic::Status| {
             let told = ServiceError::from_status(&status);
@@ -335,7 +342,7 @@ impl Watching {
     }
 
     pub(super) async fn send(&self, response: Response) {
-        // Whoever does not take it any more has ended the watch.
+        // A closed channel means that the client has ended the watch.
         let _ = self.out.send(WatchResponse { watch_id: self.id, response: Some(response) }).await;
     }
 }

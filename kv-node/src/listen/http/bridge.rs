@@ -1,4 +1,5 @@
-//! The node as REST and the console see it: its gRPC services behind their gate, without a socket in between.
+//! In-process gRPC client through which REST and the console call the node's services. Calls pass the same
+//! authentication as network requests.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ pub(super) struct Bridge {
 }
 
 impl Bridge {
-    /// A router is always ready, and what it answers is in memory already.
+    /// Returns a client for the router. The router is always ready, and its responses need no size limit because they
+    /// are already in memory.
     fn grpc(&self) -> Grpc<Router> {
         Grpc::new(self.routes.clone()).max_decoding_message_size(usize::MAX)
     }
@@ -44,7 +46,7 @@ impl kv_web::Node for Bridge {
         let own = [&config.http_advertise, &config.advertise]
             .into_iter()
             .filter_map(|address| Some(address.rsplit_once(':')?.0));
-        // In a closed cluster a page gains nothing by a name: it has nothing to show.
+        // DNS rebinding gains a web page nothing in a secure cluster, because the page has no credentials.
         self.shared.view.load().access().is_required()
             || own.chain(config.http_hosts.iter().map(String::as_str)).any(|name| name.eq_ignore_ascii_case(host))
     }

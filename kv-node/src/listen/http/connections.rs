@@ -1,9 +1,10 @@
-//! Connections of the HTTP port.
+//! Connection limits and timeouts of the HTTP port.
 //!
-//! A connection begins in one of a few places, for half a minute: enough for probes and scrapers. With its first request for REST or the
-//! console it moves to a place among all clients, and stays for as long as it is used.
+//! A new connection takes a permit from a small pool for half a minute, which is enough for probes and scrapers. Its
+//! first REST or console request moves it to the node's client pool, where it stays as long as it is in use.
 //!
-//! Invariants: callers of REST keep no probe out; one that neither finishes a request nor takes an answer ends.
+//! Invariants: REST clients cannot lock out probes; a connection that neither completes a request nor reads a response
+//! is closed.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,19 +28,19 @@ use tokio_util::either::Either;
 use crate::connections::places::{Peer, Place, Places};
 use crate::connections::{Stream, begins};
 
-/// Longer than any request, and than the pools of common HTTP clients keep a connection that they do not use.
+/// Idle timeout. It exceeds the longest request, and the idle timeouts of common HTTP client pools.
 const IDLE: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 
-/// A listener with a bounded number of new connections; more wait in the system's queue.
+/// A listener that limits the number of new connections. Further ones wait in the kernel's accept queue.
 pub(super) struct Limited {
     pub(super) listener: TcpListener,
     pub(super) tls: Arc<Acceptor>,
     pub(super) places: Arc<Semaphore>,
-    /// Of a connection that does not become a client's.
+    /// Lifetime of a connection that never moves to the client pool.
     pub(super) life: Duration,
 }
 
-/// The connection that a request came over.
+/// A request's handle to its connection.
 #[derive(Clone, Debug)]
 pub(super) struct Remote {
     pub(super) address: SocketAddr,
@@ -59,12 +60,14 @@ impl Remote {
         self.state.lock().is_secured
     }
 
-    /// As a client of the node; None if there is no place for another one.
+    /// Moves the connection to the client pool and returns its peer, or `None` if the pool is exhausted.
     pub(super) fn client(&self, places: &Places) -> Option<Peer> {
         let mut state = self.state.lock();
         let place = state.place.clone().or_else(|| Some(places.take()).filter(|place| !place.is_late()))?;
-        (state.first_place, state.place, state.until) = (None, Some(Arc::clone(&place)), Instant::now() + IDLE);
-        // A browser would show a certificate to whatever page asks it to, so none counts here.
+        state.first_place = None;
+        state.place = Some(Arc::clone(&place));
+        state.until = Instant::now() + IDLE;
+        // Ignore client certificates, because a browser would present one on behalf of any web page.
         Some(Peer { place, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true })
     }
 }
@@ -75,18 +78,18 @@ impl Connected<IncomingStream<'_, Limited>> for Remote {
     }
 }
 
-/// A connection that gives its place back when dropped, and ends when its time is up.
+/// A connection that fails after its deadline and releases its permit when dropped.
 pub(super) struct Placed {
     stream: Begun,
     state: Arc<Mutex<State>>,
     life: Pin<Box<Sleep>>,
 }
 
-/// A connection that may have to be secured first, which nobody else waits for.
+/// The state of a connection's handshake. It runs on the first read, so that it does not delay the accept loop.
 enum Begun {
     Begins(BoxFuture<'static, Option<Stream>>),
     Speaks(Stream),
-    /// It hung up, or was not secured.
+    /// The client disconnected, or the TLS handshake failed.
     Ended,
 }
 
@@ -97,7 +100,8 @@ impl axum::serve::Listener for Limited {
     async fn accept(&mut self) -> (Placed, SocketAddr) {
         let first_place = Arc::clone(&self.places).acquire_owned().await.ok();
         let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
-        let (tls, until) = (Arc::clone(&self.tls), Instant::now() + self.life);
+        let tls = Arc::clone(&self.tls);
+        let until = Instant::now() + self.life;
         let stream = Begun::Begins(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
         let state = Arc::new(Mutex::new(State { is_secured: false, until, first_place, place: None }));
         (Placed { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, address)
@@ -125,7 +129,7 @@ impl AsyncRead for Placed {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check_life(cx)?;
         if let Begun::Begins(begins) = &mut self.stream {
-            // One that says nothing ends as if it had hung up.
+            // Treat a connection that sends nothing as closed.
             let begun = ready!(begins.as_mut().poll(cx));
             self.state.lock().is_secured = matches!(begun, Some(Either::Right(_)));
             self.stream = begun.map_or(Begun::Ended, Begun::Speaks);
@@ -158,7 +162,7 @@ impl AsyncWrite for Placed {
         Poll::Ready(written)
     }
 
-    /// Or hyper would copy answers into a buffer of its own, where no budget counts them.
+    /// Without vectored writes, hyper would copy responses into its own buffer, which no budget accounts for.
     fn is_write_vectored(&self) -> bool {
         true
     }

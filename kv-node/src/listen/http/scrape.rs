@@ -1,6 +1,7 @@
-//! The text of `/metrics`: what was counted, and gauges of the node and its replicas as they are now.
+//! Renders `/metrics`: the registered counters, plus gauges of the node and its replicas that are sampled at scrape
+//! time.
 //!
-//! Not here: counting (metrics; kv-raft, metrics).
+//! Not here: updating the counters (`observe::metrics`, `kv_raft::metrics`).
 
 use std::fmt;
 use std::sync::atomic::AtomicU64;
@@ -20,14 +21,14 @@ type ShardLabel = [(&'static str, String); 1];
 type RoleLabels = [(&'static str, String); 2];
 type ByShard = Family<ShardLabel, Gauge>;
 
-/// Shards whose load is told.
+/// Maximum number of shards whose CPU load is exported.
 const LOADS_MAX: usize = 32;
 
-/// All metrics in the OpenMetrics text form.
+/// Returns all metrics in the OpenMetrics text format.
 pub(super) fn text(counted: &Registry, node: Option<&NodeShared>) -> String {
     let mut text = String::new();
     if let Err(error) = write(&mut text, counted, node) {
-        tracing::warn!(%error, "the metrics were not written");
+        tracing::warn!(%error, "cannot encode the metrics");
     }
     text
 }
@@ -48,28 +49,28 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
 
 fn of_node(now: &mut Registry, node: &NodeShared) {
     let (requests, bytes) = node.admission.held();
-    gauge(now, "kv_requests_in_flight", "Requests this node works on", requests);
-    gauge(now, "kv_request_in_flight_bytes", "Bytes of those requests", bytes);
-    let help = "Bytes of answers that their readers have not taken";
+    gauge(now, "kv_requests_in_flight", "Requests in flight on this node", requests);
+    gauge(now, "Total bytes of the requests in flight on this node", "Bytes of those requests", bytes);
+    let help = "Bytes of responses that clients have not read yet";
     gauge(now, "kv_unread_answer_bytes", help, node.admission.held_answers());
-    gauge(now, "kv_read_only", "1 while the node takes no writes", node.admission.read_only().is_some().into());
+    gauge(now, "kv_read_only", "1 while the node is read-only", node.admission.read_only().is_some().into());
     gauge(now, "kv_ready", "1 while the node is ready", node.readiness.is_ready().into());
-    gauge(now, "kv_may_lead", "0 while the node refuses to lead", node.host.may_not_lead().is_none().into());
-    gauge(now, "kv_catalog_version", "Version of the catalog this node knows", node.view.load().version());
+    gauge(now, "kv_may_lead", "0 while the node declines leadership", node.host.may_not_lead().is_none().into());
+    gauge(now, "kv_catalog_version", "Version of this node's copy of the catalog", node.view.load().version());
     let expires = node.keyring.expires_ms();
     if expires > 0 {
         let left = expires.saturating_sub(now_ms()) / 1000;
-        gauge(now, "kv_certificate_expiry_seconds", "How long the certificate for clients is still valid", left);
+        gauge(now, "kv_certificate_expiry_seconds", "Time until the client-facing TLS certificate expires", left);
     }
-    let help = "Free space below which the node takes no writes";
+    let help = "Free disk space below which the node becomes read-only";
     gauge(now, "kv_disk_free_min_bytes", help, node.config.disk_free_min);
     if let Some(days) = node.forecast.lock().and_then(|forecast| forecast.days_min) {
-        let help = "Until the disk is full if it fills at the faster rate that was seen; absent while it does not fill";
+        let help = "Time until the disk is full at the faster observed growth rate; absent while usage is not growing";
         gauge(now, "kv_disk_full_in_seconds", help, u64::from(days) * 24 * 3600);
     }
     if let Ok(space) = disk::space(&node.config.data_dir) {
-        gauge(now, "kv_disk_free_bytes", "Free space under the data folder", space.free);
-        gauge(now, "kv_disk_total_bytes", "All space under the data folder", space.total);
+        gauge(now, "kv_disk_free_bytes", "Free space on the file system of the data directory", space.free);
+        gauge(now, "kv_disk_total_bytes", "Size of the file system of the data directory", space.total);
     }
 }
 
@@ -77,26 +78,26 @@ fn of_replicas(now: &mut Registry, states: &[ReplicaState]) {
     let role = Family::<RoleLabels, Gauge>::default();
     now.register("kv_shard_role", "1 for the role of this node's replica of a shard", role.clone());
     let lag = Family::<RoleLabels, Gauge>::default();
-    now.register("kv_shard_lag_entries", "Entries that a follower is behind this leader", lag.clone());
+    now.register("kv_shard_lag_entries", "Log entries by which a follower lags behind this leader", lag.clone());
     let mut family = |name: &str, help: &str| {
         let family = ByShard::default();
         now.register(name, help, family.clone());
         family
     };
     let leader = family("kv_shard_leader", "1 if this node's replica leads the shard");
-    let no_quorum = family("kv_shard_no_quorum", "1 while this node's replica leads and no majority answers it");
-    let term = family("kv_shard_term", "Term of this node's replica");
-    let last = family("kv_shard_last_index", "Last index in the log");
-    let committed = family("kv_shard_committed_index", "Committed index");
-    let applied = family("kv_shard_applied_index", "Applied index");
-    let durable = family("kv_shard_durable_index", "Applied index that survives without the log");
-    let purged = family("kv_shard_purged_index", "Index up to which the log was dropped");
-    let bytes = family("kv_shard_data_bytes", "Bytes of data, estimated");
+    let no_quorum = family("kv_shard_no_quorum", "1 while this node's replica leads but cannot reach a quorum");
+    let term = family("kv_shard_term", "Raft term of this node's replica");
+    let last = family("kv_shard_last_index", "Last index in the Raft log");
+    let committed = family("Last committed Raft log index", "Committed index");
+    let applied = family("Last applied Raft log index", "Applied index");
+    let durable = family("kv_shard_durable_index", "Last applied index that is durable without the Raft log");
+    let purged = family("kv_shard_purged_index", "Index up to which the Raft log was compacted");
+    let bytes = family("kv_shard_data_bytes", "Estimated size of the replica's data");
     let locked =
         family("kv_shard_oldest_lock_seconds", "Age of the oldest transaction that keeps keys locked; 0 if none does");
-    let hibernated = family("kv_shard_hibernated", "1 while the replica sleeps");
+    let hibernated = family("kv_shard_hibernated", "1 while the replica is hibernated");
     let quarantined = family("kv_shard_quarantined", "1 if this node's replica differs from the majority");
-    let checked = family("kv_shard_checked_index", "Index at which the content was last compared");
+    let checked = family("kv_shard_checked_index", "Log index of the last consistency check between replicas");
     for state in states {
         let shard = state.shard.to_string();
         let set =
@@ -122,10 +123,10 @@ fn of_replicas(now: &mut Registry, states: &[ReplicaState]) {
     }
 }
 
-/// Of the busiest replicas only: the others cost nothing worth a series.
+/// Exports the CPU load of the busiest replicas. The load of the others does not justify a time series.
 fn of_loads(now: &mut Registry, states: &[ReplicaState]) {
     let cores = Family::<ShardLabel, Gauge<f64, AtomicU64>>::default();
-    let help = "Processor cores that this node's replica took lately, of the busiest shards";
+    let help = "CPU cores recently used by this node's replica, for the busiest shards";
     now.register("kv_shard_cores", help, cores.clone());
     let mut loads: Vec<_> = states.iter().filter_map(|state| Some((state.shard, state.load?.cores))).collect();
     loads.sort_by(|(_, left), (_, right)| right.total_cmp(left));
@@ -134,12 +135,16 @@ fn of_loads(now: &mut Registry, states: &[ReplicaState]) {
     }
 }
 
-/// Every node tells them, so that they are told while the one that makes backups is away.
+/// Exports the backup metrics. Every node does so, to keep them available while the node that runs backups is down.
 fn of_backups(now: &mut Registry, schedules: &[BackupSchedule]) {
     let [age, interval] = [(); 2].map(|()| Family::<[(&'static str, String); 1], Gauge>::default());
-    let help = "Since a schedule's last good backup began, or its first was due";
+    let help = "Time since a schedule's last successful backup began, or since its first backup was due";
     now.register("kv_backup_age_seconds", help, age.clone());
-    now.register("kv_backup_interval_seconds", "Between two backups of a schedule", interval.clone());
+    now.register(
+        "kv_backup_interval_seconds",
+        "Configured interval between the backups of a schedule",
+        interval.clone(),
+    );
     for schedule in schedules {
         let label = [("schedule", schedule.name.clone())];
         let since_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms).max(schedule.first_ms);

@@ -1,24 +1,23 @@
-//! Where a scan goes on, as bytes a client hands back.
+//! The opaque pagination cursor of a scan. It refers to no server state, so any node accepts it.
 //!
-//! version (1), fingerprint of the scan (4), encoded key at which the next page begins, CRC32C of all before (4).
-//! Numbers are big endian. A cursor holds no state of a node: any node takes it.
+//! Format, with big-endian numbers: version (1 byte), fingerprint of the scan (4), encoded start key of the next page,
+//! CRC32C of all preceding bytes (4).
 //!
-//! Invariants: what [`encode`] gives, [`decode`] returns for the same fingerprint, and for no other; a damaged or
-//! shortened cursor is refused.
+//! Invariants: [`decode`] inverts [`encode`] only for the same fingerprint; a corrupt or truncated cursor is rejected.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kv_proto::errors::ServiceError;
 
-/// Changing the bytes takes a new one.
+/// Format version. Any change to the format needs a new one.
 const VERSION: u8 = 1;
 
 const NUMBER: usize = size_of::<u32>();
 
-/// What a cursor belongs to: a checksum over keyspace, bounds and options.
+/// Identifies the scan that a cursor belongs to: a checksum of its keyspace, bounds and options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint(pub u32);
 
-/// A cursor at an encoded key.
+/// Returns a cursor that points at the encoded key `next`.
 #[must_use]
 pub fn encode(fingerprint: Fingerprint, next: &[u8]) -> Bytes {
     let mut cursor = BytesMut::with_capacity(1 + NUMBER + next.len() + NUMBER);
@@ -30,7 +29,7 @@ pub fn encode(fingerprint: Fingerprint, next: &[u8]) -> Bytes {
     cursor.freeze()
 }
 
-/// The encoded key of a cursor of this scan.
+/// Returns the cursor's encoded key. Fails if the cursor is corrupt or belongs to another scan.
 pub fn decode(fingerprint: Fingerprint, cursor: &Bytes) -> Result<Bytes, ServiceError> {
     let parts = || {
         let (body, checksum) = cursor.split_last_chunk::<NUMBER>()?;

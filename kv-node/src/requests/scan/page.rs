@@ -1,9 +1,9 @@
-//! Reads one page of a scan from one shard. Blocking.
+//! Reads one page of a scan from one shard. Blocks on disk I/O.
 //!
-//! Invariants: a page holds at most as many entries as asked, and about [`PAGE_BYTES_MAX`] bytes; it always moves on,
-//! so that a scan ends.
+//! Invariants: a page has at most the requested number of entries, and about [`PAGE_BYTES_MAX`] bytes; every page
+//! advances the cursor, so a scan terminates.
 //!
-//! Not here: which ranges (ranges); which shard comes next (local).
+//! Not here: computing the key ranges (`ranges`); continuing in the next shard (`scan`).
 
 use std::time::Instant;
 
@@ -21,20 +21,20 @@ use super::super::key_value;
 use super::cursor;
 use super::ranges::Bounds;
 
-/// How often a page goes on to a range (slot) further on at most: a scan by prefix over all slots of a shard is spread over
-/// several pages rather than holding a thread for long.
+/// Maximum number of seeks to a later range (hash slot) per page. A prefix scan over all slots of a shard takes several
+/// pages rather than occupying a thread for long.
 const MOVES_MAX: usize = 4096;
 
-/// Most keys a page looks at. A pattern that few keys match is answered by pages with few entries, or none.
+/// Maximum number of keys examined per page. A selective pattern can therefore yield short or empty pages.
 const KEYS_MAX: usize = 100_000;
 
-/// After so many keys it looks at the time.
+/// Number of keys between deadline checks.
 const KEYS_PER_LOOK: usize = 1024;
 
-/// What to read.
+/// The parameters for reading one page.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// The scan.
+    /// The bounds of the whole scan.
     pub bounds: Bounds,
     /// Where the page begins.
     pub from: Bytes,
@@ -42,24 +42,24 @@ pub struct Job {
     pub within: KeyRange,
     /// How the keyspace lays out its keys.
     pub layout: Layout,
-    /// Most entries.
+    /// Maximum number of entries.
     pub entries_max: usize,
-    /// Leave values out.
+    /// Whether to omit values.
     pub keys_only: bool,
-    /// The state at this timestamp.
+    /// The snapshot timestamp, or `None` for the latest state.
     pub at: Option<Timestamp>,
-    /// The page ends by then with what it has.
+    /// When to stop and return a partial page.
     pub deadline: Instant,
 }
 
-/// What was read.
+/// One page of scan results.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
-    /// With the user's keys.
+    /// The entries, with decoded user keys.
     pub entries: Vec<KeyValue>,
-    /// Encoded key where to go on in this shard; None at its end.
+    /// The encoded key at which to continue, or `None` at the end of this shard.
     pub next: Option<Bytes>,
-    /// When the first of the entries ceases to exist that do.
+    /// The earliest expiry time among the entries.
     pub expires: Option<Timestamp>,
     /// The index of each entry that is a lease, and when it ends by the shard's session clock.
     pub leases: Vec<(usize, u64)>,
@@ -103,7 +103,7 @@ impl Job {
     }
 }
 
-/// The ranges that the keys of a page lie in, one after the other.
+/// Steers the storage iterator through the consecutive key ranges of a page.
 struct Ranges<'a> {
     job: &'a Job,
     range: KeyRange,
@@ -112,7 +112,8 @@ struct Ranges<'a> {
 }
 
 impl Ranges<'_> {
-    /// Takes the first key in any case, or leaves it behind: each page moves on, however late it is.
+    /// Decides how the iterator handles `key`. The first key is always consumed, so that even a late page makes
+    /// progress.
     fn turn(&mut self, key: &Bytes) -> Turn {
         self.asked += 1;
         let is_late = || Instant::now() >= self.job.deadline;
@@ -134,7 +135,7 @@ impl Ranges<'_> {
     }
 }
 
-/// The response with a cursor to where the scan goes on.
+/// Builds a scan response whose cursor points at `next`.
 #[must_use]
 pub fn response(entries: Vec<KeyValue>, next: Option<Bytes>, bounds: &Bounds, header: ResponseHeader) -> ScanResponse {
     let cursor = next.map(|next| cursor::encode(bounds.fingerprint(), &next)).unwrap_or_default();

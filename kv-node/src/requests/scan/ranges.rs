@@ -1,13 +1,13 @@
-//! Which encoded ranges a scan reads, one after the other. Pure.
+//! Translates a scan's bounds on user keys into ranges of encoded (stored) keys. Does no I/O.
 //!
-//! In a range keyspace, and in a hash keyspace without bounds, that is one range. In a hash keyspace with bounds it is
-//! one range per slot, because the same user keys lie in every slot; if the prefix holds a whole hash tag, all of its
-//! keys lie in that tag's slot and only it is read.
+//! A range keyspace needs one range, as does an unbounded scan of a hash keyspace. A bounded scan of a hash keyspace
+//! needs one range per hash slot, because matching keys can be in any slot. If the prefix contains a complete hash tag,
+//! only that tag's slot is read.
 //!
-//! Invariants: the ranges ascend, do not overlap, and together hold exactly the keys within bounds at or after the
-//! position given.
+//! Invariants: the ranges ascend, do not overlap, and together cover exactly the keys within the bounds at or after the
+//! given position.
 //!
-//! Not here: reading them (page).
+//! Not here: reading the ranges (`page`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kv_proto::errors::ServiceError;
@@ -31,12 +31,12 @@ pub struct Bounds {
     end: Bytes,
     /// Set if the bounds name one slot.
     slot: Option<Slot>,
-    /// What the user keys are like.
+    /// The pattern that user keys must match.
     glob: Option<Glob>,
     fingerprint: Fingerprint,
 }
 
-/// The user's keys that a scan may tell of, from the first one to before the last; an empty end has no upper bound.
+/// Returns the half-open range of user keys that a scan may return. An empty end means no upper bound.
 #[must_use]
 pub fn user_keys(request: &ScanRequest) -> (Bytes, Bytes) {
     if !request.prefix.is_empty() {
@@ -49,7 +49,7 @@ pub fn user_keys(request: &ScanRequest) -> (Bytes, Bytes) {
     below(Bytes::from(Glob::new(&request.pattern).prefix()))
 }
 
-/// The same of keys that begin so.
+/// Returns the half-open range of user keys with this prefix. An empty end means no upper bound.
 #[must_use]
 pub fn below(prefix: Bytes) -> (Bytes, Bytes) {
     let end = keys::prefix_end(&prefix).unwrap_or_default();
@@ -57,12 +57,12 @@ pub fn below(prefix: Bytes) -> (Bytes, Bytes) {
 }
 
 impl Bounds {
-    /// From a validated request.
+    /// Resolves the bounds of a validated request.
     #[must_use]
     pub fn new(keyspace: KeyspaceId, layout: Layout, request: &ScanRequest) -> Self {
         let glob = (!request.pattern.is_empty()).then(|| Glob::new(&request.pattern));
         let is_bounded = !request.start.is_empty() || !request.end.is_empty() || !request.prefix.is_empty();
-        // In a hash keyspace a prefix means a range in each slot; to walk over all keys takes less.
+        // In a hash keyspace a prefix needs a seek in every slot, so iterating over all keys is cheaper.
         let narrows = layout == Layout::Range && !is_bounded;
         let prefix = match &glob {
             Some(glob) if narrows => Bytes::from(glob.prefix()),
@@ -74,20 +74,20 @@ impl Bounds {
         Self { keyspace, layout, start, end, slot, glob, fingerprint: fingerprint(keyspace, request) }
     }
 
-    /// Whether an encoded key is one that the scan asks for, as far as its pattern says.
+    /// Returns whether an encoded key matches the scan's pattern, if it has one.
     #[must_use]
     pub fn takes(&self, encoded: &Bytes) -> bool {
         let Some(glob) = &self.glob else { return true };
         keys::decode(self.layout, encoded).is_some_and(|key| glob.matches(&key))
     }
 
-    /// What a cursor of this scan carries.
+    /// Returns the fingerprint for this scan's cursors.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// Where the first page begins.
+    /// Returns the encoded key at which the first page begins.
     #[must_use]
     pub fn first(&self) -> Bytes {
         match self.layout {
@@ -100,15 +100,17 @@ impl Bounds {
         }
     }
 
-    /// Where a page begins: at the cursor's position, or where the scan does. A cursor's checksums keep mistakes out, not a
-    /// position that somebody made up, which could lead to another keyspace.
+    /// Returns the start of a page: the cursor's position, or the start of the scan.
+    ///
+    /// The position is checked against the bounds. Checksums catch only accidents, and a forged cursor could point into
+    /// another keyspace.
     pub fn resume(&self, cursor: &Bytes) -> Result<Bytes, ServiceError> {
         if cursor.is_empty() {
             return Ok(self.first());
         }
         let mut position = cursor::decode(self.fingerprint, cursor)?;
         if self.slot.is_some() && keys::keyspace_range(self.keyspace).contains(&position) {
-            // Earlier builds looked into all slots for what can only be in one.
+            // Cursors of older builds may point into any slot, even if only one slot can match.
             position = position.max(self.first());
             if self.ends_before(&position) {
                 return Ok(position);
@@ -118,7 +120,7 @@ impl Bounds {
         is_within.then_some(position).ok_or(ServiceError::CursorMismatch)
     }
 
-    /// The next range to read at or after `from`, inside of `within`; None at the end.
+    /// Returns the next range at or after `from` and inside `within`, or `None` at the end.
     #[must_use]
     pub fn next_range(&self, from: &Bytes, within: &KeyRange) -> Option<KeyRange> {
         let within = within.intersection(&keys::keyspace_range(self.keyspace))?;
@@ -134,7 +136,7 @@ impl Bounds {
         }
     }
 
-    /// The next range, and everything from its start to the end of the last one.
+    /// Returns the next range, and the span from its start to the end of the last range.
     #[must_use]
     pub fn ranges_from(&self, from: &Bytes, within: &KeyRange) -> Option<(KeyRange, KeyRange)> {
         let next = self.next_range(from, within)?;
@@ -147,7 +149,7 @@ impl Bounds {
         Some((next, all))
     }
 
-    /// Whether nothing lies at or after `from`, in whatever shard.
+    /// Returns whether the scan has no keys at or after `from` in any shard.
     #[must_use]
     pub fn ends_before(&self, from: &Bytes) -> bool {
         self.next_range(from, &KeyRange::all()).is_none()
@@ -188,7 +190,7 @@ fn fingerprint(keyspace: KeyspaceId, request: &ScanRequest) -> Fingerprint {
     fields.put_u8(request.keys_only.into());
     fields.put_i32(consistency.into());
     fields.put_u64(read.snapshot_timestamp);
-    // Nothing for none: cursors of earlier builds go on.
+    // No length prefix, so that cursors of builds without patterns stay valid.
     fields.put_slice(&request.pattern);
     Fingerprint(crc32c::crc32c(&fields))
 }

@@ -1,9 +1,8 @@
-//! Somebody who asks something of this node, and what it may do now.
+//! The identity behind a request, and its current permissions.
 //!
-//! Invariants: what a caller proved is looked up in the newest catalog at each call, so that a right that was taken away is gone, also
-//! on a stream that is open.
+//! Invariants: every call checks the credentials against the newest catalog, so a revocation also affects open streams.
 //!
-//! Not here: how it proved it (gate, credentials).
+//! Not here: parsing and verifying credentials (`listen::gate`, `credentials`).
 
 use std::sync::Arc;
 
@@ -16,41 +15,41 @@ use crate::catalog::access::{Access, Principal};
 use crate::catalog::rights::Rights;
 use crate::security::access::credentials::{Shown, is_same};
 
-/// Who asks.
+/// The identity of a request's sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Caller {
-    /// Says nothing of itself.
+    /// A client without credentials.
     #[default]
     Anyone,
-    /// Shows what does not hold, for this reason.
+    /// A client whose credentials were rejected for this reason.
     Nobody(String),
     /// Another node of the cluster.
     Node,
-    /// Whoever knows the cluster's secret.
+    /// An administrator who holds the cluster secret.
     Operator,
     /// A user.
     User(Shown),
 }
 
-/// What one caller may do at one moment.
+/// A caller's permissions under one version of the catalog.
 #[derive(Clone, Debug)]
 pub enum Standing {
-    /// Everything.
+    /// Every operation is allowed.
     Free,
-    /// What its roles allow.
+    /// Only operations that the user's roles grant are allowed.
     Bound(Arc<Principal>),
 }
 
-/// What a call touches.
+/// The keys that an operation accesses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reach<'a> {
     /// One key.
     Key(&'a [u8]),
     /// All keys of a range.
     Range(KeyRange),
-    /// Anything in the keyspace.
+    /// No particular key: a grant on any part of the keyspace suffices.
     Some,
-    /// What only nodes ask each other.
+    /// An internal operation that only nodes may request.
     OfNodes,
 }
 
@@ -67,7 +66,7 @@ impl Reach<'_> {
         allows(self) || self.by_name().is_some_and(|by_name| allows(&by_name))
     }
 
-    /// Of keys of locks or of consumer groups: the same keys from the name on, which is what a grant's prefix is compared with.
+    /// Strips the reserved prefix from the keys of locks and consumer groups, because grants apply to their names.
     fn by_name(&self) -> Option<Reach<'_>> {
         [LOCK_PREFIX, CONSUMER_PREFIX].into_iter().map(str::as_bytes).find_map(|prefix| match self {
             Self::Key(key) => key.strip_prefix(prefix).map(Reach::Key),
@@ -84,11 +83,11 @@ impl Reach<'_> {
 /// Why a node that is cut off from the catalog is not ready for a caller.
 pub const UNCHECKED: &str = "it does not know these credentials, and cannot reach the catalog to check them";
 
-const ASKED: &str = "this cluster asks callers who they are: give the client a key or a password, and TLS; \
-                     for kvctl, `kvctl login` or a key in KV_TOKEN_FILE";
+const ASKED: &str = "this cluster requires authentication: configure the client with TLS and an API key or password; for kvctl, \
+ run `kvctl login` or put an API key in KV_TOKEN_FILE";
 
 impl Caller {
-    /// Who it is, for the audit log.
+    /// Returns the caller's name for the audit log.
     #[must_use]
     pub fn name(&self, access: &Access) -> String {
         let user = match self {
@@ -102,7 +101,8 @@ impl Caller {
         user.map_or_else(|| "a user that is gone".to_owned(), |principal| format!("user {}", principal.user.name))
     }
 
-    /// What it may do by this version of the catalog.
+    /// Returns the caller's permissions under this version of the catalog. Fails if its credentials are missing or no
+    /// longer valid.
     pub fn standing(&self, access: &Access, now_ms: fn() -> u64) -> Result<Standing, ServiceError> {
         match self {
             Self::Node | Self::Operator => Ok(Standing::Free),
@@ -130,16 +130,16 @@ impl Caller {
 fn user(shown: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Principal>, ServiceError> {
     match shown {
         Shown::Token(claims) => {
-            let principal = access.user(claims.user_id).ok_or_else(|| unknown("the user of this token is gone"))?;
+            let principal = access.user(claims.user_id).ok_or_else(|| unknown("the user of this token was deleted"))?;
             if principal.user.password_version != claims.password_version {
-                return Err(unknown("the password has changed since this token was given: log in again"));
+                return Err(unknown("the password has changed since this token was issued: log in again"));
             }
             if claims.expires_ms <= now_ms() {
                 return Err(unknown("the token has expired: log in again"));
             }
             Ok(Arc::clone(principal))
         }
-        // Who it is was proved elsewhere, and what it may do is what its roles allow here.
+        // An external issuer has authenticated the user, but this cluster's roles define its permissions.
         Shown::Named { name, roles, expires_ms } => {
             if *expires_ms != 0 && *expires_ms <= now_ms() {
                 return Err(unknown("the token has expired: get a new one"));
@@ -157,9 +157,9 @@ fn user(shown: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Princ
         }
         Shown::Key { id, hash } => {
             let found = access.key(id).filter(|(_, key)| is_same(&key.hash, hash));
-            let (principal, key) = found.ok_or_else(|| unknown("there is no such key, or it was deleted"))?;
+            let (principal, key) = found.ok_or_else(|| unknown("the API key does not exist or was deleted"))?;
             if key.expires_ms != 0 && key.expires_ms <= now_ms() {
-                return Err(unknown(&format!("key {id} has expired: make a new one")));
+                return Err(unknown(&format!("API key {id} has expired: create a new one")));
             }
             Ok(Arc::clone(principal))
         }
@@ -167,7 +167,7 @@ fn user(shown: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Princ
 }
 
 impl Standing {
-    /// Who it is, for people.
+    /// Returns the caller's name for error messages.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -176,7 +176,7 @@ impl Standing {
         }
     }
 
-    /// Whether this may be done to the cluster as a whole.
+    /// Checks a cluster-wide permission. `what` describes the operation in the error.
     pub fn may(&self, verb: Verb, what: &str) -> Result<(), ServiceError> {
         match self {
             Self::Free => Ok(()),
@@ -185,7 +185,7 @@ impl Standing {
         }
     }
 
-    /// Whether this may be done to keys of a keyspace.
+    /// Checks a permission on keys of a keyspace.
     pub fn may_touch(&self, verb: Verb, (keyspace, name): (u32, &str), reach: &Reach<'_>) -> Result<(), ServiceError> {
         let Self::Bound(principal) = self else { return Ok(()) };
         if reach.is_granted(&principal.rights, verb, keyspace) {
@@ -196,7 +196,7 @@ impl Standing {
             Reach::Key(key) => format!("{does} key {:?} of keyspace {name:?}", key.escape_ascii().to_string()),
             Reach::Range(_) => format!("{does} all keys of this range of keyspace {name:?}"),
             Reach::Some => format!("{does} keyspace {name:?}"),
-            Reach::OfNodes => "speak for a node".to_owned(),
+            Reach::OfNodes => "act as a node".to_owned(),
         };
         if reach.by_name().is_some() {
             what += &format!(": begin the name of the lock or consumer with a prefix that the user may {does}");
@@ -205,7 +205,7 @@ impl Standing {
     }
 }
 
-/// Nobody knows who this is.
+/// Returns an `UNAUTHENTICATED` error.
 #[must_use]
 pub fn unknown(why: &str) -> ServiceError {
     ServiceError::Unauthenticated { why: why.to_owned() }

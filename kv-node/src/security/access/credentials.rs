@@ -1,9 +1,9 @@
-//! What users prove themselves by: passwords, tokens that stand for one for a while, and keys of programs.
+//! Creates and verifies credentials: passwords, short-lived login tokens, API keys and join tokens.
 //!
-//! Invariants: a token is verified by the cluster's secret alone, so every node takes it, also after restarts; nothing is stored that
-//! somebody could log in with.
+//! Invariants: the cluster secret alone verifies a token, so every node accepts it, even after a restart; only hashes
+//! of passwords and API keys are stored.
 //!
-//! Not here: whether what was proven still holds (caller).
+//! Not here: checking for expiry and revocation (`caller`).
 
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
@@ -13,57 +13,57 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_net::tls::secret::ClusterSecret;
 use prost::Message as _;
 
-/// What tokens and keys begin with, so that one is known wherever it turns up.
+/// Prefixes that make tokens and API keys recognizable wherever they appear.
 const TOKEN: &str = "kvtoken-";
 const KEY: &str = "kvkey-";
 
 const KEY_ID_BYTES: usize = 8;
 const SECRET_BYTES: usize = 32;
 
-/// Shorter ones are guessed.
+/// Minimum password length. Shorter passwords are easy to guess.
 pub const PASSWORD_CHARS_MIN: usize = 8;
 
-/// Longer ones only cost.
+/// Maximum password size. Longer passwords only add hashing cost.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// What a token says.
+/// The signed content of a login token.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Claims {
-    /// Whom it is of.
+    /// The user that logged in.
     #[prost(uint64, tag = "1")]
     pub user_id: u64,
-    /// That of the password it was given for.
+    /// The version of the password that the token was issued for.
     #[prost(uint64, tag = "2")]
     pub password_version: u64,
-    /// Milliseconds since 1970.
+    /// Expiry time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
 }
 
-/// What a caller shows.
+/// The credential that a user presented.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// Given for a password.
+    /// A login token, issued in exchange for a password.
     Token(Claims),
-    /// A program's, with the hash of its secret part.
+    /// An API key.
     Key {
-        /// Which.
+        /// The API key's public id.
         id: String,
-        /// To compare with the one that is kept.
+        /// The hash of the presented secret, to compare with the stored hash.
         hash: Vec<u8>,
     },
-    /// Proved to another authority that the cluster believes: by a certificate, or by a token of an identity provider.
+    /// An identity from a trusted external issuer: a client certificate or a JWT.
     Named {
-        /// Who.
+        /// The user name.
         name: String,
-        /// As that authority says; none: those that the user of this name has.
+        /// The roles that the issuer asserts. If empty, the roles of the local user with this name apply.
         roles: Vec<String>,
-        /// Milliseconds since 1970; 0: with the connection.
+        /// Expiry time in milliseconds since the Unix epoch, or 0 if valid for the whole connection.
         expires_ms: u64,
     },
 }
 
-/// What the cluster's secret signs, each with a key of its own.
+/// A kind of signed token. Each kind derives its own HMAC key from the cluster secret, so `purpose` must never change.
 #[derive(Clone, Copy, Debug)]
 struct Signed {
     prefix: &'static str,
@@ -84,13 +84,13 @@ impl Signed {
         format!("{}{}.{}", self.prefix, URL_SAFE_NO_PAD.encode(&message), URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Message and signature of a text; None if it is none of these.
+    /// Splits a token into message and signature. Returns `None` if it is not of this kind.
     fn parts(self, text: &str) -> Option<(Vec<u8>, Vec<u8>)> {
         let (message, signature) = text.trim().strip_prefix(self.prefix)?.split_once('.')?;
         Some((URL_SAFE_NO_PAD.decode(message).ok()?, URL_SAFE_NO_PAD.decode(signature).ok()?))
     }
 
-    /// What one of the secrets signed.
+    /// Returns the token's message if any of `secrets` signed it.
     fn open<M: prost::Message + Default>(self, secrets: &[ClusterSecret], text: &str) -> Option<M> {
         let (message, signature) = self.parts(text)?;
         let is_ours = |secret| hmac::verify(&self.key(secret), &message, &signature).is_ok();
@@ -98,28 +98,28 @@ impl Signed {
     }
 }
 
-/// A token as its user shows it.
+/// Returns a signed login token.
 #[must_use]
 pub fn token(secret: &ClusterSecret, claims: Claims) -> String {
     TOKENS.sign(secret, &claims)
 }
 
-/// What lets one new node into a cluster, and tells it whom to trust there.
+/// A join token: admits one new node to the cluster, and names the CA that the node must trust.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Invitation {
-    /// The fingerprint of the cluster's authority.
+    /// The fingerprint of the cluster's CA.
     #[prost(string, tag = "1")]
     pub authority: String,
-    /// Drawn at random.
+    /// A random id.
     #[prost(bytes = "vec", tag = "2")]
     pub number: Vec<u8>,
-    /// Milliseconds since 1970.
+    /// Expiry time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
 }
 
 impl Invitation {
-    /// A new one; None if the system has no random bytes.
+    /// Generates a token. Returns `None` if the system's random source fails.
     #[must_use]
     pub fn draw(authority: String, expires_ms: u64) -> Option<Self> {
         let mut number = vec![0; 16];
@@ -127,32 +127,32 @@ impl Invitation {
         Some(Self { authority, number, expires_ms })
     }
 
-    /// As a node is given it.
+    /// Returns the signed text to give to the new node.
     #[must_use]
     pub fn text(&self, secret: &ClusterSecret) -> String {
         INVITATIONS.sign(secret, self)
     }
 
-    /// For members: None if no secret of the cluster made it.
+    /// Verifies and decodes a token. Returns `None` unless one of `secrets` signed it.
     #[must_use]
     pub fn open(secrets: &[ClusterSecret], text: &str) -> Option<Self> {
         INVITATIONS.open(secrets, text)
     }
 
-    /// For the node that was given it, which cannot check more.
+    /// Decodes a token without verifying it, for the joining node, which lacks the cluster secret.
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         Self::decode(INVITATIONS.parts(text)?.0.as_slice()).ok()
     }
 }
 
-/// Whether a text is meant to be a token or a key of a cluster.
+/// Returns whether `text` has the prefix of a login token or an API key.
 #[must_use]
 pub fn is_one(text: &str) -> bool {
     text.starts_with(KEY) || text.starts_with(TOKEN)
 }
 
-/// Reads what stands after `Bearer`; None if it is none of ours, or if no secret of the cluster made it.
+/// Parses a bearer credential. Returns `None` for an unknown format, or a token that none of `secrets` signed.
 #[must_use]
 pub fn read(secrets: &[ClusterSecret], text: &str) -> Option<Shown> {
     if let Some(rest) = text.strip_prefix(KEY) {
@@ -166,27 +166,28 @@ fn hash(secret: &str) -> Vec<u8> {
     digest::digest(&digest::SHA256, secret.as_bytes()).as_ref().to_vec()
 }
 
-/// Whether two hashes are the same, in a time that tells nothing of them.
+/// Compares two hashes in constant time.
 #[must_use]
 pub fn is_same(one: &[u8], other: &[u8]) -> bool {
     constant_time::verify_slices_are_equal(one, other).is_ok()
 }
 
-/// A new key of a program.
+/// A newly generated API key.
 pub struct NewKey {
-    /// Its id.
+    /// The public id.
     pub id: String,
-    /// As the program shows it.
+    /// The complete API key, as the client presents it.
     pub text: String,
-    /// What is kept of it.
+    /// The hash of the secret part, which the catalog stores.
     pub hash: Vec<u8>,
 }
 
 impl NewKey {
-    /// Draws one; None if the system has no random bytes.
+    /// Generates an API key. Returns `None` if the system's random source fails.
     #[must_use]
     pub fn draw() -> Option<Self> {
-        let (mut id, mut secret) = ([0; KEY_ID_BYTES], [0; SECRET_BYTES]);
+        let mut id = [0; KEY_ID_BYTES];
+        let mut secret = [0; SECRET_BYTES];
         rand::fill(&mut id).ok()?;
         rand::fill(&mut secret).ok()?;
         let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -195,7 +196,7 @@ impl NewKey {
     }
 }
 
-/// What is kept of a password; None if the system has no random bytes. Takes long, as it should.
+/// Hashes a password with Argon2, which is deliberately slow. Returns `None` if the system's random source fails.
 #[must_use]
 pub fn hash_password(password: &str) -> Option<String> {
     let mut salt = [0; 16];
@@ -204,13 +205,14 @@ pub fn hash_password(password: &str) -> Option<String> {
     Some(Argon2::default().hash_password(password.as_bytes(), &salt).ok()?.to_string())
 }
 
-/// Whether a text is what is kept of some password.
+/// Returns whether `text` is an Argon2 password hash.
 #[must_use]
 pub fn is_password_hash(text: &str) -> bool {
     PasswordHash::new(text).is_ok_and(|hash| hash.algorithm.as_str().starts_with("argon2"))
 }
 
-/// Whether a password is the one that this was kept of. Takes as long without one, so that nobody learns who has one.
+/// Verifies a password against its stored hash. An empty hash takes equally long, so that timing does not reveal which
+/// users have passwords.
 #[must_use]
 pub fn is_password(password: &str, kept: &str) -> bool {
     const NOBODYS: &str =

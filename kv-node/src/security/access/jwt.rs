@@ -1,9 +1,9 @@
-//! Tokens of an identity provider (JWT), checked by the keys in a file (JWKS).
+//! Verifies an identity provider's JSON Web Tokens (JWT) with the public keys in a JWKS file.
 //!
-//! Invariants: issuer, audience, `exp` and `nbf` are always checked; a token's algorithm must be one that the key allows; a token signed
-//! with a shared secret is refused.
+//! Invariants: issuer, audience, `exp` and `nbf` are always checked; a token's algorithm must be one that the key
+//! allows; a token signed with a shared secret is refused.
 //!
-//! Not here: what the roles in a token allow (catalog, access).
+//! Not here: the permissions of a token's roles (`catalog::access`).
 
 mod key_set;
 
@@ -18,7 +18,7 @@ use serde_json::Value;
 use self::key_set::{KeySet, SUPPORTED};
 use super::credentials::Shown;
 
-/// How far clocks may differ.
+/// Tolerated clock skew between the identity provider and the node.
 const LEEWAY_SECONDS: f64 = 30.0;
 
 /// Errors repeat this much of the algorithm that a token names. All supported names are shorter.
@@ -26,7 +26,7 @@ const ALGORITHM_CHARS_MAX: usize = 16;
 
 type Claims = serde_json::Map<String, Value>;
 
-/// An identity provider that the cluster believes.
+/// An identity provider that the cluster trusts.
 pub struct Provider {
     keys: KeySet,
     issuer: String,
@@ -42,7 +42,7 @@ struct Header {
     kid: Option<String>,
 }
 
-/// Whether a text has the form of such a token.
+/// Returns whether `text` has the form of a JWT.
 #[must_use]
 pub fn is_jwt(text: &str) -> bool {
     // In base64, `{` followed by a quote or by white space.
@@ -50,7 +50,7 @@ pub fn is_jwt(text: &str) -> bool {
 }
 
 impl Provider {
-    /// With the keys of a JWKS file.
+    /// Creates a provider from the content of a JWKS file.
     pub fn new(jwks: &[u8], (issuer, audience, roles): (&str, &str, &str)) -> Result<Self, String> {
         let keys = KeySet::parse(jwks)?;
         Ok(Self { keys, issuer: issuer.to_owned(), audience: audience.to_owned(), roles: roles.to_owned() })

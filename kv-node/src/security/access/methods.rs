@@ -1,27 +1,27 @@
-//! What each call takes. A call that is not here is refused to all but nodes and operators; a test wants every call of the schema
-//! here.
+//! The access rule of every gRPC method. Only nodes and operators may call an unlisted method, and a test checks that
+//! the table covers the whole schema.
 
 use kv_proto::pb::access::v1::Verb;
 
-/// What a call takes.
+/// The requirement that a method places on its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing: it tells who the node is, or finds out who the caller is.
+    /// No authentication: the method describes the node or logs the caller in.
     Nothing,
-    /// To be known; what may be done is decided by the keys that are named, or what is told by who asks.
+    /// Any authenticated caller. The handler authorizes the keys or filters the response.
     Known,
-    /// Nothing yet: each call that comes over the stream is looked at by itself, and refused by itself.
+    /// The handler authenticates and authorizes each message itself.
     Each,
-    /// To be a node.
+    /// Only nodes of the cluster.
     Node,
-    /// This, for the cluster as a whole.
+    /// This cluster-wide permission.
     Cluster(Verb),
 }
 
 use Need::{Cluster, Each, Known, Node, Nothing};
 use Verb::{Manage, Observe, Operate};
 
-/// By service and name.
+/// Access rules by service and method name.
 const METHODS: &[(&str, &[(&str, Need)])] = &[
     (
         "kv.v1.KvService",
@@ -59,13 +59,13 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("RotateTenantKey", Cluster(Manage)),
             ("EraseTenant", Cluster(Manage)),
             ("DeleteTenant", Cluster(Manage)),
-            // The key is new: it opens nothing that is there.
+            // A new data key decrypts no existing data.
             ("CreateDataKey", Cluster(Observe)),
             ("OpenDataKey", Cluster(Manage)),
             ("ExportTenantKeys", Cluster(Manage)),
             ("ImportTenantKeys", Cluster(Manage)),
             ("ExportUsers", Cluster(Manage)),
-            // Whoever joins learns the cluster's secret, by which everything can be done.
+            // A joining node learns the cluster secret, which grants full access.
             ("CreateNodeToken", Cluster(Manage)),
             ("QueryAudit", Cluster(Manage)),
             ("VerifyAudit", Cluster(Manage)),
@@ -103,7 +103,7 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("CreateKeyspace", Cluster(Manage)),
             ("UpdateKeyspace", Cluster(Manage)),
             ("DeleteKeyspace", Cluster(Manage)),
-            // They copy all keys to where the caller says.
+            // A schedule copies all keys to a target of the caller's choice.
             ("CreateBackupSchedule", Cluster(Manage)),
             ("DeleteBackupSchedule", Cluster(Manage)),
         ],
@@ -139,7 +139,7 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
     ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", Nothing)]),
 ];
 
-/// By the path of a request, as in `/kv.v1.KvService/Get`.
+/// Returns the access rule for a request path such as `/kv.v1.KvService/Get`.
 #[must_use]
 pub fn need(path: &str) -> Option<Need> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
@@ -147,7 +147,7 @@ pub fn need(path: &str) -> Option<Need> {
     methods.iter().find(|(known, _)| *known == name).map(|(_, need)| *need)
 }
 
-/// A verb as roles are written.
+/// Returns the name of a permission as it appears in roles.
 #[must_use]
 pub fn word(verb: Verb) -> &'static str {
     match verb {

@@ -1,4 +1,5 @@
-//! Who calls without saying who it is, so that a cluster can be closed without shutting anybody out by surprise.
+//! Tracks clients that connect without credentials, so that an operator can require authentication without unexpectedly
+//! locking any out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,24 +8,24 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// More are not told apart.
+/// Maximum number of addresses that are reported.
 const KEPT_MAX: usize = 64;
 
-/// Who was silent for longer is gone.
+/// How long an address is remembered after its last request.
 const LATELY: Duration = Duration::from_secs(600);
 
-/// By address.
+/// The IP addresses of recent anonymous clients.
 #[derive(Clone, Default)]
 pub struct Strangers(Arc<Seen>);
 
 #[derive(Default)]
 struct Seen {
     called: Mutex<BTreeMap<IpAddr, Instant>>,
-    /// Streams that are open; each carries calls for as long as its client likes.
+    /// Number of open streams per address. A stream can carry requests indefinitely.
     streams: Mutex<BTreeMap<IpAddr, usize>>,
 }
 
-/// A stream, while it is open.
+/// Counts an anonymous stream as open until dropped.
 pub struct Open {
     seen: Arc<Seen>,
     address: IpAddr,
@@ -43,7 +44,7 @@ impl Drop for Open {
 }
 
 impl Strangers {
-    /// One called now.
+    /// Records an anonymous request.
     pub fn note(&self, address: IpAddr) {
         let mut called = self.0.called.lock();
         if called.len() < KEPT_MAX || called.contains_key(&address) {
@@ -51,14 +52,14 @@ impl Strangers {
         }
     }
 
-    /// One opened a stream.
+    /// Records an anonymous stream for the lifetime of the returned guard.
     #[must_use]
     pub fn open(&self, address: IpAddr) -> Open {
         *self.0.streams.lock().entry(address).or_default() += 1;
         Open { seen: Arc::clone(&self.0), address }
     }
 
-    /// Who called lately, or may at any moment.
+    /// Returns the addresses that sent a request recently or have a stream open.
     #[must_use]
     pub fn lately(&self) -> Vec<IpAddr> {
         let mut called = self.0.called.lock();

@@ -1,4 +1,5 @@
-//! That a user may still make a change at the moment when it is made.
+//! Rechecks a user's permission atomically with an administrative change to the catalog, so that a concurrent
+//! revocation cannot be bypassed (a time-of-check to time-of-use race).
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,16 +12,16 @@ use super::caller::{Standing, unknown};
 use crate::catalog::access::Access;
 use crate::catalog::{Change, RecordKey, Records};
 
-/// What a user was let in for, so that the leader of shard 1 finds it still holds when the change is made.
+/// The permission under which a request was admitted. The catalog leader checks it again when it commits the change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Warrant {
-    /// Whose right it is.
+    /// The user that sent the request.
     pub user_id: u64,
-    /// To do this.
+    /// The required cluster-wide permission.
     pub verb: Verb,
 }
 
-/// As nodes tell each other.
+/// Formats the value of the `kv-warrant` header of a forwarded request.
 impl fmt::Display for Warrant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.user_id, i32::from(self.verb))
@@ -38,14 +39,15 @@ impl FromStr for Warrant {
 }
 
 impl Warrant {
-    /// Makes a change depend on the right to make it; refuses it if that is gone.
+    /// Fails if the permission was revoked. Otherwise makes `change` conditional on the user and its roles staying
+    /// unchanged.
     pub fn bind(&self, records: &Records, change: &mut Change) -> Result<(), ServiceError> {
-        let gone = || unknown("the user is gone");
+        let gone = || unknown("the user was deleted");
         let user = records.users.get(&self.user_id).ok_or_else(gone)?;
         let roles: Vec<_> = records.roles.values().filter(|role| user.roles.contains(&role.name)).cloned().collect();
         let access = Access::new(SecurityMode::Required, std::slice::from_ref(user), &roles);
         let principal = access.user(self.user_id).ok_or_else(gone)?;
-        Standing::Bound(Arc::clone(principal)).may(self.verb, "do this any more")?;
+        Standing::Bound(Arc::clone(principal)).may(self.verb, "make this change: the permission was revoked")?;
         change.watch(RecordKey::User(self.user_id));
         roles.iter().for_each(|role| _ = change.watch(RecordKey::Role(role.role_id)));
         Ok(())

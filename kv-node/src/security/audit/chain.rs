@@ -1,24 +1,25 @@
-//! One line of the audit log: JSON that ends with the hash of all that stands before it, the hash of the line before included. Pure.
+//! The line format and hash chain of the audit log. Each line is a JSON object that contains the previous line's hash
+//! and ends with its own SHA-256 hash. Does no I/O.
 //!
-//! Invariants: a line that was changed, left out or moved is found by whoever has a later line.
+//! Invariants: given a later line, verification detects any modified, removed or reordered line.
 
 use aws_lc_rs::digest;
 use kv_proto::pb::access::v1::AuditMark;
 use serde::{Deserialize, Serialize};
 
-/// Something that somebody did or tried.
+/// An audited action or attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Milliseconds since 1970.
+    /// Time in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// As in `user ann`.
+    /// The actor, such as `user ann`.
     pub who: String,
-    /// The address it came from; empty if that is not known.
+    /// The source address, or empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub from: String,
-    /// The call.
+    /// The method that was called.
     pub does: String,
-    /// What it was about.
+    /// The object of the action.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub on: String,
     /// The keyspace, for reads and writes of keys.
@@ -27,33 +28,35 @@ pub struct Event {
     /// Keyed hashes of the keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// "ok", or the reason why not.
+    /// "ok", or the error message.
     pub outcome: String,
-    /// How often the same happened since it was last told.
+    /// Number of repeats since this event was last logged.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub again: u64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Longer texts are cut, so that nobody fills the log with what he calls himself.
+/// Longer fields are truncated, so that a client cannot fill the log with a long name.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// Another node's latest line, as it is noted.
+/// The `does` of an event that records a peer's latest line.
 const MARK: &str = "mark";
 
 impl Event {
-    /// That the node itself did something.
+    /// Creates an event for an action of the node itself.
     #[must_use]
     pub fn of_node(time_ms: u64, does: &str) -> Self {
-        let (who, does, outcome) = ("node".to_owned(), does.to_owned(), "ok".to_owned());
+        let who = "node".to_owned();
+        let does = does.to_owned();
+        let outcome = "ok".to_owned();
         Self { time_ms, who, does, outcome, ..Self::default() }
     }
 
-    /// That another node's log had come so far.
+    /// Creates an event that records a peer's latest line.
     #[must_use]
     pub fn of_mark(node: u64, mark: &AuditMark) -> Self {
         let on = format!("{node} {} {}", mark.number, mark.hash);
@@ -61,7 +64,7 @@ impl Event {
         Self { time_ms, who: "node".into(), does: MARK.into(), on, outcome: "ok".into(), ..Self::default() }
     }
 
-    /// With no text longer than is kept of one.
+    /// Truncates the text fields to their maximum size.
     #[must_use]
     pub fn cut(mut self) -> Self {
         for text in [&mut self.who, &mut self.from, &mut self.does, &mut self.on, &mut self.outcome] {
@@ -71,37 +74,38 @@ impl Event {
         self
     }
 
-    /// The other way round.
+    /// Returns the peer and its line if [`Event::of_mark`] created this event.
     #[must_use]
     pub fn mark(&self) -> Option<(u64, AuditMark)> {
         let mut words = self.on.split(' ').filter(|_| self.does == MARK);
-        let (node, number) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let node = words.next()?.parse().ok()?;
+        let number = words.next()?.parse().ok()?;
         Some((node, AuditMark { number, hash: words.next()?.to_owned(), time_ms: self.time_ms }))
     }
 }
 
-/// An event in its place.
+/// An event with its position in the hash chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// From 1.
+    /// The line number, starting at 1.
     pub number: u64,
     /// The node that recorded it.
     pub node: u64,
     /// Events before this one that could not be recorded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lost: u64,
-    /// What happened.
+    /// The audited event.
     #[serde(flatten)]
     pub event: Event,
-    /// Of the line before.
+    /// The hash of the previous line.
     pub before: String,
 }
 
-/// What stands between a line and its hash.
+/// The separator between a line's content and its hash.
 const HASH: &str = ",\"hash\":\"";
 
 impl Line {
-    /// With its hash, which is also returned.
+    /// Returns the serialized line, including its hash, and that hash separately.
     #[must_use]
     pub fn text(&self) -> (String, String) {
         let body = serde_json::to_string(self).unwrap_or_default();
@@ -110,7 +114,7 @@ impl Line {
         (format!("{body}{HASH}{hash}\"}}"), hash)
     }
 
-    /// A line whose hash is that of its text, and this; None if it is not, or not a line.
+    /// Parses a line and returns it with its hash. Returns `None` if it is malformed or the hash does not match.
     #[must_use]
     pub fn read(text: &str) -> Option<(Self, String)> {
         let (body, rest) = text.rsplit_once(HASH)?;
@@ -126,30 +130,30 @@ fn hash(body: &str) -> String {
     digest::digest(&digest::SHA256, body.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Follows the lines of one node's log and says what is wrong with them.
+/// Verifies the hash chain of one node's log, line by line.
 #[derive(Debug, Default)]
 pub struct Check {
     last: Option<(u64, String)>,
-    /// The first thing that is wrong.
+    /// The first violation found.
     pub wrong: Option<String>,
 }
 
 impl Check {
-    /// Looks at the next line; the first one of a log whose older files were removed begins anywhere.
+    /// Verifies the next line. The first line may have any number, because older files are rotated away.
     pub fn line(&mut self, text: &str) -> Option<Line> {
         let next = self.last.as_ref().map_or(1, |(number, _)| number + 1);
         let Some((line, hash)) = Line::read(text) else {
-            self.note(format!("line {next} was changed: its hash is not that of its text"));
-            // What follows is judged by itself.
+            self.note(format!("line {next} was changed: its hash does not match its content"));
+            // Verify the following lines as a new chain.
             self.last = None;
             return None;
         };
         match &self.last {
             Some((number, _)) if line.number != number + 1 => {
-                self.note(format!("line {} follows on line {number}: others were removed or added", line.number));
+                self.note(format!("line {} follows line {number}: lines were removed or added", line.number));
             }
             Some((number, before)) if line.before != *before => {
-                self.note(format!("line {number} is another one than line {} was written after", line.number));
+                self.note(format!("line {number} does not match the hash recorded in line {}", line.number));
             }
             Some(_) | None => {}
         }

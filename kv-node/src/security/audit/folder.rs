@@ -1,6 +1,7 @@
-//! The files of the audit log: `NUMBER.jsonl`, named by their first line, the oldest of which go when there are too many.
+//! Stores and rotates the audit log's files. Each is named `NUMBER.jsonl` after its first line, and the oldest are
+//! deleted beyond a fixed count.
 //!
-//! Invariants: a file is only ever added to; what a crash cut short at its end is cut off before anything follows.
+//! Invariants: files are append-only, except that a line torn by a crash is truncated before the next append.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -11,15 +12,15 @@ use kv_proto::pb::access::v1::AuditMark;
 
 use super::chain::{Event, Line};
 
-/// A file with more is followed by another one.
+/// File size at which the log rotates.
 const FILE_BYTES: u64 = 16 << 20;
 
-/// So many files are kept: a quarter of a GiB.
+/// Number of files that are retained: 256 MiB in total.
 const FILES: usize = 16;
 
 const SUFFIX: &str = "jsonl";
 
-/// Where the log goes on.
+/// Appends to the newest file of the audit log.
 pub struct Folder {
     path: PathBuf,
     node: u64,
@@ -28,7 +29,7 @@ pub struct Folder {
     last: AuditMark,
 }
 
-/// The files as they are now, each with how much of it is written.
+/// A snapshot of the log's files, each with the number of bytes to read.
 #[derive(Clone, Debug)]
 pub struct Reader(Vec<(PathBuf, u64)>);
 
@@ -38,7 +39,7 @@ impl Folder {
         let mut files: Vec<PathBuf> = files(path)?.into_values().collect();
         let newest = files.last().cloned().unwrap_or_else(|| name(path, 1));
         let (bytes, mut last) = end(&newest)?;
-        // A crash may have left a file that was begun and holds nothing.
+        // A crash may have left the newest file empty.
         while last.number == 0 && files.pop().is_some() {
             last = files.last().map(|file| end(file)).transpose()?.map(|(_, last)| last).unwrap_or_default();
         }
@@ -55,7 +56,9 @@ impl Folder {
             let surplus = files.len().saturating_sub(FILES);
             files.into_values().take(surplus).for_each(|file| drop(fs::remove_file(file)));
         }
-        let (mut text, mut last, mut lost) = (String::new(), self.last.clone(), lost);
+        let mut text = String::new();
+        let mut last = self.last.clone();
+        let mut lost = lost;
         for event in events {
             let time_ms = event.time_ms;
             let number = last.number + 1;
@@ -66,7 +69,7 @@ impl Folder {
             last = AuditMark { number, hash, time_ms };
         }
         if let Err(error) = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_data()) {
-            // Half of it may be there; the next lines follow on those before.
+            // Remove a partial write, so that the next lines continue the chain.
             self.file.set_len(self.bytes)?;
             return Err(error);
         }
@@ -88,26 +91,27 @@ impl Folder {
 }
 
 impl Reader {
-    /// All lines, the oldest first. Those of a file that is gone meanwhile are left out.
+    /// Iterates over all lines, oldest first. Skips files that were deleted in the meantime.
     pub fn lines(&self) -> impl Iterator<Item = String> + '_ {
         let files = self.0.iter().filter_map(|(path, bytes)| Some(File::open(path).ok()?.take(*bytes)));
         files.flat_map(|file| lines(file).map_while(Result::ok)).map(|line| line.trim_end_matches('\n').to_owned())
     }
 }
 
-/// How many bytes of a file are whole lines, and the last one that is as it was written.
+/// Returns the length of a file's complete lines, and its last line with a valid hash.
 fn end(path: &Path) -> io::Result<(u64, AuditMark)> {
-    let (mut bytes, mut last) = (0, AuditMark::default());
+    let mut bytes = 0;
+    let mut last = AuditMark::default();
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((bytes, last)),
         opened => opened?,
     };
     for text in lines(file) {
         let text = text?;
-        // Cut short by a crash.
+        // A line without a newline was torn by a crash.
         let Some(line) = text.strip_suffix('\n') else { break };
         bytes += text.len() as u64;
-        // One that was changed is found by verifying.
+        // Modified lines are left for verification to report.
         if let Some((line, hash)) = Line::read(line) {
             last = AuditMark { number: line.number, hash, time_ms: line.event.time_ms };
         }
@@ -115,7 +119,7 @@ fn end(path: &Path) -> io::Result<(u64, AuditMark)> {
     Ok((bytes, last))
 }
 
-/// With their ends, so that one that was cut short is told from a whole one.
+/// Iterates over lines including their newlines, so that a torn line is recognizable.
 fn lines(file: impl Read) -> impl Iterator<Item = io::Result<String>> {
     let mut reader = BufReader::new(file);
     std::iter::from_fn(move || {
@@ -132,7 +136,7 @@ fn name(folder: &Path, first: u64) -> PathBuf {
     folder.join(format!("{first:020}.{SUFFIX}"))
 }
 
-/// By the number of their first line.
+/// Lists the log's files by the number of their first line.
 fn files(folder: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(folder)? {

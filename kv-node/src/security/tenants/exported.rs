@@ -1,8 +1,9 @@
-//! The keys of a sealed tenant as a line of text, which people keep outside the cluster. Pure.
+//! Exports a tenant's encryption keys as one passphrase-protected line of text, to be stored outside the cluster. Does
+//! no I/O.
 //!
-//! Invariants: without the passphrase it tells nothing but its length; no byte of it can change without [`read`] finding it.
+//! Invariants: without the passphrase, an export reveals only its length; [`read`] detects any modification.
 //!
-//! Not here: who may have it (services, access).
+//! Not here: authorizing an export (`services::access`).
 
 use argon2::Argon2;
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -12,7 +13,7 @@ use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::raft::v1::TenantKey;
 use prost::Message as _;
 
-/// What it begins with, so that it is known wherever it turns up.
+/// The prefix that makes an export recognizable wherever it appears.
 const PREFIX: &str = "kvtenant-";
 
 const SALT_BYTES: usize = 16;
@@ -20,15 +21,15 @@ const SALT_BYTES: usize = 16;
 /// A tenant with its keys.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Exported {
-    /// With its limits.
+    /// The tenant's record, including its quotas.
     #[prost(message, optional, tag = "1")]
     pub tenant: Option<Tenant>,
-    /// The one in use last.
+    /// The encryption keys, with the active key last.
     #[prost(message, repeated, tag = "2")]
     pub keys: Vec<TenantKey>,
 }
 
-/// The salt makes a key that is used once, so nonces need not differ.
+/// Derives the export's key with Argon2. The salt makes it single-use, so a fixed nonce is safe.
 fn cipher(passphrase: &str, salt: &[u8]) -> Option<LessSafeKey> {
     let mut key = [0; 32];
     Argon2::default().hash_password_into(passphrase.as_bytes(), salt, &mut key).ok()?;
@@ -39,7 +40,7 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// As text, with a salt that was drawn for it. Takes as long as the check of a password.
+/// Encrypts and encodes an export. `salt` must be fresh random bytes. As slow as hashing a password.
 #[must_use]
 pub fn write(exported: &Exported, passphrase: &str, salt: [u8; SALT_BYTES]) -> Option<String> {
     let mut sealed = exported.encode_to_vec();
@@ -47,7 +48,7 @@ pub fn write(exported: &Exported, passphrase: &str, salt: [u8; SALT_BYTES]) -> O
     Some(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([salt.as_slice(), &sealed].concat())))
 }
 
-/// From text; None if it is none, was changed, or has another passphrase.
+/// Decrypts an export. Returns `None` if it is malformed or modified, or the passphrase is wrong.
 #[must_use]
 pub fn read(text: &str, passphrase: &str) -> Option<Exported> {
     let bytes = URL_SAFE_NO_PAD.decode(text.trim().strip_prefix(PREFIX)?).ok()?;

@@ -1,9 +1,11 @@
-//! How much of a tenant's limits is left on this node. Nodes tell each other every second what they served; each takes the part of the
-//! limit that its callers ask for.
+//! Distributed rate limiting and usage accounting for tenants.
 //!
-//! Invariants: no request waits for another node; all nodes together go over a limit by about a second's worth at most.
+//! Nodes exchange their usage every second. Each node runs a token bucket per tenant, refilled with a share of the
+//! limit that is proportional to its local demand.
 //!
-//! Not here: the limits (catalog); asking other nodes (node, follow).
+//! Invariants: no request waits for another node; the cluster exceeds a limit by at most about one second's worth.
+//!
+//! Not here: storing the limits (`catalog`); exchanging usage (`node`).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,18 +14,18 @@ use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::raft::v1::TenantUse;
 use parking_lot::Mutex;
 
-/// What a node is always good for, as a part of the limit: or nobody could begin there.
+/// Minimum demand assumed for this node, as a fraction of the limit, so that an idle node can start serving.
 const FLOOR: f64 = 0.05;
 
-/// What a node said is forgotten after this.
+/// How long a peer's usage report stays valid.
 const FRESH: Duration = Duration::from_secs(5);
 
-/// What a tenant has left.
+/// The rate limiter's decision on one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Left {
-    /// Enough.
+    /// The operation is within the limit.
     Some,
-    /// Nothing for so long.
+    /// The limit is exceeded, and the next token is available after this delay.
     NothingFor(Duration),
 }
 
@@ -31,16 +33,16 @@ pub enum Left {
 struct Account {
     tokens: f64,
     filled: Instant,
-    /// Since the last second began, served or not.
+    /// Operations requested in the current second, including rejected ones.
     asked: u64,
-    /// In the second before.
+    /// Operations requested in the previous second.
     rate: u64,
     bytes: u64,
     streams: u64,
     others: BTreeMap<u64, (Instant, TenantUse)>,
 }
 
-/// Of all tenants, by id.
+/// The usage of all tenants, by tenant id.
 #[derive(Debug, Default)]
 pub struct Quotas(Mutex<BTreeMap<u64, Account>>);
 
@@ -49,12 +51,12 @@ impl Account {
         Self { tokens: f64::INFINITY, filled: now, asked: 0, rate: 0, bytes: 0, streams: 0, others: BTreeMap::new() }
     }
 
-    /// What others served, of those that said so lately.
+    /// Iterates over the peers' usage reports that are still valid.
     fn others(&self, now: Instant) -> impl Iterator<Item = &TenantUse> {
         self.others.values().filter(move |(at, _)| now.duration_since(*at) < FRESH).map(|(_, used)| used)
     }
 
-    /// The part of a limit that this node may serve each second.
+    /// Returns this node's share of `limit`, in operations per second.
     fn share(&self, limit: u64, now: Instant) -> f64 {
         let limit = as_float(limit);
         let floor = limit * FLOOR;
@@ -74,7 +76,7 @@ impl Quotas {
         run(self.0.lock().entry(tenant).or_insert_with(|| Account::new(now)))
     }
 
-    /// Takes one operation from what a tenant may do each second.
+    /// Takes one token from the tenant's bucket.
     pub fn spend(&self, tenant: &Tenant, now: Instant) -> Left {
         let limit = tenant.operations_per_second;
         self.with(tenant.tenant_id, now, |account| {
@@ -84,7 +86,7 @@ impl Quotas {
             }
             let share = account.share(limit, now).max(1.0);
             let passed = now.duration_since(account.filled).as_secs_f64();
-            // One second's worth may come at once.
+            // The burst size is one second's worth.
             account.tokens = (account.tokens + passed * share).min(share);
             account.filled = now;
             if account.tokens >= 1.0 {
@@ -95,7 +97,7 @@ impl Quotas {
         })
     }
 
-    /// What a tenant's data takes on all nodes, as far as they said.
+    /// Returns the tenant's stored bytes across the cluster, by the latest reports.
     #[must_use]
     pub fn bytes(&self, tenant: u64, now: Instant) -> u64 {
         self.with(tenant, now, |account| account.bytes + account.others(now).map(|used| used.bytes).sum::<u64>())
@@ -107,26 +109,26 @@ impl Quotas {
         tenant.bytes > 0 && self.bytes(tenant.tenant_id, now) >= tenant.bytes
     }
 
-    /// What a tenant asked of all nodes in the last second, as far as they said.
+    /// Returns the tenant's requested operations per second across the cluster, by the latest reports.
     #[must_use]
     pub fn operations(&self, tenant: u64, now: Instant) -> u64 {
         self.with(tenant, now, |account| account.rate + account.others(now).map(|used| used.operations).sum::<u64>())
     }
 
-    /// Streams that a tenant's users have open on all nodes, as far as they said.
+    /// Returns the tenant's open streams across the cluster, by the latest reports.
     #[must_use]
     pub fn streams(&self, tenant: u64, now: Instant) -> u64 {
         self.with(tenant, now, |account| account.streams + account.others(now).map(|used| used.streams).sum::<u64>())
     }
 
-    /// A stream was opened, or closed.
+    /// Counts a stream as opened or closed.
     pub fn note_stream(&self, tenant: u64, is_open: bool) {
         self.with(tenant, Instant::now(), |account| {
             account.streams = if is_open { account.streams + 1 } else { account.streams.saturating_sub(1) };
         });
     }
 
-    /// What the shards led here hold, by tenant.
+    /// Sets each tenant's stored bytes in the shards that this node leads.
     pub fn note_bytes(&self, bytes: &BTreeMap<u64, u64>) {
         for (tenant, account) in self.0.lock().iter_mut() {
             account.bytes = bytes.get(tenant).copied().unwrap_or_default();
@@ -134,14 +136,14 @@ impl Quotas {
         bytes.iter().for_each(|(tenant, bytes)| self.with(*tenant, Instant::now(), |account| account.bytes = *bytes));
     }
 
-    /// A second is over.
+    /// Starts the next one-second measurement window.
     pub fn tick(&self) {
         for account in self.0.lock().values_mut() {
             account.rate = std::mem::take(&mut account.asked);
         }
     }
 
-    /// What this node tells others.
+    /// Returns this node's usage report for its peers.
     #[must_use]
     pub fn used(&self) -> Vec<TenantUse> {
         let accounts = self.0.lock();
@@ -154,7 +156,7 @@ impl Quotas {
         used.filter(|used| used.operations + used.bytes + used.streams > 0).collect()
     }
 
-    /// What another node told.
+    /// Stores a peer's usage report.
     pub fn learn(&self, node: u64, used: Vec<TenantUse>, now: Instant) {
         for used in used {
             self.with(used.tenant_id, now, |account| _ = account.others.insert(node, (now, used)));

@@ -1,8 +1,9 @@
-//! The keys of sealed tenants, as this node keeps them: in a file of its data folder, each sealed by a key from the cluster's secret.
+//! The node's store of tenant encryption keys: a file in the data directory, in which each key is wrapped with a key
+//! derived from the cluster secret (envelope encryption).
 //!
-//! Invariants: a key that was kept is on disk; one that was dropped is in no file of this node any more.
+//! Invariants: a stored key is durable; a dropped key remains in no file of this node.
 //!
-//! Not here: which keys there should be (catalog); how nodes give them to each other (services, peer).
+//! Not here: which keys should exist (`catalog`); distributing keys between nodes (`services::peer`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -22,31 +23,34 @@ const KEY_BYTES: usize = 32;
 
 type Keys = BTreeMap<(u64, u32), [u8; KEY_BYTES]>;
 
-/// Why the file cannot be used.
+/// Why the tenant key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
     /// Reading or writing failed.
     #[error(transparent)]
     File(#[from] IdentityError),
-    /// It was written under another secret.
-    #[error("{0} does not open with the cluster's secret: was it replaced without keeping the old one in its file?")]
+    /// The file was encrypted with another cluster secret.
+    #[error(
+        "{0} cannot be decrypted with the cluster secret: if the secret was rotated, keep the old one in the \
+     secret file too"
+    )]
     OtherSecret(PathBuf),
-    /// There is nothing to protect the keys with.
-    #[error("this node does not know the cluster's secret, so it keeps no keys of tenants")]
+    /// The node has no cluster secret to wrap the keys with.
+    #[error("this node has no cluster secret, so it cannot store tenant keys")]
     NoSecret,
 }
 
-/// A node's keys of tenants.
+/// The tenant encryption keys on one node.
 pub struct Ring {
     file: PathBuf,
     keys: ArcSwap<Keys>,
-    /// Whoever changes them holds this: what the file is sealed by, if that is known.
+    /// The secret that encrypts the file, if known. This lock also serializes changes to the keys.
     sealed_by: Mutex<Option<ClusterSecret>>,
-    /// By keyspace.
+    /// Cached ciphers by keyspace id.
     sealers: Mutex<BTreeMap<u32, Made>>,
 }
 
-/// A sealer, and what it was made of.
+/// A cached cipher, with the keys that it was built from.
 struct Made {
     key_ids: Vec<u32>,
     keys: Arc<Keys>,
@@ -57,7 +61,8 @@ fn cipher(secret: &ClusterSecret) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, &secret.derive("tenant keys")).ok()?))
 }
 
-/// A tenant's key is bound to the tenant and its number; nonces need not differ under this cipher.
+/// Returns the associated data that binds a wrapped key to its tenant and key id. AES-GCM-SIV tolerates the fixed
+/// nonce.
 fn place((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
     let mut place = [0; 12];
     let (first, second) = place.split_at_mut(8);
@@ -67,7 +72,7 @@ fn place((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
 }
 
 impl Ring {
-    /// From its file, if there is one.
+    /// Loads the keys from `file`, if it exists.
     pub fn open(file: PathBuf, secrets: &[ClusterSecret]) -> Result<Self, RingError> {
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
@@ -87,12 +92,12 @@ impl Ring {
         Ok(Self { file, keys: ArcSwap::from_pointee(keys), sealed_by: Mutex::default(), sealers: Mutex::default() })
     }
 
-    /// Has the file sealed by the secret in use, so that the one before it can go.
+    /// Re-encrypts the file with the current cluster secret, so that the previous secret can be retired.
     pub fn follow(&self, secrets: &[ClusterSecret]) -> Result<(), RingError> {
         self.change(secrets, |_| ())
     }
 
-    /// Keeps keys, for good.
+    /// Stores keys durably.
     pub fn keep(&self, new: &[TenantKey], secrets: &[ClusterSecret]) -> Result<(), RingError> {
         self.change(secrets, |keys| {
             for TenantKey { tenant_id, key_id, key } in new {
@@ -108,7 +113,7 @@ impl Ring {
         self.change(secrets, |keys| keys.retain(|(of, _), _| *of != tenant))
     }
 
-    /// Changes the file, and then what is gone by.
+    /// Applies `edit` to the file first, then to the keys in memory.
     fn change(&self, secrets: &[ClusterSecret], edit: impl FnOnce(&mut Keys)) -> Result<(), RingError> {
         let mut sealed_by = self.sealed_by.lock();
         let before = self.keys.load_full();
@@ -120,7 +125,7 @@ impl Ring {
         self.write(&keys, secrets)?;
         *sealed_by = secrets.first().cloned();
         self.keys.store(Arc::new(keys));
-        // They hold the keys that were dropped.
+        // Cached ciphers may contain dropped keys.
         self.sealers.lock().clear();
         Ok(())
     }
@@ -138,7 +143,7 @@ impl Ring {
         Ok(write_atomically(&self.file, &sealed.encode_to_vec())?)
     }
 
-    /// For another node, over a secured connection.
+    /// Returns a tenant's keys in plaintext. Send them only to another node, over TLS.
     #[must_use]
     pub fn of_tenant(&self, tenant: u64) -> Vec<TenantKey> {
         let keys = self.keys.load();
@@ -151,20 +156,21 @@ impl Ring {
         .collect()
     }
 
-    /// Whether all of a tenant's keys are here.
+    /// Returns whether this node has all the given keys of a tenant.
     #[must_use]
     pub fn has(&self, tenant: u64, ids: &[u32]) -> bool {
         let keys = self.keys.load();
         ids.iter().all(|id| keys.contains_key(&(tenant, *id)))
     }
 
-    /// All tenants that have keys here.
+    /// Returns the tenants that have keys on this node.
     #[must_use]
     pub fn tenants(&self) -> BTreeSet<u64> {
         self.keys.load().keys().map(|(tenant, _)| *tenant).collect()
     }
 
-    /// Seals the values of a tenant's keyspace by the last of these keys; None while one of them is missing here.
+    /// Returns a keyspace's cipher, which encrypts with the last of `key_ids`. Returns `None` while this node lacks any
+    /// of those keys.
     #[must_use]
     pub fn sealer(&self, tenant: u64, key_ids: &[u32], keyspace: u32) -> Option<Arc<Sealer>> {
         let keys = self.keys.load_full();
@@ -179,7 +185,8 @@ impl Ring {
         Some(sealer)
     }
 
-    /// Seals keys of files by the last of a tenant's keys; None while one of them is missing here.
+    /// Returns the cipher that wraps the data keys of files with the last of `key_ids`. Returns `None` while this node
+    /// lacks any of those keys.
     #[must_use]
     pub fn sealer_of_files(&self, tenant: u64, key_ids: &[u32]) -> Option<Sealer> {
         make_sealer(&self.keys.load(), (tenant, key_ids), 0)
@@ -191,7 +198,7 @@ fn make_sealer(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> 
     if !key_ids.iter().all(|id| keys.contains_key(&(tenant, *id))) {
         return None;
     }
-    // All that are here: another node may have heard sooner that the next one is in use.
+    // Include every local key, because another node may already encrypt with the next one.
     let others = keys.range((tenant, 0)..=(tenant, u32::MAX)).map(|((_, id), _)| *id).filter(|id| *id != in_use);
     let ready = others.chain([in_use]).map(|id| SealingKey::new(id, keys.get(&(tenant, id))?));
     Some(Sealer::new(keyspace, ready.collect::<Option<_>>()?))

@@ -1,11 +1,13 @@
-//! Seals values of a tenant, so that logs, tables, snapshots and backups hold none in the clear. Pure.
+//! Encryption at rest for a tenant's values, so that Raft logs, tables, snapshots and backups contain none in
+//! plaintext. Does no I/O.
 //!
-//! A sealed value, or key of files = id of the tenant's key (4 bytes, big endian), then AES-256-GCM-SIV of the value, bound to its key and keyspace.
+//! A ciphertext is the id of the tenant key (4 bytes, big endian), followed by the AES-256-GCM-SIV encryption of the
+//! value, with its keyspace and key as associated data. The data keys of files are wrapped in the same format.
 //!
-//! Invariants: one value at one key is sealed to the same bytes again, so that conditions on values compare bytes; the same value at two
-//! keys is not.
+//! Invariants: encryption is deterministic per key, so conditions can compare ciphertexts; the same value under two
+//! keys has different ciphertexts.
 //!
-//! Not here: where the tenant's keys lie (ring).
+//! Not here: storing tenant keys (`key_store`).
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hmac;
@@ -13,7 +15,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use kv_proto::limits::ENTRY_OVERHEAD_BYTES;
 use kv_raft::command::seal_mark;
 
-/// By so much a sealed value is longer.
+/// Bytes that encryption adds to a value.
 pub const SEAL_BYTES: usize = 20;
 
 const _: () =
@@ -22,7 +24,7 @@ const _: () =
 const ID_BYTES: usize = 4;
 const NONCE_BYTES: usize = 12;
 
-/// Where keys of files belong: shorter than the place of any value.
+/// Associated data for the data keys of files. It is shorter than that of any value, so the two cannot collide.
 const FILES: &[u8] = b"dat";
 
 /// One of a tenant's keys, ready for use.
@@ -33,7 +35,7 @@ pub struct SealingKey {
 }
 
 impl SealingKey {
-    /// None if the system refuses it.
+    /// Derives the encryption and nonce keys. Returns `None` if the crypto library rejects them.
     #[must_use]
     pub fn new(id: u32, secret: &[u8; 32]) -> Option<Self> {
         let derive = |purpose: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), purpose);
@@ -65,44 +67,44 @@ impl SealingKey {
     }
 }
 
-/// Seals and opens the values of one keyspace.
+/// Encrypts and decrypts the values of one keyspace.
 pub struct Sealer {
     keyspace: u32,
-    /// The one in use last.
+    /// The tenant's keys, with the active key last.
     keys: Vec<SealingKey>,
 }
 
 impl Sealer {
-    /// With a tenant's keys, the oldest first.
+    /// Creates a cipher from a tenant's keys, oldest first.
     #[must_use]
     pub fn new(keyspace: u32, keys: Vec<SealingKey>) -> Self {
         Self { keyspace, keys }
     }
 
-    /// What a value belongs to: moved elsewhere it does not open.
+    /// Returns the associated data of a value, so that a ciphertext copied to another key fails to decrypt.
     fn place(&self, key: &[u8]) -> Vec<u8> {
         [&self.keyspace.to_be_bytes(), key].concat()
     }
 
-    /// By the key in use; None without one.
+    /// Encrypts a value with the active key. Returns `None` if there is none.
     #[must_use]
     pub fn seal(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
         self.keys.last()?.seal(&self.place(key), value)
     }
 
-    /// Seals a key of files by the key in use.
+    /// Wraps the data key of a file with the active key.
     #[must_use]
     pub fn seal_data_key(&self, key: &[u8]) -> Option<Bytes> {
         self.keys.last()?.seal(FILES, key)
     }
 
-    /// None if it was sealed by a key that is not here.
+    /// Unwraps a data key. Returns `None` if its wrapping key is unavailable.
     #[must_use]
     pub fn open_data_key(&self, sealed: &[u8]) -> Option<Bytes> {
         self.sealed_by(sealed)?.open(FILES, sealed)
     }
 
-    /// What the value is known by in a condition, under every key that it may have been sealed by.
+    /// Returns the marks that identify a value's ciphertext in a condition, one for each of the tenant's keys.
     #[must_use]
     pub fn marks(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
         let place = self.place(key);
@@ -110,7 +112,7 @@ impl Sealer {
         marks.collect::<Option<Vec<_>>>().map(|marks| marks.concat().into())
     }
 
-    /// None if it was not sealed for this key, or by a key that is gone.
+    /// Decrypts a value. Returns `None` if it was not encrypted for `key`, or its tenant key is unavailable.
     #[must_use]
     pub fn open(&self, key: &[u8], sealed: &[u8]) -> Option<Bytes> {
         self.sealed_by(sealed)?.open(&self.place(key), sealed)

@@ -1,11 +1,13 @@
-//! Transactions over several shards, by the node that a batch comes to: it has every shard prepare its part, and tells the client
-//! once all have.
+//! The coordinator of cross-shard transactions, which runs on the node that receives the batch.
 //!
-//! Invariants: the client is told that a transaction has committed only if all have prepared it, and that it was not applied only if
-//! one never will.
+//! The protocol is two-phase commit in which a transaction is committed once every participant has prepared, like
+//! CockroachDB's Parallel Commits. The client gets its response then, and the second phase runs in the background.
 //!
-//! Not here: the protocol, and why it holds (kv-raft, transaction); cutting a batch into parts (requests, parts); having the parts
-//! applied, or dropped (ending).
+//! Invariants: a commit is reported only if all participants have prepared; "not applied" is reported only if one
+//! participant never will.
+//!
+//! Not here: the protocol's correctness argument (`kv_raft::transaction`); dividing a batch (`requests::parts`); the
+//! second phase (`resolve`).
 
 use std::time::Duration;
 
@@ -30,17 +32,17 @@ use crate::requests::parts::{Part, Verdict, judge, parts, parts_of_snapshot, res
 use crate::requests::{self, validate};
 use crate::serve::{RouteStep, Server};
 
-/// This node's catalog soon shows what a shard said of its range.
+/// Backoff after a stale route, while this node's catalog catches up with the shard's new range.
 const MOVED: Duration = Duration::from_millis(5);
 
 /// Pause before a step is sent again to a shard that only one of two nodes' catalogs lists.
 const CATALOG_LAG_PAUSE: Duration = Duration::from_millis(20);
 
-/// A transaction as steps name it.
+/// Identifies a transaction and its participants in protocol steps.
 #[derive(Clone)]
 pub(super) struct Named {
     session: Session,
-    /// The home first.
+    /// The participating shards, with the primary shard first.
     pub(super) participants: Vec<ShardId>,
 }
 
@@ -50,7 +52,7 @@ impl Named {
         validate::session_tag(&header).map(|tag| tag.transaction())
     }
 
-    /// What one participant is asked.
+    /// Builds the request for one step at one participant.
     pub(super) fn step(&self, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
         let header = RequestHeader { shard_id: shard.0, session: Some(self.session.clone()), ..Default::default() };
         ParticipateRequest { header: Some(header), step: step.into(), ..Default::default() }
@@ -61,29 +63,29 @@ impl From<&Unfinished> for Named {
     fn from(unfinished: &Unfinished) -> Self {
         let TransactionId { client, sequence } = unfinished.id;
         let client_id = client.to_bytes().to_vec().into();
-        // Nothing is known of its client's other writes.
+        // The state of the client's other writes is unknown here.
         let session = Session { client_id, sequence: sequence.0, lowest_unfinished: 0 };
         Self { session, participants: unfinished.participants.clone() }
     }
 }
 
-/// A transaction that was tried: what became of it, and how it is told.
+/// The result of a transaction's prepare phase.
 struct Tried {
     verdict: Verdict,
     transaction: Named,
     began: Timestamp,
-    /// What its participants told was committed up to here, and itself if it was.
+    /// The highest commit timestamp that a participant reported, including this transaction's own.
     seen: u64,
 }
 
 impl Server {
-    /// Whether a request whose keys lie in several shards is served as a transaction.
+    /// Returns whether a request with keys in several shards can run as a transaction.
     pub(in crate::serve) fn may_span_shards(&self, request: &Request) -> bool {
         requests::may_span_shards(request) && self.shared.host.context().level() >= TRANSACTIONS
     }
 
-    /// Serves a request whose keys lie in several shards. One without a session that was given up for another begins again as another write:
-    /// nobody else knows it by a number.
+    /// Runs a cross-shard request. If a request without a session is aborted in favour of another transaction, it is
+    /// retried here under a new sequence, since no client knows the old one.
     pub(in crate::serve) async fn span_shards(
         &self,
         request: &Request,
@@ -95,10 +97,10 @@ impl Server {
                 Err(ServiceError::Yielded { began }) if header.session.is_none() && Instant::now() < deadline => {
                     header.began = began;
                 }
-                // A shard was cut in two: the keys are of others now.
+                // A split may have moved the keys to other shards.
                 Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
                     sleep(MOVED).await;
-                    // Or two were joined, and hold all of them together.
+                    // A merge may have put all keys in one shard.
                     if !matches!(self.step(request, &[], true), Ok(RouteStep::Several)) {
                         return Box::pin(self.placed(request, deadline, Vec::new())).await;
                     }
@@ -138,7 +140,7 @@ impl Server {
         Ok(Response::Transact(TransactResponse { header, succeeded, commit_timestamp, deleted }))
     }
 
-    /// Has all shards of a keyspace keep one moment, at which nothing is being changed in any of them.
+    /// Pins one timestamp in all shards of a keyspace, at which none of them has a write in progress.
     async fn take_snapshot(
         &self,
         header: &RequestHeader,
@@ -150,13 +152,13 @@ impl Server {
         let header = &RequestHeader { began, ..header.clone() };
         let Tried { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
         let Verdict::Committed { commit, .. } = verdict else {
-            // It changes nothing: its parts are dropped, whatever became of it elsewhere.
+            // A snapshot changes no data, so aborting is safe whatever other participants decided.
             self.spawn_end(transaction.clone(), Ending::Abort);
             let answered_by = self.header_of(&transaction, seen);
             response(verdict, answered_by, (transaction.session.sequence, began))?;
             return Err(yielded(began));
         };
-        // It can be read at that moment once each shard's time has come to it. None must have dropped its part before.
+        // The snapshot is readable only once every shard has reached its timestamp, and none has aborted its part.
         match timeout_at(deadline, self.end(&transaction, Ending::Commit(commit))).await {
             Ok(Ok(true)) => Ok(Response::TakeSnapshot(TakeSnapshotResponse {
                 header: Some(self.header_of(&transaction, seen)),
@@ -168,7 +170,7 @@ impl Server {
         }
     }
 
-    /// Whether a majority of every participant's voters answers this node.
+    /// Returns whether this node can reach a quorum of every participant.
     pub(super) fn have_quorum(&self, participants: impl Iterator<Item = ShardId>) -> bool {
         let view = self.shared.view.load();
         let answers = |node| self.shared.host.context().transport().alive(node);
@@ -181,7 +183,7 @@ impl Server {
         ResponseHeader { shard_id: home, epoch: 0, node_id: self.shared.node().0, timestamp }
     }
 
-    /// Has all shards prepare their parts. What did not commit is ended.
+    /// Prepares all parts in parallel. Starts the abort if the transaction cannot commit.
     async fn try_to_commit(
         &self,
         header: &RequestHeader,
@@ -192,19 +194,19 @@ impl Server {
             // The shards were merged after the request was routed.
             return Err(range_changed());
         }
-        // It counts as unfinished until its client is answered.
+        // This guard keeps the sequence unfinished for the duration of the attempt.
         let own = header.session.is_none().then(|| self.coordinator.lane.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
         let transaction = Named { session, participants: parts.iter().map(|(shard, _)| *shard).collect() };
-        // Who was told to begin again is as old as it was.
+        // A retried transaction keeps its age, and thus its wound-wait priority.
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);
         let left = deadline.saturating_duration_since(Instant::now());
         let ahead = u64::try_from((left + self.shared.config.clock_offset_max * 2).as_millis()).unwrap_or(u64::MAX);
         let latest = Timestamp::from_millis(now.millis() + ahead);
         let participants = encode_participants(&transaction.participants);
-        // Some of the time is kept to find out what became of it.
+        // Reserve a tenth of the time for determining the outcome.
         let by = deadline - left / 10;
         let prepares = parts.iter().map(|(shard, part)| {
             let request = ParticipateRequest {
@@ -215,7 +217,7 @@ impl Server {
                 operations: part.operations.clone(),
                 has_otherwise: part.otherwise.is_some(),
                 otherwise: part.otherwise.clone().unwrap_or_default(),
-                // It counts from when this part is prepared, which may be long before the last one is.
+                // The pin's lifetime starts when this part is prepared, which may be long before the last part is.
                 keep_ms: if part.keep_ms == 0 { 0 } else { part.keep_ms + ahead },
                 kept: part.kept.clone().map(Box::new),
                 since: part.since,
@@ -223,7 +225,9 @@ impl Server {
             };
             let mut request = Request::Participate(request);
             let own = requests::header_mut(&mut request);
-            (own.reserve, own.seen_timestamp, own.link) = (header.reserve, header.seen_timestamp, header.link);
+            own.reserve = header.reserve;
+            own.seen_timestamp = header.seen_timestamp;
+            own.link = header.link;
             own.trace.clone_from(&header.trace);
             own.lease_caller.clone_from(&header.lease_caller);
             self.prepare(request, part, by)
@@ -238,7 +242,7 @@ impl Server {
         let mut verdict = judge(answers);
         if let Verdict::Open { error, prepared: true } = verdict {
             verdict = if has_committed {
-                // An earlier attempt committed, so it must not be given up, even if its home was merged away since.
+                // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
                 undecided(error, &missing, deadline)
             } else {
                 self.give_up(&transaction, &missing, (error, began), deadline).await
@@ -248,12 +252,12 @@ impl Server {
             self.spawn_end(transaction.clone(), Ending::Abort);
         }
         self.metrics.transactions.get_or_create(&[("outcome", verdict.label())]).inc();
-        // What is open is ended by whoever finds a part of it, unless its client sends it again before.
+        // Recovery resolves an undecided transaction, unless the client resends it first.
         let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
         Ok(Tried { verdict, transaction, began, seen: seen.max(committed) })
     }
 
-    /// Has one participant prepare its part. A condition that does not hold is told by its position in the batch.
+    /// Prepares one part, and translates the index of a failed condition to its index in the batch.
     async fn prepare(&self, request: Request, part: &Part, by: Instant) -> Result<ParticipateResponse, ServiceError> {
         let mut answer = self.asked(request, by).await?;
         failpoint!("transact.part");
@@ -262,8 +266,8 @@ impl Server {
         Ok(answer)
     }
 
-    /// What becomes of a transaction that some have prepared, while these could not: it is given up if one of them says that it never
-    /// will. If none does, it may still commit.
+    /// Tries to abort a transaction whose `missing` participants failed to prepare. That succeeds if one of them
+    /// confirms that it never will. Otherwise the transaction may still commit.
     async fn give_up(
         &self,
         transaction: &Named,
@@ -274,7 +278,8 @@ impl Server {
         let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
         let said = join_all(missing.iter().map(ask)).await;
         let says = |state| said.iter().flatten().any(|answer| answer.state() == state);
-        // One that is no more never prepares. It may have finished before, and then the home has committed.
+        // A shard that was merged away never prepares. It may have finished earlier, but then the primary shard has
+        // committed.
         let is_dropped = says(TransactionState::Forgotten) && self.home_drops(transaction, missing, deadline).await;
         if is_dropped || says(TransactionState::Aborted) {
             self.spawn_end(transaction.clone(), Ending::Abort);
@@ -283,7 +288,8 @@ impl Server {
         undecided(error, missing, deadline)
     }
 
-    /// Has the home drop a transaction that another participant has prepared, unless it has committed.
+    /// Aborts a partly prepared transaction at its primary shard, unless it has committed. Returns whether the abort is
+    /// certain.
     async fn home_drops(&self, transaction: &Named, missing: &[ShardId], deadline: Instant) -> bool {
         let Some(home) = transaction.participants.first() else { return false };
         let Ok(answer) = self.insist(transaction.step(*home, TransactionStep::Finish)).await else { return false };
@@ -296,7 +302,8 @@ impl Server {
         is_aborted(answer.state(), &states)
     }
 
-    /// Asks one participant, wherever its leader is. One that is no more held nothing of the transaction when its keys went to another.
+    /// Sends a step to a participant's leader. A shard that was merged away counts as `Forgotten`, because it held no
+    /// part of the transaction at the merge.
     pub(super) async fn participate(
         &self,
         request: ParticipateRequest,
@@ -308,7 +315,7 @@ impl Server {
     async fn asked(&self, request: Request, deadline: Instant) -> Result<ParticipateResponse, ServiceError> {
         match self.placed_at_shard(&request, deadline).await {
             Ok(Response::Participate(answer)) => Ok(answer),
-            Ok(_) => Err(internal("a participant answered something else", Outcome::Unknown)),
+            Ok(_) => Err(internal("a participant returned a response of another kind", Outcome::Unknown)),
             Err(ServiceError::ShardNotFound { shard }) if self.shared.view.load().is_gone(shard) => {
                 let Request::Participate(part) = &request else { return Err(range_changed()) };
                 if part.step() == TransactionStep::Prepare {
@@ -326,7 +333,7 @@ impl Server {
     /// final only once this node's own catalog shows that the shard is gone.
     async fn placed_at_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
         loop {
-            // Boxed: it is a request within a request.
+            // Boxed, because the call is recursive.
             match Box::pin(self.placed(request, deadline, Vec::new())).await {
                 Err(ServiceError::ShardNotFound { shard })
                     if !self.shared.view.load().is_gone(shard) && Instant::now() + CATALOG_LAG_PAUSE < deadline =>
@@ -339,10 +346,12 @@ impl Server {
     }
 }
 
-/// Whether a transaction never commits, by the answer of its home and the later answers of participants that had prepared it.
+/// Returns whether a transaction can never commit, given the primary shard's state and the later states of participants
+/// that had prepared.
 ///
-/// A home that has forgotten the transaction proves nothing by itself: recovery may have committed it since the participants
-/// prepared, and a merge may have removed the home. But a home forgets a commit only after all participants have applied it.
+/// `Forgotten` at the primary proves nothing by itself: recovery may have committed the transaction in the meantime,
+/// and a merge may have removed the primary. But a primary forgets a commit only after all participants have applied
+/// it.
 fn is_aborted(home: TransactionState, others: &[TransactionState]) -> bool {
     let is_unapplied =
         |state: &TransactionState| matches!(state, TransactionState::Prepared | TransactionState::Aborted);
@@ -359,7 +368,8 @@ fn undecided(error: ServiceError, missing: &[ShardId], deadline: Instant) -> Ver
     Verdict::Open { error, prepared: true }
 }
 
-/// An error after which the transaction is surely not applied, though it may have been told otherwise of one part.
+/// Converts a participant's error, whose outcome may be unknown, into the error of a transaction that is certainly
+/// aborted.
 fn given_up(error: ServiceError, began: Timestamp) -> ServiceError {
     if let ServiceError::DeadlineExceeded { stage, .. } = error {
         return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };

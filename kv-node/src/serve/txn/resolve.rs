@@ -1,10 +1,12 @@
-//! Ends transactions over several shards: those that this node coordinated, and those that another left behind or that keep
-//! somebody waiting.
+//! The second phase of two-phase commit: commits or aborts the prepared parts of cross-shard transactions.
 //!
-//! Invariants: the home hears first that a transaction has committed, and all others hear what the home says; it is given up only if one
-//! participant never prepares it.
+//! A node resolves the transactions that it coordinated, those that another coordinator abandoned, and those that block
+//! a waiting write.
 //!
-//! Not here: the protocol (kv-raft, transaction); preparing (transact).
+//! Invariants: a commit is recorded first at the primary shard (the first participant), and all other participants
+//! follow the primary's decision; a transaction is aborted only if some participant will never prepare it.
+//!
+//! Not here: the protocol (`kv_raft::transaction`); the prepare phase (`coordinator`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -28,30 +30,29 @@ use super::coordinator::Named;
 use crate::requests::parts::{Verdict, judge};
 use crate::serve::Server;
 
-/// How often a leader looks for transactions that were left behind.
+/// Interval at which a leader polls for abandoned transactions.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A transaction that has not ended after so many looks was left behind, or waits for another one: the others end within a few
-/// round trips. If it cannot be ended, the next time is after twice as many.
+/// Number of polls after which an unresolved transaction is presumed abandoned or blocked. Normal ones take a few round
+/// trips. The count doubles after each failed resolution.
 const LOOKS: u32 = 4;
 
-/// The same for any other.
+/// How long a transaction may hold locks before even a younger waiter resolves it.
 const WAIT: Duration = Duration::from_millis(250);
 
 /// Longest time that writers wait for a snapshot before they abort it or overtake it.
 const SNAPSHOT_GRACE_MAX: Duration = Duration::from_secs(2);
 
-/// How long a step that ends a transaction may take, how often it is tried, and the pause between. After that whoever finds the
-/// transaction ends it.
+/// Timeout, number of attempts and backoff for one resolution step. After the last attempt, recovery takes over.
 const STEP: Duration = Duration::from_secs(2);
 const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What a node remembers of the transactions that it coordinates or ends.
+/// A node's state for coordinating and resolving transactions.
 pub struct Coordinator {
-    /// Numbers for batches that come without a session.
+    /// Issues sequence numbers for batches without a client session.
     pub(super) lane: Arc<Lane>,
-    /// Those that this node is ending.
+    /// The transactions that this node is resolving.
     ending: Mutex<HashSet<TransactionId>>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -59,24 +60,25 @@ pub struct Coordinator {
 
 impl Coordinator {
     pub fn new() -> Self {
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         Self { lane: Lane::new(), ending: Mutex::default(), tasks, stop }
     }
 }
 
-/// How a transaction is to end.
+/// How to resolve a prepared transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ending {
-    /// All have prepared it.
+    /// All participants have prepared.
     Commit(Commit),
-    /// One never will.
+    /// Some participant will never prepare.
     Abort,
-    /// As its participants say.
+    /// The outcome is unknown, and the participants must be queried.
     Ask,
 }
 
 impl Server {
-    /// Ends transactions that were left behind, until `stop`; then waits until this node ends none any more.
+    /// Resolves abandoned transactions until `stop` is cancelled, then cancels and awaits this node's resolution tasks.
     pub async fn end_transactions(self, stop: CancellationToken) {
         let mut looks = interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,7 +91,8 @@ impl Server {
         self.coordinator.tasks.wait().await;
     }
 
-    /// Counts for how many looks the transactions of the shards led here have not ended.
+    /// Counts one more poll for each unresolved transaction in the shards that this node leads, and resolves overdue
+    /// ones. Returns the new counts.
     fn look(&self, seen: HashMap<(ShardId, TransactionId), u32>) -> HashMap<(ShardId, TransactionId), u32> {
         let mut now = HashMap::new();
         for replica in self.shared.host.context().awake() {
@@ -110,7 +113,8 @@ impl Server {
         now
     }
 
-    /// How long a transaction may hold its locks before a waiter of any age ends it. It has held them for `waited` so far.
+    /// Returns how long `holder` may keep its locks before a waiter of any age resolves it. It has held them for
+    /// `waited` so far.
     pub(super) fn grace(&self, holder: &Unfinished, waited: Duration) -> Duration {
         if holder.is_snapshot { snapshot_grace(self.time_since(holder.began).saturating_sub(waited)) } else { WAIT }
     }
@@ -125,20 +129,21 @@ impl Server {
         self.spawn_end(unfinished.into(), unfinished.committed.map_or(unknown, Ending::Commit));
     }
 
-    /// Ends a transaction in a task of its own, unless this node does so already.
+    /// Resolves a transaction in a background task, unless this node is already resolving it.
     pub(super) fn spawn_end(&self, transaction: Named, ending: Ending) {
         let Some(id) = transaction.id().filter(|id| self.coordinator.ending.lock().insert(*id)) else { return };
-        let (server, stop) = (self.clone(), self.coordinator.stop.clone());
+        let server = self.clone();
+        let stop = self.coordinator.stop.clone();
         self.coordinator.tasks.spawn(async move {
             let end = contain_future(Scope::Job, server.end(&transaction, ending));
             if let Some(Ok(Err(error))) = stop.run_until_cancelled(end).await {
-                tracing::debug!(transaction = %id, %error, "a transaction has not ended yet");
+                tracing::debug!(transaction = %id, %error, "cannot resolve a transaction yet");
             }
             server.coordinator.ending.lock().remove(&id);
         });
     }
 
-    /// Tells whether all participants have committed it.
+    /// Resolves a transaction. Returns whether all participants have committed it.
     pub(super) async fn end(&self, transaction: &Named, ending: Ending) -> Result<bool, ServiceError> {
         let (commit, is_certain) = match ending {
             Ending::Commit(commit) => (Some(commit), false),
@@ -150,7 +155,8 @@ impl Server {
                 match judge(join_all(transaction.participants.iter().map(ask)).await) {
                     Verdict::Committed { commit, .. } => (Some(commit), false),
                     Verdict::Refused { .. } | Verdict::Aborted => (None, true),
-                    // It may have committed long ago: the home knows as long as another one does not.
+                    // It may have committed long ago. The primary remembers a commit until every participant has
+                    // applied it.
                     Verdict::Forgotten => (None, false),
                     Verdict::Open { error, .. } => return Err(error),
                 }
@@ -174,7 +180,7 @@ impl Server {
                 Some(Commit { at: Timestamp(told.commit_timestamp), otherwise: told.otherwise })
             }
             TransactionState::Aborted => None,
-            // The home has forgotten it: then all others have finished, or it never committed.
+            // If the primary has forgotten it, either all others have finished or it never committed.
             TransactionState::Forgotten
             | TransactionState::Prepared
             | TransactionState::Refused
@@ -192,9 +198,11 @@ impl Server {
         Ok(by_all)
     }
 
-    /// Has the home forget a transaction. If that fails, the home's leader finds it.
+    /// Removes the transaction record from the primary shard in the background. After a failure, that shard's leader
+    /// retries.
     fn spawn_forget(&self, forget: ParticipateRequest) {
-        let (server, stop) = (self.clone(), self.coordinator.stop.clone());
+        let server = self.clone();
+        let stop = self.coordinator.stop.clone();
         self.coordinator.tasks.spawn(async move {
             let _ = stop.run_until_cancelled(contain_future(Scope::Job, server.insist(forget))).await;
         });

@@ -28,14 +28,15 @@ use crate::errors;
 use crate::requests::{self, Keys, validate};
 use crate::serve::{Here, Server};
 
-/// Whoever waits so long for a younger transaction ends it: it may itself wait for the older one. And a few round trips more.
+/// How long a transaction waits for a younger lock holder, plus [`ROUND_TRIPS`] round trips, before it resolves the
+/// holder. The two may be deadlocked.
 const WAIT_FOR_YOUNGER: Duration = Duration::from_millis(20);
 const ROUND_TRIPS: u32 = 4;
 
-/// How long a write waits for those whose turn it is.
+/// Maximum time that a write waits for other transactions' reservations.
 const TURN: Duration = Duration::from_millis(200);
 
-/// How long nobody prepares while somebody waits to read many keys, and how often that is looked at.
+/// Maximum time that a prepare yields to blocked multi-key reads, and the poll interval meanwhile.
 const READERS_FIRST: Duration = Duration::from_millis(50);
 const READERS_LOOK: Duration = Duration::from_millis(1);
 
@@ -83,8 +84,8 @@ impl Server {
         Self::must_let_read(here, request) || self.older(here, request, keys).is_some()
     }
 
-    /// An older snapshot that waits for this shard, or else an older transaction that waits to change what the request wants to
-    /// lock; and how long the request waits for it.
+    /// Returns the older waiter that the request must yield to, and for how long. That is a snapshot queued for this
+    /// shard, or else a transaction queued to change one of the request's keys.
     fn older(&self, here: &Here, request: &Request, keys: &Keys) -> Option<(Age, Duration)> {
         let own = age(request).filter(|_| !is_snapshot(request))?;
         let queue = &self.shared.lock_queue;
@@ -94,22 +95,22 @@ impl Server {
         queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
     }
 
-    /// Whether somebody who reads many keys goes before a transaction.
+    /// Returns whether the request is a prepare that must yield to a blocked multi-key read.
     fn must_let_read(here: &Here, request: &Request) -> bool {
         is_prepare(request) && here.replica.has_waiting_readers()
     }
 
-    /// Whether a key that a write changes is held for another transaction.
+    /// Returns whether another transaction has reserved one of the write's keys.
     fn is_reserved(&self, request: &Request, keys: &Keys) -> bool {
         let reservations = &self.shared.reservations;
         !reservations.is_empty() && reservations.keep_out(keys.iter(), requests::header(request).reserve)
     }
 
-    /// Waits until the keys of a write are held for no other transaction, for a moment at most.
+    /// Waits, for at most [`TURN`], until no other transaction has reserved the write's keys.
     async fn await_turn(&self, request: &Request, keys: &Keys, deadline: Instant) {
         let by = deadline.min(Instant::now() + TURN);
         loop {
-            // It hears of whatever is released after this line.
+            // Subscribe before checking, so that no release is missed.
             let released = self.shared.reservations.released();
             if !self.is_reserved(request, keys) || Instant::now() >= by {
                 return;
@@ -118,7 +119,7 @@ impl Server {
         }
     }
 
-    /// The next one may have the keys of a write that has had its turn.
+    /// Releases the reservations of a completed write.
     pub(in crate::serve) fn end_turn(&self, request: &Request, keys: &Keys) {
         let owner = requests::header(request).reserve;
         if owner != 0 {
@@ -135,8 +136,8 @@ impl Server {
         age(request).map(|age| self.shared.lock_queue.enter(age, wanted))
     }
 
-    /// Waits until no transaction keeps a write out of this node's own replica. One that takes long is ended. Of transactions
-    /// that wait the oldest goes first.
+    /// Waits until no prepared transaction locks the write's keys, oldest waiter first. Forces the resolution of
+    /// holders that take too long.
     async fn await_locks<'q>(
         &'q self,
         here: &Here,
@@ -157,7 +158,8 @@ impl Server {
         let round_trip = self.shared.host.context().transport().farthest();
         // A snapshot that waits for a transaction which cannot end must not hold up the writers of this shard meanwhile.
         let mut is_blocked_snapshot = false;
-        // Who is let go first, and for how long: it may wait for something else.
+        // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
+        // keys.
         let mut ahead: Option<(Age, Instant)> = None;
         loop {
             if is_blocked_snapshot {
@@ -165,7 +167,7 @@ impl Server {
             } else if place.is_none() {
                 *place = self.enter_queue(here, request, keys);
             }
-            // It hears of whoever leaves after this line.
+            // Subscribe before checking, so that no departure from the queue is missed.
             let left = place.as_ref().map(Place::left);
             let holders = holders(here, request, keys)?;
             let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
@@ -197,7 +199,7 @@ impl Server {
     }
 }
 
-/// Of a transaction that is to be prepared.
+/// Returns the transaction's age if the request is a prepare.
 fn age(request: &Request) -> Option<Age> {
     let Request::Participate(part) = request else { return None };
     let id = validate::session_tag(requests::header(request)).map(|tag| tag.transaction());
@@ -213,19 +215,20 @@ fn is_snapshot(request: &Request) -> bool {
     matches!(request, Request::Participate(part) if part.keep_ms > 0)
 }
 
-/// The key that stands for all keys of a shard in the lock queue. It is no encoded key, because no keyspace has the id 0.
+/// Returns the lock queue key that represents a whole shard. It cannot collide with an encoded key, because no keyspace
+/// has id 0.
 fn whole_shard(shard: ShardId) -> [u8; 16] {
     u128::from(shard.0).to_be_bytes()
 }
 
-/// Transactions that keep a write out.
+/// Returns the prepared transactions whose locks block a write.
 fn holders(here: &Here, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
     let session = validate::session_tag(requests::header(request));
     let (conditions, operations) = requests::changes(request, keys)?;
     Ok(here.replica.holders(&Command { session, conditions, operations }))
 }
 
-/// Whether a request is of a transaction that its client tried before another.
+/// Returns whether the request prepares a transaction that is older than `other`.
 fn is_older(request: &Request, other: &Unfinished) -> bool {
     age(request).is_some_and(|age| age < (other.began.0, Some(other.id)))
 }

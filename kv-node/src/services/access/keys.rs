@@ -1,8 +1,10 @@
-//! Keys that leave the cluster: those that seal backups, and those of tenants for another cluster.
+//! Handlers for encryption keys that leave the cluster: the data keys of encrypted backups, and the export and import
+//! of tenant keys.
 //!
-//! Invariants: none goes where others could read it on the way; who was given one that opens something is recorded.
+//! Invariants: keys are sent only over TLS or loopback; every disclosure of a key that decrypts existing data is
+//! audited.
 //!
-//! Not here: keys of programs (access); drawing the keys of tenants (tenants).
+//! Not here: API keys (`access`); generating tenant keys (`tenants`).
 
 use std::sync::Arc;
 
@@ -47,7 +49,8 @@ impl AccessApi {
         let sealer = self.admin.shared().sealer_of_files(&*self.sealed_tenant(name)?)?;
         let none = || {
             refused(format!(
-                "this cluster has another key of tenant {name:?} than the one that sealed it: `kvctl tenant keys import` takes keys of another cluster"
+                "the data was encrypted with a key of tenant {name:?} that this cluster does not have: import \
+                 the original cluster's keys with `kvctl tenant keys import`"
             ))
         };
         let key = sealer.open_data_key(sealed_key).ok_or_else(none)?;
@@ -68,7 +71,7 @@ impl AccessApi {
         }
         let tenant = self.sealed_tenant(&name)?;
         let shared = self.admin.shared();
-        // Only with all of them, and not once it was erased.
+        // Fails if this node lacks one of the keys, or the tenant was erased.
         shared.sealer_of_files(&tenant)?;
         let mut keys = shared.ring.of_tenant(tenant.tenant_id);
         keys.retain(|key| tenant.key_ids.contains(&key.key_id));
@@ -80,7 +83,7 @@ impl AccessApi {
         Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
     }
 
-    /// A tenant that is new here gets a key of its own as well, which is the one in use.
+    /// Imports a tenant's keys for decryption. A tenant that does not exist yet is created with a new active key.
     pub(super) async fn imported_keys(
         &self,
         request: Request<ImportTenantKeysRequest>,
@@ -90,13 +93,14 @@ impl AccessApi {
         let (level, _) = self.admin.shared().view.load().feature_levels();
         if level < SCHEDULES {
             let why = format!(
-                "keys are taken from feature level {SCHEDULES} on, the cluster is at {level}: `kvctl upgrade finish`, once every node runs this build"
+                "importing keys requires feature level {SCHEDULES}, and the cluster is at {level}: run `kvctl \
+                 upgrade finish` once every node runs this build"
             );
             return Err(refused(why).into());
         }
         let ImportTenantKeysRequest { keys, passphrase } = request.get_ref().clone();
         let exported = self.work(move || exported::read(&keys, &passphrase)).await?;
-        let wrong = || ServiceError::invalid("passphrase", "does not open these keys, or they were changed");
+        let wrong = || ServiceError::invalid("passphrase", "does not decrypt these keys, or the export was modified");
         let Exported { tenant, keys } = exported.ok_or_else(wrong)?;
         let old = tenant.unwrap_or_default();
         let mut tenant = match self.sealed_tenant(&old.name) {
@@ -104,7 +108,8 @@ impl AccessApi {
             known => (*known?).clone(),
         };
         self.admin.shared().sealer_of_files(&tenant)?;
-        let (id, mut unreached) = (tenant.tenant_id, Vec::new());
+        let id = tenant.tenant_id;
+        let mut unreached = Vec::new();
         let new: Vec<TenantKey> = keys.into_iter().filter(|key| !tenant.key_ids.contains(&key.key_id)).collect();
         self.keep(new.iter().map(|key| TenantKey { tenant_id: id, ..key.clone() }).collect()).await?;
         for TenantKey { key_id, .. } in new {
@@ -136,22 +141,22 @@ impl AccessApi {
         if tenant.is_sealed {
             Ok(Arc::clone(tenant))
         } else {
-            Err(refused(format!("the values of tenant {name:?} are not sealed, so it has no keys")))
+            Err(refused(format!("tenant {name:?} is not encrypted, so it has no keys")))
         }
     }
 }
 
-/// Another request of the same caller.
+/// Builds another request on behalf of the same caller.
 fn as_asked<M, N>(request: &Request<M>, message: N) -> Request<N> {
     let mut asked = Request::new(message);
     *asked.extensions_mut() = request.extensions().clone();
     asked
 }
 
-/// What is secret goes to whoever asked alone.
+/// Rejects a request for secrets that crosses the network in plaintext.
 pub(super) fn refuse_overheard<M>(request: &Request<M>) -> Result<(), ServiceError> {
     if Peer::is_overheard(request.extensions().get()) {
-        return Err(refused("keys go over TLS alone: connect with it".to_owned()));
+        return Err(refused("keys are sent only over TLS: connect with TLS".to_owned()));
     }
     Ok(())
 }

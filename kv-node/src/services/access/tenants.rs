@@ -1,6 +1,7 @@
-//! Tenants: their limits, and the keys of those that are sealed.
+//! Handlers for tenants: quotas, encryption key rotation, and erasure by destroying the keys (crypto-shredding).
 //!
-//! Invariants: a key is used once every member has it on disk; an erased tenant's keys are used by nobody before any is destroyed.
+//! Invariants: a key becomes active only after every node has stored it durably; an erased tenant's keys are disabled
+//! before any is destroyed.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,7 +29,8 @@ use crate::services::admin::refuse_dry;
 
 impl AccessApi {
     pub(super) fn tenants(&self) -> ListTenantsResponse {
-        let (shared, now) = (self.admin.shared(), Instant::now());
+        let shared = self.admin.shared();
+        let now = Instant::now();
         let view = shared.view.load();
         let keyspaces = &view.catalog().keyspaces;
         let listing = |tenant: &Arc<Tenant>| {
@@ -45,23 +47,25 @@ impl AccessApi {
         ListTenantsResponse { tenants: view.policies().tenants().map(listing).collect() }
     }
 
-    /// A sealed tenant gets its first key as soon as it is there.
+    /// Creates or updates a tenant. A new encrypted tenant gets its first key at once.
     pub(super) async fn made_tenant(
         &self,
         request: Request<SaveTenantRequest>,
     ) -> Result<Response<SaveTenantResponse>, Status> {
-        let (is_new, name) = (request.get_ref().create && request.get_ref().sealed, request.get_ref().name.clone());
+        let is_new = request.get_ref().create && request.get_ref().sealed;
+        let name = request.get_ref().name.clone();
         if is_new {
             self.check_secrets()?;
         }
-        let (caller, peer) = (request.extensions().get().cloned(), request.extensions().get().cloned());
+        let caller = request.extensions().get().cloned();
+        let peer = request.extensions().get().cloned();
         let decide = |records: &Records, message: &SaveTenantRequest| {
             let (change, tenant) = tenants::save(records, message)?;
             Ok((change, SaveTenantResponse { tenant: Some(tenant), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).save_tenant(request).await }.boxed();
         let mut saved = self.spread(request, decide, call).await?;
-        // Where it was sent on, it has one already.
+        // If the request was forwarded, the leader has already created the key.
         if is_new && saved.get_ref().tenant.as_ref().is_some_and(|tenant| tenant.key_ids.is_empty()) {
             let of_caller = |extensions: &mut tonic::Extensions| {
                 extensions.insert::<Caller>(caller.clone().unwrap_or_default());
@@ -82,7 +86,7 @@ impl AccessApi {
         Ok(saved)
     }
 
-    /// Ends a tenant without keyspaces.
+    /// Deletes a tenant that has no keyspaces.
     pub(super) async fn deleted(
         &self,
         request: Request<DeleteTenantRequest>,
@@ -94,7 +98,7 @@ impl AccessApi {
         self.spread(request, decide, call).await
     }
 
-    /// Draws a key, has every member keep it, and then has it used.
+    /// Generates a key, stores it on every node, and then activates it.
     pub(super) async fn rotated(
         &self,
         request: Request<RotateTenantKeyRequest>,
@@ -107,14 +111,15 @@ impl AccessApi {
         let missing = || ServiceError::NotFound { what: "tenant".into(), name: message.name.clone() };
         let tenant = found.ok_or_else(missing)?;
         if message.key_id != 0 && !shared.ring.has(tenant.tenant_id, &[message.key_id]) {
-            return Err(refused("only nodes name a key, once every one of them has it".to_owned()).into());
+            return Err(refused("only nodes set key_id, after every node has stored that key".to_owned()).into());
         }
         if message.key_id == 0 {
             if !tenant.is_sealed || tenant.is_erased {
-                return Err(refused(format!("tenant {:?} has no key that could be replaced", tenant.name)).into());
+                return Err(refused(format!("tenant {:?} has no encryption key to rotate", tenant.name)).into());
             }
-            // At random: two attempts that some nodes heard of must not give two keys one id.
-            let (mut id, mut key) = ([0; 4], vec![0; 32]);
+            // The id is random, so that two partly distributed attempts do not give different keys the same id.
+            let mut id = [0; 4];
+            let mut key = vec![0; 32];
             rand::fill(&mut id).and_then(|()| rand::fill(&mut key)).map_err(|_| no_randomness())?;
             message.key_id = u32::from_be_bytes(id).max(1);
             self.keep(vec![TenantKey { tenant_id: tenant.tenant_id, key_id: message.key_id, key: key.into() }]).await?;
@@ -128,7 +133,7 @@ impl AccessApi {
         self.spread(with(request, message), decide, call).await
     }
 
-    /// Has every member keep keys.
+    /// Stores keys on every node.
     pub(super) async fn keep(&self, keys: Vec<TenantKey>) -> Result<(), ServiceError> {
         let shared = self.admin.shared();
         shared.ring.keep(&keys, &shared.keyring.secrets()).map_err(|error| refused(error.to_string()))?;
@@ -140,11 +145,14 @@ impl AccessApi {
         if lacking.is_empty() {
             return Ok(());
         }
-        let why = format!("{} did not take the new key, which is used once every node has it", words::nodes(&lacking));
+        let why = format!(
+            "{} did not store the new key, which becomes active only once every node has it",
+            words::nodes(&lacking)
+        );
         Err(refused(why))
     }
 
-    /// Has nobody use a tenant's keys any more, then has every node destroy them.
+    /// Disables a tenant's keys, then destroys them on every node.
     pub(super) async fn erased(
         &self,
         request: Request<EraseTenantRequest>,
@@ -171,16 +179,15 @@ impl AccessApi {
 
     fn check_secrets(&self) -> Result<(), ServiceError> {
         if self.admin.shared().keyring.secrets().is_empty() {
-            return Err(refused(
-                "only nodes that know the cluster's secret keep keys: see `kvctl cluster-secret`".to_owned(),
-            ));
+            return Err(refused("encrypted tenants require a cluster secret: see `kvctl cluster-secret`".to_owned()));
         }
         Ok(())
     }
 
-    /// Has all other members do something; names those that did not.
+    /// Runs a call on all other nodes, and returns those on which it failed.
     async fn at_all(&self, run: impl Fn(Peers, NodeId) -> BoxFuture<'static, Result<(), ServiceError>>) -> Vec<u64> {
-        let (shared, view) = (self.admin.shared(), self.admin.shared().view.load_full());
+        let shared = self.admin.shared();
+        let view = self.admin.shared().view.load_full();
         let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());
         let done = others.map(|node| run(shared.peers.clone(), node).map(move |done| done.is_err().then_some(node.0)));
         let done: Vec<_> = done.collect();

@@ -1,10 +1,11 @@
-//! Changes of the catalog that any node may be asked for, and what else is decided where shard 1's leader is.
+//! Runs administrative requests on the leader of the catalog shard (shard 1), forwarding them if necessary.
 //!
-//! Invariants: a request is sent on at most [`HOPS_MAX`] times; its answer comes once this node's own view shows the change, and those of all
-//! others that answer at once;
-//! a dry run is decided as the change would be, and writes nothing anywhere.
+//! Invariants:
+//! - a request is forwarded at most [`HOPS_MAX`] times;
+//! - the response waits until this node, and every other node that responds promptly, sees the change;
+//! - a dry run is evaluated like the real change, but writes nothing.
 //!
-//! Not here: finding the leader of shard 1 (editor).
+//! Not here: finding the catalog leader (`cluster::editor`).
 
 use std::time::Duration;
 
@@ -32,40 +33,40 @@ use crate::security::access::warrant::Warrant;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
-/// Time for an election of shard 1, then for the change itself, if the caller names none.
+/// Timeout if the client sets none: enough for an election in shard 1 and the change itself.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The most a caller may name.
+/// Upper limit on the client's timeout.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Longest wait for this node's view to show a change that was made.
 const SHOWN: Duration = Duration::from_secs(1);
 
-/// And for those of the other nodes, of which some may not answer.
+/// Longest wait for the other nodes to see a change. Some may be unreachable.
 const SHOWN_ELSEWHERE: Duration = Duration::from_millis(300);
 
-/// In responses: the version of the first catalog that shows the change.
+/// Response header: the first catalog version that includes the change.
 const VERSION: &str = "kv-catalog-version";
 
-/// How often a request has been sent on.
+/// Request header: how often the request has been forwarded.
 const HOPS: &str = "kv-hops";
 
-/// With requests for changes: 1 asks what would be answered, and changes nothing.
+/// Request header: `1` returns the response to a change without making it.
 const DRY_RUN: &str = "kv-dry-run";
 
-/// With requests of users that were sent on: the right by which they are made.
+/// Request header of a forwarded request: the user's permission to recheck at commit.
 const WARRANT: &str = "kv-warrant";
 
-/// An answer on its way from another node.
+/// The pending response to a forwarded request.
 pub(in crate::services) type Called<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
-/// How a request came here, and how it goes on.
+/// The metadata that accompanies an administrative request from node to node.
 #[derive(Clone, Copy)]
 struct Way {
-    /// How often it has been sent on.
+    /// How often the request has been forwarded.
     hops: u32,
     until: Instant,
-    /// The right by which it is made.
+    /// The user's permission to recheck at commit.
     warrant: Option<Warrant>,
     is_dry: bool,
 }
@@ -90,7 +91,7 @@ impl Way {
 }
 
 impl AdminApi {
-    /// As [`Self::carried_or_dry`], for calls of this service.
+    /// Like [`Self::carried_or_dry`], for methods of `AdminService`.
     pub(super) async fn at_leader<M, T>(
         &self,
         request: Request<M>,
@@ -103,7 +104,7 @@ impl AdminApi {
         self.carried_or_dry(request, decide, |leader, request| call(AdminServiceClient::new(leader), request)).await
     }
 
-    /// As [`Self::carried`], for calls that also have dry runs.
+    /// Like [`Self::carried`], for methods that support dry runs.
     pub(super) async fn carried_or_dry<M: Clone + Sync + Subject, T>(
         &self,
         request: Request<M>,
@@ -116,20 +117,21 @@ impl AdminApi {
         self.carried(request, decide, call).await
     }
 
-    /// Whether only the answer to a change is asked for, and nothing is to be done.
+    /// Returns whether the request is a dry run. Fails if the cluster's feature level does not support that.
     pub(super) fn is_dry<M>(&self, request: &Request<M>) -> Result<bool, ServiceError> {
         let is_dry = is_dry(request)?;
         let (level, _) = self.shared.view.load().feature_levels();
         if is_dry && level < SPLITS {
             let why = format!(
-                "dry runs take feature level {SPLITS}, the cluster is at {level}, and an earlier build would make the change: `kvctl upgrade finish`, once every node runs this build"
+                "dry runs require feature level {SPLITS}, and the cluster is at {level}, where an older build \
+                 would make the change: run `kvctl upgrade finish` once every node runs this build"
             );
             return Err(ServiceError::Refused { why, force: String::new() });
         }
         Ok(is_dry)
     }
 
-    /// Answers what shard 1's leader decides, and changes nothing.
+    /// Evaluates a request on the catalog leader without committing anything.
     pub(super) async fn only_decided<M, T>(
         &self,
         request: Request<M>,
@@ -144,7 +146,8 @@ impl AdminApi {
         made.map(|(answer, _)| Response::new(answer)).map_err(|error| self.explained(error))
     }
 
-    /// Decides where shard 1's leader is: here, or by sending the request on with `call`.
+    /// Commits and audits a change. Runs `decide` if this node leads the catalog, and otherwise forwards the request
+    /// with `call`.
     pub(in crate::services) async fn carried<M, T>(
         &self,
         request: Request<M>,
@@ -160,7 +163,7 @@ impl AdminApi {
         let from = Peer::origin(request.extensions().get());
         let message = request.into_inner();
         let made = self.decided(&message, way, decide, call).await;
-        // The node that was asked records it, not the one that it was sent on to.
+        // The node that the client contacted audits the change, not the node that it was forwarded to.
         if caller != Caller::Node {
             let event = Event {
                 time_ms: now_ms(),
@@ -176,13 +179,13 @@ impl AdminApi {
         let (answer, version) = made.map_err(|error| self.explained(error))?;
         let response = self.shown(Response::new(answer), version, way.until).await;
         if way.hops == 0 {
-            // What is asked next may go to any of them.
+            // The client's next request may go to any node.
             self.behind(version, way.until.min(Instant::now() + SHOWN_ELSEWHERE), false).await;
         }
         Ok(response)
     }
 
-    /// What shard 1's leader answers, with the version of a catalog that shows its change.
+    /// Returns the catalog leader's response, and a catalog version that includes the change.
     async fn decided<M, T>(
         &self,
         message: &M,
@@ -223,7 +226,7 @@ impl AdminApi {
         self.shared.editor.run_at_leader(&self.shared.view, limits, decide, send_on).await
     }
 
-    /// What the leader's refusal means for whoever asked this node.
+    /// Classifies the error of a forwarded request as retryable or final.
     fn refused(&self, leader: NodeId, status: &Status) -> SentOn {
         let error = ServiceError::from_status(status);
         if matches!(error, ServiceError::NoLeader { .. } | ServiceError::NotReady { .. }) {
@@ -237,7 +240,7 @@ impl AdminApi {
         SentOn::Failed(lost_sight(status))
     }
 
-    /// The response to a change, once this node's own view shows it: whoever asks here next sees what was done.
+    /// Delays a response until this node's view includes the change, so that the client can read its own write.
     async fn shown<T>(&self, mut response: Response<T>, version: u64, until: Instant) -> Response<T> {
         let within = SHOWN.min(until.saturating_duration_since(Instant::now()));
         self.wait(within, |view| view.version() >= version).await;
@@ -246,13 +249,14 @@ impl AdminApi {
     }
 }
 
-/// The leader of shard 1 decides, and its build does not know the call.
+/// Returns the error for a catalog leader whose build lacks the method.
 fn too_old(leader: NodeId) -> ServiceError {
-    let why = format!("node {leader} leads shard 1 and runs a build that does not know this: upgrade it first");
+    let why =
+        format!("node {leader} leads shard 1 and runs a build that does not support this request: upgrade it first");
     ServiceError::Refused { why, force: String::new() }
 }
 
-/// The right by which a change is made; as another node says, if that sent it on.
+/// Returns the permission to recheck at commit. The header is trusted only from another node.
 fn warrant<T>(request: &Request<T>) -> Option<Warrant> {
     let of_node = request.extensions().get() == Some(&Caller::Node);
     let told = request.metadata().get(WARRANT).filter(|_| of_node).and_then(|value| value.to_str().ok());
@@ -267,10 +271,13 @@ fn is_dry<T>(request: &Request<T>) -> Result<bool, ServiceError> {
     }
 }
 
-/// For calls that do more than change the catalog.
+/// Rejects a dry run, for methods that have effects outside the catalog.
 pub(in crate::services) fn refuse_dry<T>(request: &Request<T>) -> Result<(), ServiceError> {
     if is_dry(request)? {
-        return Err(ServiceError::invalid(DRY_RUN, "is not known to this call, which did nothing now: ask without it"));
+        return Err(ServiceError::invalid(
+            DRY_RUN,
+            "is not supported by this call, and nothing was changed: send it without the header",
+        ));
     }
     Ok(())
 }
@@ -286,13 +293,13 @@ pub(in crate::services) fn version_of<T>(response: &Response<T>) -> u64 {
     value.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Not an answer of the leader: its connection broke, or the time ran out there. It may have made the change.
+/// Returns the error for a broken connection or a timeout, after which the leader may have made the change.
 fn lost_sight(status: &Status) -> ServiceError {
-    tracing::info!(%status, "an administrative request was sent on and not answered");
+    tracing::info!(%status, "a forwarded administrative request got no response");
     ServiceError::OutcomeUnknown { shard: SYSTEM_SHARD, retry_after: PAUSE }
 }
 
-/// When an answer is due.
+/// Returns the request's deadline.
 pub(super) fn until<T>(request: &Request<T>) -> Instant {
     let header = request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes());
     let within = match grpc_timeout(header) {

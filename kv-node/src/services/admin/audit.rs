@@ -1,6 +1,7 @@
-//! Reads and verifies the audit logs of all nodes.
+//! Queries and verifies the audit logs of all nodes.
 //!
-//! Invariants: a node reads only its own files; what others noted of its log is held against them.
+//! Invariants: each node reads only its own files, and verifies them against the hashes that other nodes recorded for
+//! its log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,23 +23,23 @@ use crate::cluster::peers::timed;
 use crate::security::audit::chain::{Check, Event, Line};
 use crate::security::audit::keyed;
 
-/// Files of a quarter of a GiB are read in a few seconds.
+/// Timeout for a node to read its log. The full 256 MiB take a few seconds.
 const READING: Duration = Duration::from_secs(20);
 
-/// A node that is there is connected, or soon.
+/// Timeout for connecting to a node.
 const REACHING: Duration = Duration::from_secs(1);
 
 type Client = AccessServiceClient<Channel>;
 
-/// Lines that are told without a limit, and at most.
+/// Default and maximum number of lines in a response.
 const LINES: u32 = 1000;
 const LINES_MAX: u32 = 10_000;
 
-/// Of all lines together; what is older is left out.
+/// Maximum total size of the lines in a response. Older lines are omitted.
 const BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
 
 impl AdminApi {
-    /// What all nodes recorded, or this one alone.
+    /// Returns the matching lines of all nodes, or of this node if `only_own` is set.
     pub(in crate::services) async fn query_audit(
         &self,
         request: QueryAuditRequest,
@@ -62,7 +63,7 @@ impl AdminApi {
         Ok(QueryAuditResponse { lines, unreached_node_ids })
     }
 
-    /// Whether the logs of all nodes, or this one's alone, are as they were written.
+    /// Checks the logs of all nodes for tampering, or only this node's if `only_own` is set.
     pub(in crate::services) async fn verify_audit(
         &self,
         request: VerifyAuditRequest,
@@ -71,7 +72,7 @@ impl AdminApi {
         if request.only_own {
             return Ok(VerifyAuditResponse { nodes: vec![own], unreached_node_ids: Vec::new() });
         }
-        // First what each noted of the others, then each log against that.
+        // First collect the hashes that the nodes recorded for each other, then verify each log against them.
         let (told, _) = self.ask_others(|_, node| own_audit(node, Vec::new())).await;
         let mut marks: BTreeMap<u64, Vec<AuditMark>> = BTreeMap::new();
         for NodeMark { node_id, mark } in told.into_values().chain([own]).flat_map(|node| node.marks) {
@@ -87,7 +88,8 @@ impl AdminApi {
     }
 
     async fn own_lines(&self, request: QueryAuditRequest) -> Result<Vec<String>, ServiceError> {
-        let (audit, secrets) = (self.shared.audit.clone(), self.shared.keyring.secrets());
+        let audit = self.shared.audit.clone();
+        let secrets = self.shared.keyring.secrets();
         read(move || {
             let Some(reader) = audit.folder() else { return Vec::new() };
             let secrets = secrets.iter().map(Some).chain([None]);
@@ -103,7 +105,7 @@ impl AdminApi {
             };
             let mut lines = std::collections::VecDeque::new();
             for text in reader.lines() {
-                // What was changed is told as well: verifying names it.
+                // Include modified lines too. Verification identifies them.
                 if Line::read(&text).is_none_or(|(line, _)| is_asked(&line.event)) {
                     lines.push_back(text);
                     if lines.len() > limit(&request) {
@@ -124,7 +126,10 @@ impl AdminApi {
         read(move || {
             let Some(reader) = audit.folder() else { return NodeAudit { node_id, ..NodeAudit::default() } };
             let known: BTreeMap<u64, &AuditMark> = marks.iter().map(|mark| (mark.number, mark)).collect();
-            let (mut check, mut lines, mut noted, mut last) = (Check::default(), 0, BTreeMap::new(), 0);
+            let mut check = Check::default();
+            let mut lines = 0;
+            let mut noted = BTreeMap::new();
+            let mut last = 0;
             for text in reader.lines() {
                 lines += 1;
                 let Some(line) = check.line(&text) else { continue };
@@ -134,14 +139,14 @@ impl AdminApi {
                     && hash.as_ref() != Some(&mark.hash)
                     && check.wrong.is_none()
                 {
-                    check.wrong = Some(format!("line {} is another one than other nodes noted", line.number));
+                    check.wrong = Some(format!("line {} differs from the hash that other nodes recorded", line.number));
                 }
                 noted.extend(line.event.mark());
             }
             if let Some(newest) = known.keys().last().filter(|newest| **newest > last)
                 && check.wrong.is_none()
             {
-                check.wrong = Some(format!("it ends at line {last}, and other nodes noted line {newest}"));
+                check.wrong = Some(format!("the log ends at line {last}, but other nodes recorded line {newest}"));
             }
             let marks = noted.into_iter().map(|(node_id, mark)| NodeMark { node_id, mark: Some(mark) }).collect();
             NodeAudit { node_id, lines, wrong: check.wrong.unwrap_or_default(), marks }
@@ -149,7 +154,7 @@ impl AdminApi {
         .await
     }
 
-    /// Asks all other members at once; what they answered, and who did not.
+    /// Queries all other nodes in parallel. Returns their responses, and the nodes that did not respond.
     async fn ask_others<T>(
         &self,
         ask: impl Fn(u64, Client) -> BoxFuture<'static, Result<T, Status>>,
@@ -170,7 +175,7 @@ impl AdminApi {
     }
 }
 
-/// What a node says of its own log, held against these marks of it.
+/// Asks a node to verify its own log against `marks`.
 fn own_audit(mut node: Client, marks: Vec<AuditMark>) -> BoxFuture<'static, Result<NodeAudit, Status>> {
     let request = timed(VerifyAuditRequest { only_own: true, marks }, READING);
     async move { Ok(node.verify_audit(request).await?.into_inner().nodes.pop().unwrap_or_default()) }.boxed()
@@ -186,7 +191,7 @@ fn limit(request: &QueryAuditRequest) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-/// Leaves the oldest lines out that one answer has no room for.
+/// Drops the oldest lines until the rest fit in one response.
 fn fit(lines: &mut Vec<String>) {
     let mut bytes = 0;
     let kept = lines.iter().rev().take_while(|line| {
@@ -198,6 +203,6 @@ fn fit(lines: &mut Vec<String>) {
 }
 
 fn time(text: &str) -> Option<u64> {
-    // One that was changed stands where it says that it does, or first.
+    // A modified line sorts by the time that it claims, or first if it cannot be parsed.
     Some(serde_json::from_str::<Line>(text).map_or(0, |line| line.event.time_ms))
 }

@@ -1,6 +1,6 @@
-//! Calls about the backups that the cluster makes by itself.
+//! Handlers that create, list and delete backup schedules.
 //!
-//! Not here: making them (backups).
+//! Not here: running the backups (`crate::backups`).
 
 use futures::FutureExt as _;
 use kv_proto::pb::admin::v1::{

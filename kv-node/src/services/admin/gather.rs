@@ -1,6 +1,6 @@
-//! Asks all nodes at once how they are, and puts their answers beside what the catalog says.
+//! Queries the live status of all nodes in parallel, and joins it with the catalog's node and shard records.
 //!
-//! Invariants: a node that does not answer costs its time limit once, for all of them together; it appears as down.
+//! Invariants: unreachable nodes together cost one timeout, and are reported as down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::catalog::view::is_member;
 use crate::catalog::{CatalogView, ShardInfo};
 use crate::node::NodeShared;
 
-/// Nodes asked at once.
+/// Maximum number of nodes queried concurrently.
 pub(super) const AT_ONCE: usize = 64;
 
-/// Between looks for a leader.
+/// Poll interval while a shard has no leader.
 const ELECTION: Duration = Duration::from_millis(200);
 
 type Answers = BTreeMap<u64, Result<NodeStatus, ServiceError>>;
 
-/// Every node of the catalog with its own account.
+/// Returns every node in the catalog with the status that it reports.
 pub(super) async fn nodes(shared: &Arc<NodeShared>) -> Vec<NodeListing> {
     let view = shared.view.load_full();
     let mut answers = ask(shared, &view, GetNodeStatusRequest::default()).await;
@@ -43,7 +43,7 @@ pub(super) async fn nodes(shared: &Arc<NodeShared>) -> Vec<NodeListing> {
     view.catalog().nodes.iter().map(listing).collect()
 }
 
-/// The shards asked for, with each replica's own account.
+/// Returns the requested shards with the status that each replica reports.
 pub(super) async fn shards(
     shared: &Arc<NodeShared>,
     request: &ListShardsRequest,
@@ -74,7 +74,7 @@ pub(super) async fn shards(
     Ok(wanted.into_iter().map(listing).collect())
 }
 
-/// The node that leads a shard and its account. An election is waited for, until then.
+/// Returns the node that leads a shard, and its replica's status. Waits for an election up to `until`.
 pub(super) async fn leader(
     shared: &Arc<NodeShared>,
     shard: ShardId,

@@ -1,8 +1,8 @@
-//! What shards cost, the busiest first: asks their leaders, and says it so that people know what to do.
+//! Lists hot shards and hot keys: collects the load from the shard leaders, sorts it, and adds advice for the operator.
 //!
-//! Invariants: a key is named only to who may read it, and none of the catalog's to anybody.
+//! Invariants: a key is shown only to a caller that may read it; the catalog's keys are never shown.
 //!
-//! Not here: measuring (node, loads).
+//! Not here: measuring load (`node::loads`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ use crate::node::NodeShared;
 use crate::node::loads::by_load;
 use crate::security::access::caller::{Reach, Standing};
 
-/// Shards in an answer if its caller names no number.
+/// Default number of shards in a response.
 const SHARDS: u32 = 20;
 
-/// From this share on no cut helps: one side would have as much as both.
+/// The share of a shard's load at which one key dominates, so that a split cannot balance it.
 const ONE_KEY: f64 = 0.5;
 
-/// The busiest shards, as this caller may see them. Those of nodes that do not answer are left out.
+/// Returns the busiest shards, filtered by the caller's permissions. Omits the shards of unreachable leaders.
 pub(super) async fn list(
     shared: &Arc<NodeShared>,
     request: &ListLoadsRequest,
@@ -54,7 +54,7 @@ pub(super) async fn list(
     Ok(shards)
 }
 
-/// Each shard once: a leader that has just been replaced may not know it.
+/// Returns the busiest shards without duplicates. A deposed leader may still report its shard.
 fn busiest(mut shards: Vec<ShardLoad>, limit: u32) -> Vec<ShardLoad> {
     let mut seen = BTreeSet::new();
     shards.sort_by(by_load);
@@ -63,7 +63,7 @@ fn busiest(mut shards: Vec<ShardLoad>, limit: u32) -> Vec<ShardLoad> {
     shards
 }
 
-/// Puts what a leader tells of its shard into words for this caller.
+/// Adds the keyspace name and advice to a leader's report, and removes keys that the caller may not read.
 fn explain(shard: &mut ShardLoad, view: &CatalogView, standing: &Standing) {
     shard.advice = advice(shard).unwrap_or_default();
     let encoded = std::mem::take(&mut shard.keys);
@@ -73,7 +73,7 @@ fn explain(shard: &mut ShardLoad, view: &CatalogView, standing: &Standing) {
     shard.keys = encoded.into_iter().filter_map(|load| named(load, keyspace, standing)).collect();
 }
 
-/// A key as its users know it, if the caller may.
+/// Decodes a hot key, if the caller may read it.
 fn named(load: KeyLoad, keyspace: &Keyspace, standing: &Standing) -> Option<KeyLoad> {
     if keyspace.keyspace_id == SYSTEM_KEYSPACE.0 {
         return None;
@@ -83,7 +83,7 @@ fn named(load: KeyLoad, keyspace: &Keyspace, standing: &Standing) -> Option<KeyL
     may.is_ok().then_some(KeyLoad { key, share: load.share })
 }
 
-/// What helps where no cut does.
+/// Returns advice for a shard whose load a split cannot balance.
 fn advice(shard: &ShardLoad) -> Option<String> {
     let share = shard.keys.first().map(|key| key.share).filter(|share| *share >= ONE_KEY)?;
     let is_read = shard.load.as_ref().is_some_and(|load| load.reads > load.writes);

@@ -1,6 +1,7 @@
-//! Where shards are and how large: calls by which people cut them, and see and steer how the load is spread.
+//! Handlers for data placement: splitting and merging shards, node zones and weights, and inspecting or pausing the
+//! balancer.
 //!
-//! Not here: what follows from it (controller).
+//! Not here: carrying out these changes (`cluster::controller`).
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -51,7 +52,7 @@ impl AdminApi {
             .await
     }
 
-    /// The user's key that has half of a shard's data on either side; empty if there is none.
+    /// Returns the user key that divides a shard's data in half, or an empty key if there is none.
     async fn middle(&self, shard: ShardId, until: Instant) -> Result<Bytes, ServiceError> {
         let view = self.shared().view.load_full();
         let info = view.shard(shard).ok_or(ServiceError::ShardNotFound { shard })?;

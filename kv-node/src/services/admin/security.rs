@@ -1,4 +1,5 @@
-//! Whether a cluster can be closed now without shutting anybody out by surprise.
+//! Checks that authentication can be enabled without locking out a node or a client, and waits for access changes to
+//! reach all nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,32 +18,32 @@ use crate::catalog::view::is_member;
 use crate::security::access::caller::{Caller, Standing};
 use crate::time::now_ms;
 
-/// A node that follows the catalog knows a change within a few round trips.
+/// Maximum wait for a catalog change to reach all nodes. It normally takes a few round trips.
 const SPREAD: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Names the check that all callers said who they are.
+/// The `force` value that skips the check for anonymous clients.
 const FORCE_UNKNOWN: &str = "unknown-callers";
 
 impl AdminApi {
-    /// Whether the caller may see how nodes are; everyone who is known may learn which node this is.
+    /// Returns whether the caller may see node status. Any authenticated caller may see the node's identity.
     pub(super) fn may_observe<T>(&self, request: &Request<T>) -> Result<bool, ServiceError> {
         Ok(self.standing(request)?.may(Verb::Observe, "").is_ok())
     }
 
-    /// What the caller may do.
+    /// Returns the caller's permissions.
     pub(super) fn standing<T>(&self, request: &Request<T>) -> Result<Standing, ServiceError> {
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         caller.standing(self.shared.view.load().access(), now_ms)
     }
 
-    /// Waits until every node knows this version of the catalog; names those that do not say so in time.
+    /// Waits for every node to reach a catalog version. Returns the nodes that did not confirm it in time.
     pub(in crate::services) async fn spread(&self, version: u64) -> Vec<u64> {
         self.behind(version, Instant::now() + SPREAD, true).await
     }
 
-    /// Waits until every node knows this version of the catalog, until then at most; gives those that do not. One that does not answer is
-    /// asked again, or not waited for.
+    /// Waits up to `until` for every node to reach a catalog version, and returns those that did not. Unreachable nodes
+    /// are retried only if `asks_again` is set.
     pub(super) async fn behind(&self, version: u64, until: Instant, asks_again: bool) -> Vec<u64> {
         let view = self.shared.view.load_full();
         let behind = view.members().map(|node| async move {
@@ -63,12 +64,13 @@ impl AdminApi {
         join_all(behind).await.into_iter().flatten().collect()
     }
 
-    /// Asks all nodes whether they and their callers are ready for a mode.
+    /// Checks that all nodes and their clients are ready for the requested security mode.
     pub(in crate::services) async fn check_security(
         &self,
         request: &Request<SetSecurityRequest>,
     ) -> Result<(), ServiceError> {
-        let (mode, force) = (request.get_ref().mode(), &request.get_ref().force);
+        let mode = request.get_ref().mode();
+        let force = &request.get_ref().force;
         if let Some(name) = force.iter().find(|name| *name != FORCE_UNKNOWN) {
             let why = format!("no check is named {name:?}; this call has {FORCE_UNKNOWN}");
             return Err(ServiceError::invalid("force", why));
@@ -84,7 +86,8 @@ impl AdminApi {
         let without: Vec<u64> = lacking.filter_map(|listing| Some(listing.node.as_ref()?.node_id)).collect();
         if !without.is_empty() {
             let why = format!(
-                "{} must answer and know the cluster's secret first: set cluster_secret_file and restart them one by one",
+                "{} must be reachable and have the cluster secret first: set cluster_secret_file and restart \
+                 them one by one",
                 words::nodes(&without)
             );
             return Err(refused(why, ""));
@@ -93,14 +96,16 @@ impl AdminApi {
             return Ok(());
         }
         if request.extensions().get::<Caller>().is_none_or(|caller| *caller == Caller::Anyone) {
-            let why = "whoever closes the cluster must be known to it, or is shut out: use --cluster-secret or log in";
+            let why = "requiring authentication would lock you out, because you are not authenticated: use \
+             --cluster-secret or log in";
             return Err(refused(why.to_owned(), ""));
         }
         let statuses = members.iter().filter_map(|listing| listing.status.as_ref());
         let unknown: BTreeSet<&String> = statuses.flat_map(|status| &status.unknown_callers).collect();
         if !unknown.is_empty() && force.is_empty() {
             let callers: Vec<&str> = unknown.into_iter().map(String::as_str).collect();
-            let why = format!("callers at {} did not say who they are in the last ten minutes", callers.join(", "));
+            let why =
+                format!("clients at {} connected without credentials in the last ten minutes", callers.join(", "));
             return Err(refused(why, FORCE_UNKNOWN));
         }
         Ok(())

@@ -1,6 +1,6 @@
-//! `kv.admin.v1.SettingsService`.
+//! `kv.admin.v1.SettingsService`: lists settings, and changes them cluster-wide without a restart.
 //!
-//! Not here: which settings there are (config, live).
+//! Not here: the definitions of the settings (`config`).
 
 use futures::FutureExt as _;
 use kv_proto::pb::admin::v1::settings_service_client::SettingsServiceClient;

@@ -1,4 +1,4 @@
-//! What each change of the cluster is about, for the audit log: the fields that tell it, and no secret.
+//! Selects the fields of each administrative request that the audit log records. Secrets are never among them.
 
 use std::fmt::Write as _;
 
@@ -15,9 +15,9 @@ use kv_proto::pb::admin::v1::{
 
 /// A request that changes the cluster.
 pub(in crate::services) trait Subject {
-    /// The call.
+    /// The gRPC method name.
     const CALL: &'static str;
-    /// What it is about.
+    /// Formats the audited fields as `name=value` pairs.
     fn about(&self) -> String;
 }
 
