@@ -1,9 +1,13 @@
-//! The commands of Redis on their way through a node: a lane gathers jobs into a bundle, the bundle goes to its shard's leader, and there
-//! a round evaluates bundles and commits them by one conditional batch.
+//! Executes Redis commands on the cluster, using group commit and optimistic concurrency control.
 //!
-//! Invariants: rounds only spare conflicts: whoever evaluates, on whatever state, the log decides by the batch's conditions.
+//! A job is one command or one MULTI/EXEC transaction. The node that received it adds it to a shard queue, and sends
+//! the queued jobs to the shard's leader as one job batch. The leader evaluates job batches in an execution round, and
+//! commits all their changes with one conditional write.
 //!
-//! Not here: connections (kv-redis; listen); what commands do (kv-values).
+//! Invariants: evaluating on the leader only avoids conflicts. Correctness depends solely on the write's conditions,
+//! which are checked when the Raft log is applied, whichever node evaluated the jobs and however stale its state was.
+//!
+//! Not here: connections (kv-redis, `listen`); command semantics (kv-values).
 
 pub mod rights;
 pub mod service;
@@ -38,25 +42,26 @@ use crate::panics::supervise;
 use crate::serve::Server;
 use crate::watch::Feeds;
 
-/// For so long a job is tried. Many clients send nothing again by themselves, so it outlasts a few elections.
+/// How long a job is retried. It outlasts a few elections, because many Redis clients never retry.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What a round has at least: with less it would only leave outcomes unknown.
+/// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
 const ROUND_MIN: Duration = Duration::from_secs(1);
 
-/// Rounds that are evaluated at once, and as many jobs that go alone. Each has a thread of the pool, and may wait for a read that needs one.
+/// The limit on concurrent rounds, and separately on unqueued jobs. Each occupies a blocking thread, and may wait for a
+/// read that needs another.
 const THREADS_MAX: usize = 32;
 
-/// One for each node.
+/// A node's executor for Redis jobs.
 pub struct Redis {
     server: Server,
-    /// Jobs of this node's clients that wait for their lane's next bundle.
+    /// Jobs from this node's clients that wait for the next job batch of their shard queue.
     jobs: Queues<lanes::Waiting>,
-    /// Bundles that wait for the next round of a shard that is led here.
+    /// Job batches that wait for the next round of a shard that this node leads.
     bundles: Queues<rounds::Waiting>,
-    /// Apart from the node's own budget, which the batches of these jobs need.
+    /// The memory budget for jobs. It is separate from the node's request budget, which the jobs' writes need.
     budget: Arc<Admission>,
-    /// For the buffers of connections, so that clients that read nothing keep no job out.
+    /// The memory budget for connection buffers. It is separate so that clients that do not read cannot starve jobs.
     buffers: Arc<Admission>,
     threads_of_lanes: Arc<Semaphore>,
     threads_alone: Arc<Semaphore>,
@@ -67,7 +72,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// With nothing to do yet.
+    /// Creates an idle executor.
     #[must_use]
     pub fn new(server: Server) -> Arc<Self> {
         let [budget, buffers] =
@@ -90,7 +95,7 @@ impl Redis {
         })
     }
 
-    /// Begins what goes on in the background, once the node serves watches.
+    /// Starts the background tasks. Call this once the node serves watches.
     pub fn start(self: &Arc<Self>, feeds: Arc<Feeds>, door: Arc<Door>) {
         self.feeds.get_or_init(|| feeds);
         self.spawn(supervise("Redis sweep", Arc::clone(self), self.stop.clone(), |redis, _| redis.sweep()));
@@ -98,7 +103,8 @@ impl Redis {
         self.spawn(supervise("Redis expiry notifications", Arc::clone(self), self.stop.clone(), notify));
     }
 
-    /// Ends all work; what was not answered has an unknown outcome. When this returns, no evaluation thread uses the runtime.
+    /// Cancels all work; unfinished jobs have an unknown outcome. When this returns, no evaluation thread uses the
+    /// runtime.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -107,7 +113,7 @@ impl Redis {
         self.bundles.close();
     }
 
-    /// What the node's services share.
+    /// Returns the state shared by the node's services.
     #[must_use]
     pub fn shared(&self) -> &Arc<NodeShared> {
         self.server.shared()
@@ -117,8 +123,8 @@ impl Redis {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(contain_future(Scope::Redis, work)));
     }
 
-    /// Starts the task that empties a lane's queue. A panic drops the items that the task has taken, which leaves their outcome
-    /// unknown. The task then starts again, because no other task is started while the queue exists.
+    /// Starts the task that drains a shard queue. A panic drops the items that the task has taken, which leaves their
+    /// outcome unknown. The task then restarts, because no other task is started while the queue exists.
     fn spawn_lane<F>(self: &Arc<Self>, lane: Lane, work: fn(Arc<Self>, Lane) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -131,7 +137,7 @@ impl Redis {
         }));
     }
 
-    /// The failure of a job that has changed nothing; if its time ran out, with what is known here of the cause.
+    /// Returns the error for a job that changed nothing. A timeout is replaced by its likely cause.
     fn unapplied(&self, lane: Lane, error: ServiceError) -> ServiceError {
         if error.outcome() == Outcome::NotApplied
             && !matches!(error, ServiceError::DeadlineExceeded { .. } | ServiceError::NoLeader { .. })
@@ -139,10 +145,10 @@ impl Redis {
             return error;
         }
         let cause = self.shared().explain(error, lane.shard.map(ShardId)).cause;
-        crate::router::creating(if cause.is_empty() { "no leader has answered in time" } else { &cause })
+        crate::router::creating(if cause.is_empty() { "no leader responded in time" } else { &cause })
     }
 
-    /// As `notify-keyspace-events` has it now.
+    /// Returns the current value of `notify-keyspace-events`.
     fn notifications(&self) -> String {
         let view = self.shared().view.load();
         let set = view.catalog().settings.iter().find(|setting| setting.name == NOTIFICATIONS);
@@ -150,14 +156,14 @@ impl Redis {
     }
 }
 
-/// The name of that setting here.
+/// The node setting that corresponds to `notify-keyspace-events`.
 pub const NOTIFICATIONS: &str = "redis_notifications";
 
 fn stopping() -> ServiceError {
     ServiceError::NotReady { why: "it is stopping".to_owned(), retry_after: Duration::ZERO }
 }
 
-/// The last error of several attempts, of which one may have been applied.
+/// Wraps the last error of several attempts, one of which may have been applied.
 fn unknown(error: &ServiceError) -> ServiceError {
     ServiceError::DeadlineExceeded { stage: format!("propose ({error})"), outcome: Outcome::Unknown }
 }

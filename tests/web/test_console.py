@@ -149,7 +149,7 @@ class Console(InBrowser):
         self.apply()
         until(lambda: self.assertEqual(holders(), {1, 2, 3, 4} - {max(before)}))
         self.shows("#actions", f"move replica from node {max(before)}")
-        self.shows("#actions", "Why it was begun")
+        self.shows("#actions", "Reason")
 
     def test_a_key_is_found_changed_and_deleted_while_a_watch_follows(self) -> None:
         path = f"{KEYS}/app/%3Cb%3E%22%26"
@@ -176,15 +176,15 @@ class Console(InBrowser):
         self.shows("#changes", "<i>new</i>")
         self.assertIn("ttl_ms", self.rest(f"GET {path}"))
         self.press("Delete")
-        self.shows(".preview", "cannot be taken back")
+        self.shows(".preview", "cannot be undone")
         self.rest(f"PUT {path}", b"by somebody else")
         self.press("Apply")
-        self.shows("dialog .notice", "Somebody else has changed")
+        self.shows("dialog .notice", "Another client has changed")
         self.page.keyboard.press("Escape")
         self.press("Delete")
         self.apply()
         self.shows("#changes", "delete")
-        self.shows("main", "No key begins so")
+        self.shows("main", "No keys have this prefix")
         self.look("watch")
 
     def test_a_form_previews_and_refuses_in_its_own_words(self) -> None:
@@ -192,7 +192,7 @@ class Console(InBrowser):
         self.log_in("ann", "keys?keyspace=default")
         self.press("New key")
         self.page.locator("dialog fieldset").get_by_label("Key").fill("taken")
-        for expires, said in [("soon", "Expires in: is not a duration"), ("1h", "exists already")]:
+        for expires, said in [("soon", "Expires in: is not a duration"), ("1h", "already exists")]:
             self.page.get_by_label("Expires in").fill(expires)
             self.press("Preview")
             self.press("Apply")

@@ -1,8 +1,11 @@
-//! Commands that wait for keys: try, wait, try again. Nothing waits in replicated state.
+//! Runs blocking commands such as BLPOP: attempt the command, wait for one of its keys to change, and retry. Blocked
+//! clients are local to their node and never part of the replicated state.
 //!
-//! Invariants: a try that has begun is awaited, since it may have taken something; none begins for a client that has gone.
+//! Invariants:
+//! - An attempt is never cancelled once it has started, because it may have consumed an element.
+//! - No retry starts after the client has disconnected.
 //!
-//! Not here: whose turn it is (waits).
+//! Not here: the order in which blocked clients are woken (`waits`).
 
 use std::time::Duration;
 
@@ -16,10 +19,10 @@ use crate::client::Client;
 use crate::failure::{Failure, Result, error};
 use crate::session::Session;
 
-/// A longer timeout is this one; timers do not reach much further.
+/// Longer timeouts are clamped to this, because timers do not support much more.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Shows a client as blocked.
+/// Clears a client's blocked state when dropped.
 struct Blocked<'c>(&'c Client);
 
 impl Drop for Blocked<'_> {
@@ -28,7 +31,7 @@ impl Drop for Blocked<'_> {
     }
 }
 
-/// `group` is the type that the command is for.
+/// Runs a blocking command. `group` is its command group, such as `list`.
 pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes>) -> Result<Reply> {
     let (client, waits) = (&session.client, &session.shared.waits);
     let (database, began, ticket) = (client.settings().database, Instant::now(), waits.ticket());
@@ -59,7 +62,8 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     }
 }
 
-/// Names those who take the same from a key. What one group of a stream has read is still there for another.
+/// Returns the name of the wait queue for clients that compete for the same elements. Each consumer group of a stream
+/// has its own, because groups read independently.
 fn line(group: &'static str, words: &[Bytes]) -> Bytes {
     let mut named = words.iter().skip(1).skip_while(|word| !word.eq_ignore_ascii_case(b"GROUP"));
     match named.nth(1).filter(|_| group == "stream") {

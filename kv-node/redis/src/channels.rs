@@ -1,8 +1,10 @@
-//! The subscribers of this node, and bringing them messages.
+//! Tracks the pub/sub subscribers on this node, and delivers messages to them.
 //!
-//! Invariants: a subscription is confirmed before its first message, and its end after the last; the table is locked before a client.
+//! Invariants:
+//! - A subscribe is confirmed before its first message, and an unsubscribe after the last.
+//! - Lock order: the channel table, then a client's state.
 //!
-//! Not here: other nodes (relay).
+//! Not here: forwarding messages to other nodes (`relay`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +18,15 @@ use parking_lot::RwLock;
 use crate::client::{ByKind, Client, DATABASES, Kind, State, reads_all};
 use crate::failure::{Result, error};
 
-/// Room for the longest key behind the prefix of its notifications. With the next it bounds the time that matching takes.
+/// Fits the longest key plus the keyspace notification prefix. Together with the pattern limit, it bounds matching
+/// time.
 pub(crate) const CHANNEL_BYTES_MAX: usize = 8 << 10;
 const PATTERN_BYTES_MAX: usize = 1 << 10;
-/// What the subscriptions of one client may take, and what each does beside its name.
-const SUBSCRIPTION_BYTES: (usize, usize) = (32 << 20, 256);
-/// A node tells others of no more subscriptions than fit a message.
+/// The memory limit for one client's subscriptions.
+const SUBSCRIPTION_BYTES_MAX: usize = 32 << 20;
+/// The memory charged per subscription, in addition to its name.
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 256;
+/// The subscription list sent to another node is truncated to this size, so that it fits one gRPC message.
 const TOLD_BYTES_MAX: usize = 3 << 20;
 
 #[derive(Default)]
@@ -33,11 +38,13 @@ struct Audience {
 }
 
 pub(crate) fn glob(pattern: &[u8]) -> Result<Glob> {
-    (pattern.len() <= PATTERN_BYTES_MAX).then(|| Glob::new(pattern)).ok_or(error("ERR a pattern has at most 1 KiB"))
+    (pattern.len() <= PATTERN_BYTES_MAX)
+        .then(|| Glob::new(pattern))
+        .ok_or(error("ERR the pattern exceeds the limit of 1 KiB"))
 }
 
 impl Channels {
-    /// Confirms each name by a push of this `word`.
+    /// Subscribes to each name, and confirms it with a push of type `word`.
     pub(crate) fn subscribe(
         &self,
         client: &Arc<Client>,
@@ -46,14 +53,14 @@ impl Channels {
     ) -> Result<()> {
         let longest = if kind == Kind::Pattern { PATTERN_BYTES_MAX } else { CHANNEL_BYTES_MAX };
         if names.iter().any(|name| name.len() > longest) {
-            return Err(error("ERR a channel has at most 8 KiB, and a pattern 1 KiB"));
+            return Err(error("ERR name too long: the limit is 8 KiB for a channel and 1 KiB for a pattern"));
         }
         let (mut all, mut state) = (self.0.write(), client.state.lock());
-        if state.subscription_bytes + names.iter().map(weight).sum::<usize>() > SUBSCRIPTION_BYTES.0 {
+        if state.subscription_bytes + names.iter().map(weight).sum::<usize>() > SUBSCRIPTION_BYTES_MAX {
             return Err(error("ERR this connection has too many subscriptions"));
         }
         for name in names {
-            // A slice would keep all that was read with it.
+            // Copy the name: a slice would keep the whole read buffer alive.
             let name = Bytes::copy_from_slice(name);
             if state.subscriptions.of(kind).insert(name.clone()) {
                 state.subscription_bytes += weight(&name);
@@ -66,7 +73,8 @@ impl Channels {
         Ok(())
     }
 
-    /// Of all of this kind if none is named. Confirms each by a push of `word`, if there is one.
+    /// Unsubscribes from `names`, or from all of this kind if it is empty. If `word` is set, confirms each with a push
+    /// of that type.
     pub(crate) fn unsubscribe(&self, client: &Client, (kind, word): (Kind, Option<&'static str>), names: &[Bytes]) {
         let (mut all, mut state) = (self.0.write(), client.state.lock());
         let names =
@@ -90,7 +98,7 @@ impl Channels {
         }
     }
 
-    /// Ends all its subscriptions, without a word.
+    /// Removes all subscriptions of a client without sending confirmations.
     pub(crate) fn forget(&self, client: &Client) {
         if client.settings().is_subscribed {
             for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
@@ -100,7 +108,7 @@ impl Channels {
         }
     }
 
-    /// Tells how many got it.
+    /// Delivers a message to local subscribers, and returns the number of deliveries.
     pub(crate) fn deliver(&self, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
         let (all, about) = (self.0.read(), notified_database(channel));
         let (named, word) = if *is_sharded { (&all.shards, "smessage") } else { (&all.channels, "message") };
@@ -135,7 +143,7 @@ impl Channels {
         .collect()
     }
 
-    /// How many names have subscribers here.
+    /// Returns the number of channels and patterns that have local subscribers.
     pub(crate) fn counts(&self) -> ByKind<usize> {
         let all = self.0.read();
         ByKind { channels: all.channels.len(), patterns: all.patterns.len(), shards: all.shards.len() }
@@ -143,7 +151,7 @@ impl Channels {
 }
 
 impl Audience {
-    /// Rights are looked at for each message, since they can be taken away.
+    /// Pushes a message to the subscribers. Permissions are checked for every message, because they can be revoked.
     fn send(&self, about: Option<u32>, items: &[Reply]) -> u64 {
         let mut count = 0;
         for client in self.clients.values() {
@@ -161,21 +169,21 @@ impl Audience {
     }
 }
 
-/// Listening takes some right to read the selected database.
+/// Checks that the client may subscribe, which requires a read permission on any part of the selected database.
 pub(crate) fn may_listen(state: &State) -> Result<()> {
     let rights = state.caller.rights(state.settings.database)?;
     let may = rights.is_none_or(|rights| !rights.read.is_empty());
     may.then_some(()).ok_or(error("NOPERM this user has no permissions to subscribe"))
 }
 
-/// The database of whose keys a channel tells.
+/// Returns the database that a keyspace notification channel refers to.
 pub(crate) fn notified_database(channel: &[u8]) -> Option<u32> {
     let rest = channel.strip_prefix(b"__keyspace@").or_else(|| channel.strip_prefix(b"__keyevent@"))?;
     (0..DATABASES).find(|database| rest.starts_with(format!("{database}__:").as_bytes()))
 }
 
 fn weight(name: &Bytes) -> usize {
-    name.len() + SUBSCRIPTION_BYTES.1
+    name.len() + SUBSCRIPTION_OVERHEAD_BYTES
 }
 
 fn confirm(client: &Client, state: &mut State, (kind, word): (Kind, &'static str), name: Option<Bytes>) {

@@ -1,6 +1,6 @@
-//! What others see of a connection, and how they reach it.
+//! The state of a Redis connection that other tasks can access, for CLIENT LIST, CLIENT KILL and pub/sub delivery.
 //!
-//! Not here: its bytes and its unanswered commands (connection).
+//! Not here: the connection's I/O and its in-flight commands (`connection`).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,22 +18,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::Caller;
 
-/// A subscriber that has not read so much is disconnected.
+/// A subscriber with more unread bytes than this is disconnected.
 pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
 
-/// SELECT takes the numbers below.
+/// The number of databases that SELECT can choose from.
 pub(crate) const DATABASES: u32 = 16;
 
-/// Which clients a connection is for.
+/// The kind of Redis port that a client connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// Any key on any node.
+    /// For standalone clients: every node serves every key.
     Ordinary,
-    /// Those that route by slots.
+    /// For Redis Cluster clients, which route by hash slot.
     Cluster,
 }
 
-/// What can be subscribed to.
+/// The kind of a pub/sub subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Channel,
@@ -41,7 +41,7 @@ pub(crate) enum Kind {
     Shard,
 }
 
-/// One of something for each kind.
+/// One value per subscription kind.
 #[derive(Default)]
 pub(crate) struct ByKind<T> {
     pub(crate) channels: T,
@@ -63,12 +63,12 @@ pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) port: Port,
     pub(crate) address: SocketAddr,
-    /// The address that it connected to.
+    /// The local address that the client connected to.
     pub(crate) local: SocketAddr,
     pub(crate) since: Instant,
-    /// Who it is without a login.
+    /// The connection's identity before AUTH, and after RESET.
     pub(crate) stranger: Arc<dyn Caller>,
-    /// No more is read from it: it has hung up or was killed, or the node stops.
+    /// Cancelled when reading stops: the client disconnected or was killed, or the node is shutting down.
     pub(crate) gone: CancellationToken,
     pub(crate) waker: AtomicWaker,
     pub(crate) state: Mutex<State>,
@@ -82,32 +82,32 @@ pub(crate) struct State {
     pub(crate) name: String,
     pub(crate) library: String,
     pub(crate) library_version: String,
-    /// Its last command, and when that began.
+    /// The name and start time of the last command.
     pub(crate) last: (&'static str, Instant),
-    /// How many commands its transaction has, if one is open.
+    /// The number of commands queued since MULTI, if a transaction is open.
     pub(crate) queued: Option<usize>,
     pub(crate) subscriptions: ByKind<BTreeSet<Bytes>>,
     pub(crate) subscription_bytes: usize,
-    /// Set while it waits for keys; takes whether the wait ends with an error.
+    /// Set while the client is blocked. Sending `true` unblocks it with an error, `false` as if it had timed out.
     pub(crate) unblock: Option<oneshot::Sender<bool>>,
-    /// Pushes that its connection has not taken yet.
+    /// Encoded pushes that the connection task has not collected yet.
     mail: BytesMut,
 }
 
-/// What only its own commands change, and RESET takes back.
+/// Connection settings. Only the connection's own commands change them, and RESET restores the defaults.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) database: u32,
     pub(crate) protocol: Protocol,
     pub(crate) replies: Replies,
-    /// On the cluster port: it is not sent to the leader for reading.
+    /// Set by READONLY: on the cluster port, reads are not redirected to the leader.
     pub(crate) reads_anywhere: bool,
     pub(crate) is_subscribed: bool,
-    /// It ends after this reply.
+    /// The connection closes after the current reply.
     pub(crate) is_quitting: bool,
 }
 
-/// As CLIENT REPLY says.
+/// The mode set by CLIENT REPLY.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Replies {
     #[default]
@@ -117,7 +117,8 @@ pub(crate) enum Replies {
 }
 
 impl Settings {
-    /// Whether replies could not be told from messages, so that it may only change its subscriptions.
+    /// Returns whether the client is limited to subscription commands, because RESP2 cannot distinguish replies from
+    /// messages.
     pub(crate) fn only_listens(&self) -> bool {
         self.is_subscribed && self.protocol == Protocol::Resp2
     }
@@ -156,7 +157,7 @@ impl Client {
         self.state.lock().settings
     }
 
-    /// Ends its connection, without what it has not been sent yet.
+    /// Closes the connection, discarding unsent output.
     pub(crate) fn kill(&self) {
         self.is_killed.store(true, Ordering::Release);
         self.gone.cancel();
@@ -167,7 +168,7 @@ impl Client {
         self.is_killed.load(Ordering::Acquire)
     }
 
-    /// Sends what answers no command; `state` is its own.
+    /// Queues an out-of-band push. `state` must be this client's locked state.
     pub(crate) fn push(&self, state: &mut State, items: &[Reply]) {
         if state.mail.len() > UNREAD_BYTES_MAX {
             return self.kill();
@@ -186,12 +187,12 @@ impl Client {
     }
 }
 
-/// Whether one of these ranges holds every key.
+/// Returns whether one of the ranges covers all keys.
 pub(crate) fn has_all(ranges: &[UserRange]) -> bool {
     ranges.iter().any(|range| range.start.is_empty() && range.end.is_empty())
 }
 
-/// Whether it may read every key of a database.
+/// Returns whether the caller may read every key of a database.
 pub(crate) fn reads_all(caller: &dyn Caller, database: u32) -> bool {
     caller.rights(database).is_ok_and(|rights| rights.is_none_or(|rights| has_all(&rights.read)))
 }

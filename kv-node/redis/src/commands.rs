@@ -1,6 +1,7 @@
-//! All commands in one table: those that kv-values evaluates, and those about connections and nodes, which are answered here.
+//! The table of all Redis commands. It combines the data commands, which kv-values evaluates, with the connection and
+//! server commands, which this crate handles itself.
 //!
-//! Invariants: a command that touches no key is answered also while no shard has a leader.
+//! Invariants: a command that accesses no key works even while no shard has a leader.
 
 mod info;
 mod session;
@@ -28,24 +29,24 @@ use crate::client::Port;
 use crate::failure::{Failure, Result};
 use crate::session::Session;
 
-/// The version of Redis whose commands these are.
+/// The Redis version whose command set is implemented.
 const VERSION: &str = "7.2.4";
 
 type Now = fn(&Session, Args<'_>) -> Result<Reply>;
 type Later = for<'a> fn(&'a Session, Args<'a>) -> BoxFuture<'a, Result<Reply>>;
 
-/// Who works on a command.
+/// How a command is executed.
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
-    /// The node.
+    /// Submitted to the node as a job.
     Job,
-    /// The door, whatever is before it.
+    /// Handled by the frontend without waiting for earlier commands.
     Quick(Now),
-    /// The door, once all before it are answered.
+    /// Handled by the frontend once all earlier commands have completed.
     Now(Now),
-    /// The same, and it takes time.
+    /// Handled asynchronously by the frontend once all earlier commands have completed.
     Later(Later),
-    // The rest is the connection's own.
+    // The connection handles the remaining variants itself.
     Publish,
     Multi,
     Exec,
@@ -57,13 +58,13 @@ pub(crate) enum Run {
 }
 
 impl Run {
-    /// Whether it is not queued after MULTI.
+    /// Returns whether the command runs immediately after MULTI instead of being queued.
     pub(crate) fn acts_in_transaction(self) -> bool {
         matches!(self, Self::Multi | Self::Exec | Self::Discard | Self::Watch | Self::Reset | Self::Quit)
     }
 }
 
-/// Who may use a command.
+/// The permission level that a command requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
     Anyone,
@@ -75,17 +76,17 @@ enum Access {
 #[derive(Clone, Copy)]
 pub(crate) struct Command {
     pub(crate) spec: Spec,
-    /// As COMMAND DOCS names it.
+    /// The group that COMMAND DOCS reports.
     pub(crate) group: &'static str,
     pub(crate) run: Run,
-    /// Its place among all.
+    /// The command's index in [`all`].
     pub(crate) number: usize,
-    /// Whether kv-values knows it, so that it can be part of a job.
+    /// Whether kv-values implements the command, so that it can be part of a job.
     pub(crate) is_evaluated: bool,
     access: Access,
 }
 
-/// `group: name arity access => run, syntax, summary; ...`
+/// Declares a command table: `group:` followed by rows of `name arity access => handler, syntax, summary;`.
 macro_rules! commands {
     ($group:literal: $($name:literal $arity:literal $access:ident => $run:expr, $syntax:literal, $summary:literal;)+) => {
         pub(super) const COMMANDS: &[$crate::commands::Command] = &[$($crate::commands::Command {
@@ -108,7 +109,7 @@ macro_rules! commands {
 }
 use commands;
 
-/// Of an `async fn`.
+/// Wraps an `async fn` as a command handler.
 macro_rules! later {
     ($function:path) => {
         $crate::commands::Run::Later(|session, args| Box::pin($function(session, args)))
@@ -147,7 +148,7 @@ static ALL: LazyLock<Vec<Command>> = LazyLock::new(|| {
 static TABLE: LazyLock<Table<&Command>> =
     LazyLock::new(|| all().iter().map(|command| (command.spec, command)).collect());
 
-/// In the order of their names.
+/// Returns all commands, sorted by name.
 pub(crate) fn all() -> &'static [Command] {
     &ALL
 }
@@ -158,14 +159,16 @@ pub(crate) fn find(words: &[Bytes]) -> Result<&'static Command> {
         [name, other, ..]
             if name.eq_ignore_ascii_case(b"ACL") && TABLE.find(&[name.clone(), other.clone()]).is_err() =>
         {
-            Err(kv_values::fault::error("ERR users and their rights are the cluster's: manage them with `kvctl user`"))
+            Err(kv_values::fault::error(
+                "ERR this ACL command is not supported: manage users and permissions with `kvctl user`",
+            ))
         }
         _ => Err(fault),
     });
     Ok(found?.1)
 }
 
-/// What runs in place of a command that is usually one job.
+/// Returns a special handler if a command that is normally a single job needs one, such as DEL with very many keys.
 pub(crate) fn instead(session: &Session, command: &Command, words: &[Bytes]) -> Option<Later> {
     let is_cluster = session.client.port == Port::Cluster;
     match command.spec.name {
@@ -173,7 +176,8 @@ pub(crate) fn instead(session: &Session, command: &Command, words: &[Bytes]) -> 
             Some(|session, args| Box::pin(parts::delete(session, args)))
         }
         "flushdb" => Some(|session, args| Box::pin(parts::flush(session, args))),
-        // Cluster clients ask all primaries, and add up what they say.
+        // Cluster clients send these to every primary and combine the results, so each node must report only its own
+        // slots.
         "keys" if is_cluster => Some(|session, args| Box::pin(cluster::keys(session, args))),
         "scan" if is_cluster => Some(|session, args| Box::pin(cluster::scan(session, args))),
         "dbsize" if is_cluster => Some(|session, args| Box::pin(cluster::count(session, args))),
@@ -196,12 +200,12 @@ impl Command {
         if may { Ok(()) } else { Err(denied(session, self.spec.name)) }
     }
 
-    /// Runs it while no other command of its connection does.
+    /// Runs the command. No other command of the connection may be in flight.
     pub(crate) async fn run(&self, session: &Session, words: &[Bytes]) -> Result<Reply> {
         match (self.run, instead(session, self, words)) {
             (Run::Quick(run) | Run::Now(run), _) => run(session, self.args(words)),
             (Run::Later(run), _) | (_, Some(run)) => run(session, self.args(words)).await,
-            // EXEC forgets the keys anyway.
+            // EXEC clears the watched keys anyway.
             (Run::Unwatch, _) => Ok(Reply::OK),
             (_, None) => Ok(session.ask(session.client.settings().database, words.to_vec()).await?.reply),
         }
@@ -213,7 +217,7 @@ fn denied(session: &Session, name: &str) -> Failure {
     format!("NOPERM User {user} has no permissions to run the '{name}' command").into()
 }
 
-/// Lists the subcommands beside the one that was called.
+/// Implements the HELP subcommand of any container command.
 fn help(_: &Session, args: Args<'_>) -> Result<Reply> {
     let container = args.name().trim_end_matches("help");
     let lines = all().iter().filter_map(|Command { spec, .. }| {

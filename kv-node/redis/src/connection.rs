@@ -1,8 +1,11 @@
-//! One connection: a single task reads requests, begins them when it is their turn, and writes their replies in order.
+//! Serves one Redis connection. A single task reads requests, starts each as soon as pipeline ordering allows, and
+//! writes the replies in request order.
 //!
-//! Invariants: what a job publishes is published even if its client has hung up; after an outcome that is not known no reply is sent.
+//! Invariants:
+//! - The pub/sub messages of a committed job are published even if its client has disconnected.
+//! - After a command with an unknown outcome, no further reply is sent.
 //!
-//! Not here: what a request is (request); when it is its turn (order).
+//! Not here: parsing requests (`request`); the ordering rules (`pipeline`).
 
 mod begin;
 mod wire;
@@ -31,36 +34,37 @@ use crate::request::{Decoded, words_of};
 use crate::session::Session;
 use crate::transaction::Transaction;
 
-/// A client that hangs up on a command that has taken so long has given it up, and may send it again: it is withdrawn, if it has not begun.
+/// If a client disconnects while a command has been in flight this long, it has given up and may retry. The command is
+/// then withdrawn, unless its execution has started.
 const ABANDONED: Duration = Duration::from_secs(2);
 
-/// A client that lets more replies pile up behind those that it has not read is disconnected.
+/// A client is disconnected if its output buffer is full and more than this many reply bytes wait behind it.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
 
 struct Connection {
     session: Session,
     wire: Wire,
-    /// A copy of the client's.
+    /// A copy of the client's settings.
     settings: Settings,
-    /// This node, on the cluster port.
+    /// This node's ID. Set only on the cluster port.
     node: Option<u64>,
-    /// The request that waits for its turn.
+    /// A parsed request that must wait for earlier ones.
     next: Option<Decoded>,
     order: Order,
     owed: VecDeque<Owed>,
     transaction: Transaction,
-    /// How many WATCH are among those owed.
+    /// The number of WATCH commands in flight.
     watches: usize,
-    /// No further request begins.
+    /// No further request is started.
     is_over: bool,
-    /// No further reply is sent either.
+    /// No further reply is sent.
     is_cut: bool,
 }
 
-/// A request that has begun.
+/// A request that has started and whose reply has not been buffered yet.
 struct Owed {
     work: Work,
-    /// None if it is not known, or was queued.
+    /// `None` if the request could not be parsed or names no known command.
     command: Option<&'static Command>,
     turn: Turn,
     bytes: usize,
@@ -71,17 +75,17 @@ struct Owed {
 
 impl Owed {
     fn is_abandoned(&self) -> bool {
-        // One that blocks ends by itself.
+        // A blocking command notices the disconnect itself.
         self.began.elapsed() > ABANDONED && self.command.is_some_and(|command| !command.spec.effect.blocks())
     }
 }
 
 enum Work {
-    /// Before it ran.
+    /// Rejected before execution.
     Refused(Failure),
     Done(Result<Reply>),
     Job(Pending),
-    /// With its keys.
+    /// A WATCH command and its keys.
     Watch(Pending, Vec<Bytes>),
     Task(BoxFuture<'static, Result<Reply>>),
 }
@@ -105,7 +109,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
     connection.session.shared.leave(&connection.session.client);
     connection.wire.close().await;
     if connection.is_cut {
-        // Jobs that have not begun never do.
+        // Dropping the receivers withdraws the jobs that have not started.
         return;
     }
     while !connection.owed.is_empty() {
@@ -146,7 +150,7 @@ impl Connection {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.session.client.waker.register(context.waker());
         loop {
-            // First, so that a client that has hung up is known before a blocked command tries again.
+            // Read first, so that a disconnect is noticed before a blocked command retries.
             let is_stalled = self.next.is_some() || self.order.is_shut() || self.wire.is_full();
             let mut has_moved = self.wire.read(context, is_stalled, self.transaction.bytes());
             while self.answer(context) | self.begin_all() {
@@ -177,7 +181,7 @@ impl Connection {
         }
     }
 
-    /// Tells whether a request has ended.
+    /// Buffers the replies of completed requests, in order. Returns whether there were any.
     fn answer(&mut self, context: &mut Context<'_>) -> bool {
         let mut has_moved = false;
         while !self.is_cut
@@ -191,7 +195,7 @@ impl Connection {
         has_moved
     }
 
-    /// Bytes of the replies that have come while the client has to read first.
+    /// Returns the size of the completed replies that wait for space in the output buffer.
     fn unsent(&mut self, context: &mut Context<'_>) -> usize {
         let mut bytes = 0;
         for owed in &mut self.owed {
@@ -262,12 +266,12 @@ impl Connection {
             return calls.rejected.add(client.id, 1);
         }
         error.iter().for_each(|_| calls.failed.add(client.id, 1));
-        // Waiting is no work, and neither is it to stand behind other commands with a reply that is ready.
+        // Time spent blocked, or queued behind other commands with a ready reply, does not count as latency.
         let is_timed = !command.spec.effect.blocks() && !matches!(command.run, Run::Quick(_) | Run::Multi);
         let now = if is_timed { Instant::now() } else { owed.began };
         let took = now.duration_since(owed.began);
         calls.ran(client.id, took);
-        // The door's own commands are left out, since some carry passwords.
+        // Commands that the frontend handles are not logged, because some carry passwords.
         let is_logged = command.spec.effect != Effect::None || matches!(command.run, Run::Exec | Run::Publish);
         if is_timed && is_logged && shared.counts.is_slow(&*shared.node, now, took) {
             shared.counts.note_slow(client, &words_of(&owed.frame), took);

@@ -1,6 +1,6 @@
-//! What a door has served: figures for each command, slow commands, and the worst delay of each second.
+//! Statistics for INFO, SLOWLOG and LATENCY: per-command counters, the slow log, and the highest latency per second.
 //!
-//! Invariants: a command that is not slow takes no lock here.
+//! Invariants: recording a successful command that is not slow takes no lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
@@ -13,18 +13,19 @@ use parking_lot::Mutex;
 use crate::client::Client;
 use crate::node::Node;
 
-/// Connections count in so many places, so that processors do not fight for one.
+/// Counters are striped to avoid cache line contention between CPUs.
 const STRIPES: usize = 8;
-/// Powers of two of microseconds; the last takes all above.
+/// Histogram buckets are powers of two of microseconds. The last one is unbounded.
 const BUCKETS: usize = 25;
 pub(crate) const SLOW_MAX: usize = 128;
 const SECONDS_MAX: usize = 160;
-/// Of a slow command so many words are kept, and so many bytes of each.
-const SHOWN: (usize, usize) = (32, 128);
-/// Scripts can make up kinds of errors.
+/// The slow log truncates a command to this many words.
+const LOGGED_WORDS_MAX: usize = 32;
+const LOGGED_WORD_BYTES_MAX: usize = 128;
+/// Limits the number of distinct error codes, because scripts can invent their own.
 const ERROR_KINDS_MAX: usize = 128;
 
-/// A figure that many connections add to.
+/// A counter that many connections increment concurrently.
 #[derive(Default)]
 pub(crate) struct Sum([Padded; STRIPES]);
 
@@ -48,11 +49,11 @@ impl Sum {
     }
 }
 
-/// Of one command.
+/// The statistics of one command.
 #[derive(Default)]
 pub(crate) struct Calls {
     pub(crate) micros: Sum,
-    /// Refused before they ran.
+    /// Calls that were rejected before execution.
     pub(crate) rejected: Sum,
     pub(crate) failed: Sum,
     buckets: [Sum; BUCKETS],
@@ -70,7 +71,7 @@ impl Calls {
         self.buckets.iter().map(Sum::get).sum()
     }
 
-    /// Microseconds, and how many calls took no longer.
+    /// Returns the cumulative histogram as pairs of an upper bound in microseconds and a call count.
     pub(crate) fn histogram(&self) -> Vec<(u64, u64)> {
         let filled = self.buckets.iter().map(Sum::get).enumerate().filter(|(_, count)| *count > 0);
         let summed = filled.scan(0, |sum, (power, count)| {
@@ -88,7 +89,7 @@ impl Calls {
 #[derive(Clone)]
 pub(crate) struct Slow {
     pub(crate) id: u64,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub(crate) at: u64,
     pub(crate) took: Duration,
     pub(crate) words: Vec<Bytes>,
@@ -98,28 +99,28 @@ pub(crate) struct Slow {
 
 #[derive(Default)]
 pub(crate) struct Delays {
-    /// The latest first.
+    /// The slow log, newest first.
     pub(crate) slow: VecDeque<Slow>,
     next_id: u64,
-    /// Seconds since 1970, each with the milliseconds of its slowest command; the latest last.
+    /// Pairs of Unix time in seconds and that second's highest latency in milliseconds, oldest first.
     pub(crate) seconds: VecDeque<(u64, u64)>,
     pub(crate) worst_ms: u64,
 }
 
 pub(crate) struct Counts {
     since: Instant,
-    /// By the numbers of the commands.
+    /// Indexed by command number.
     calls: Vec<OnceLock<Box<Calls>>>,
     pub(crate) connections: Sum,
     pub(crate) bytes_in: Sum,
     pub(crate) bytes_out: Sum,
     pub(crate) errors: Mutex<BTreeMap<String, u64>>,
     pub(crate) delays: Mutex<Delays>,
-    /// The most that INFO has seen.
+    /// The highest memory usage that INFO has sampled.
     pub(crate) memory_peak: AtomicU64,
-    /// From how many microseconds on a command is slow, and the second until which that is taken to hold.
+    /// The cached slow log threshold in microseconds, and the second of uptime at which it is refreshed.
     slow: (AtomicU64, AtomicU64),
-    /// When the rate was asked for last, the commands until then, and the rate.
+    /// The time, command total and commands per second at the last rate sample.
     rate: Mutex<(Instant, u64, u64)>,
 }
 
@@ -149,13 +150,13 @@ impl Counts {
         Some(self.calls.get(command)?.get_or_init(Box::default))
     }
 
-    /// Those that were called, with their numbers.
+    /// Returns the number and statistics of each command that has been called.
     pub(crate) fn called(&self) -> impl Iterator<Item = (usize, &Calls)> {
         let known = self.calls.iter().enumerate().filter_map(|(number, calls)| Some((number, &**calls.get()?)));
         known.filter(|(_, calls)| calls.count() + calls.rejected.get() > 0)
     }
 
-    /// All commands, and those of a second since this was asked before.
+    /// Returns the total number of commands, and the rate per second since the previous sample.
     pub(crate) fn total_and_rate(&self) -> (u64, u64) {
         let (total, mut rate) = (self.called().map(|(_, calls)| calls.count()).sum::<u64>(), self.rate.lock());
         let seconds = rate.0.elapsed().as_secs_f64();
@@ -173,7 +174,7 @@ impl Counts {
         *errors.entry(kind.to_owned()).or_default() += 1;
     }
 
-    /// The setting can change, and is asked for once in a second.
+    /// Returns whether a command was slow. The threshold can change at runtime, so it is reread once per second.
     pub(crate) fn is_slow(&self, node: &dyn Node, now: Instant, took: Duration) -> bool {
         let ((micros, until), second) = (&self.slow, now.duration_since(self.since).as_secs());
         if second >= until.load(Relaxed) {
@@ -207,8 +208,8 @@ impl Counts {
 }
 
 fn shortened(words: &[Bytes]) -> Vec<Bytes> {
-    let kept = if words.len() > SHOWN.0 { SHOWN.0 - 1 } else { words.len() };
-    let short = |word: &Bytes| match word.split_at_checked(SHOWN.1) {
+    let kept = if words.len() > LOGGED_WORDS_MAX { LOGGED_WORDS_MAX - 1 } else { words.len() };
+    let short = |word: &Bytes| match word.split_at_checked(LOGGED_WORD_BYTES_MAX) {
         Some((head, rest @ [_, ..])) => [head, format!("... ({} more bytes)", rest.len()).as_bytes()].concat().into(),
         Some(_) | None => Bytes::copy_from_slice(word),
     };

@@ -1,4 +1,4 @@
-//! Where connections and the messages of other nodes come in.
+//! The entry point of the Redis frontend, for client connections and for pub/sub messages from other nodes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,17 +14,19 @@ use crate::connection::{self, Stream};
 use crate::node::{Caller, Node};
 use crate::session::Shared;
 
-/// One for each node, also for one that listens on no Redis port: `Execute` publishes through it.
+/// A node's Redis frontend. It exists even without a Redis port, because the gRPC method `Execute` publishes through
+/// it.
 pub struct Door(Arc<Shared>);
 
 impl Door {
-    /// Its tasks run on `tasks`. After `stop` connections end once they have answered what they were asked, and so do the tasks.
+    /// Creates a frontend whose tasks run on `tasks`. Once `stop` is cancelled, connections finish the requests that
+    /// they have received and close, and the tasks end.
     #[must_use]
     pub fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self(Arc::new(Shared::new(node, tasks, stop, crate::commands::all().len()))))
     }
 
-    /// Serves a connection until it ends; `addresses` are the client's and the one that it connected to.
+    /// Serves a connection until it closes. `addresses` are the remote and the local address.
     pub fn serve(
         self: Arc<Self>,
         stream: Box<dyn Stream>,
@@ -37,12 +39,12 @@ impl Door {
         node.contain(connection.boxed()).map(drop).boxed()
     }
 
-    /// Sends messages to their subscribers on all nodes, in order, without waiting for that.
+    /// Sends messages to subscribers on all nodes, in order, without waiting for delivery.
     pub fn publish(&self, publications: Vec<Publication>) {
         self.0.publish(publications);
     }
 
-    /// Answers another node's door.
+    /// Handles a relay request from another node's frontend.
     #[must_use]
     pub fn relayed(&self, request: RelayRequest) -> RelayResponse {
         let Shared { channels, relay, .. } = &*self.0;

@@ -1,18 +1,18 @@
-//! Why a command is not answered with a result, and the words for what the node refuses.
+//! The ways in which a Redis command can fail, and the mapping from node errors to Redis error replies.
 
 use std::borrow::Cow;
 
 use kv_proto::errors::{Outcome, Retry, ServiceError};
 use kv_values::fault::Fault;
 
-/// What a client gets instead of a result.
+/// The outcome of a command that has no regular reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// This error, which begins with its kind.
+    /// An error reply, which starts with its code.
     Error(Cow<'static, str>),
-    /// Nothing: the command is answered by pushes, or not at all.
+    /// No reply: the command is confirmed by pushes, or not at all.
     Silent,
-    /// The end of its connection. RESP has no other way to say that a command may or may not have been applied.
+    /// The connection is closed. RESP has no other way to report that a command may or may not have been applied.
     Close,
 }
 
@@ -20,7 +20,8 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 pub(crate) const SYNTAX: Failure = error("ERR syntax error");
 pub(crate) const TOO_LONG: Failure = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
-pub(crate) const NO_ROOM: Failure = error("OOM the node has no memory for so large a request now: send it again later");
+pub(crate) const NO_ROOM: Failure =
+    error("OOM the node has too little free memory for a request of this size: retry later");
 
 pub(crate) const fn error(text: &'static str) -> Failure {
     Failure::Error(Cow::Borrowed(text))
@@ -48,7 +49,7 @@ impl From<ServiceError> for Failure {
     }
 }
 
-/// Of what has changed nothing, whatever the error says of its outcome.
+/// Maps the error of an operation that is known to have changed nothing, ignoring the error's own outcome.
 pub(crate) fn refusal(failed: &ServiceError) -> Failure {
     if matches!(failed, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
         error("READONLY You can't write against a read only replica.")
@@ -59,7 +60,7 @@ pub(crate) fn refusal(failed: &ServiceError) -> Failure {
     } else if failed.retry() == Retry::Never {
         format!("ERR {failed}").into()
     } else {
-        // The kind that client libraries send again.
+        // Client libraries retry errors with this code.
         format!("LOADING {failed}").into()
     }
 }

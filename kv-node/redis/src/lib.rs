@@ -1,6 +1,8 @@
-//! The door for clients of Redis: RESP on one side, jobs for one node on the other.
+//! The Redis frontend: serves RESP connections and submits their data commands to the local node as jobs. A job is one
+//! command or one MULTI/EXEC transaction, and is applied atomically.
 //!
-//! Not here: sockets and TLS (kv-node, listen); what commands do to keys (kv-values); who evaluates and commits them (kv-node, redis).
+//! Not here: sockets and TLS (kv-node, `listen`); the semantics of data commands (kv-values); routing and committing
+//! jobs (kv-node, `redis`).
 
 mod door;
 mod connection;

@@ -1,4 +1,4 @@
-//! What the door needs of a node.
+//! The traits through which the Redis frontend uses its node, so that it can be tested without a cluster.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -15,57 +15,59 @@ use kv_proto::slot::Slot;
 use kv_values::round::Answer;
 use tokio::sync::oneshot;
 
-/// What a job came to. An error says by its outcome whether the job may have been applied; it comes only after the node has tried for
-/// ten seconds, if trying helps. A sender that is dropped leaves the outcome unknown.
+/// Receives the result of a job. An error's outcome states whether the job may have been applied. A retryable error is
+/// reported only after the node has retried for ten seconds. A dropped sender means that the outcome is unknown.
 pub type Pending = oneshot::Receiver<Result<Answer, ServiceError>>;
 
-/// Jobs of one lane are evaluated in the order in which they were submitted. There is no order between lanes.
+/// Identifies a shard queue. Jobs in one queue are evaluated in submission order; there is no order between queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lane {
-    /// As SELECT names it.
+    /// The database number, as in SELECT.
     pub database: u32,
-    /// The shard that holds the first keys of its jobs. None for a job that is evaluated by itself, in no order with any other.
+    /// The shard that holds each job's first key. `None` evaluates a job on its own, unordered with respect to all
+    /// others.
     pub shard: Option<u64>,
 }
 
-/// The node.
+/// The node that the frontend runs on.
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
-    /// The lane for jobs whose first key has this slot.
+    /// Returns the queue for jobs whose first key is in `slot`.
     fn lane(&self, database: u32, slot: Slot) -> Lane;
 
-    /// A lane for jobs of any shards, in which they commit together; None if a database has too many for that.
+    /// Returns a queue whose jobs commit together across shards, or `None` if that is not possible, for example because
+    /// the database has too many shards.
     fn lane_across(&self, database: u32) -> Option<Lane>;
 
-    /// Has a job evaluated and committed, once. It may touch any keys of its database, whatever its lane.
+    /// Evaluates and commits a job at most once. The job may access any key of its database, regardless of its queue.
     fn submit(&self, lane: Lane, job: Job) -> Pending;
 
-    /// Yields once it has begun to look, then whenever the key may have changed. It ends if it cannot go on.
+    /// Watches a key. The stream yields once the watch has started, then whenever the key may have changed. It ends if
+    /// the watch fails.
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()>;
 
-    /// The other nodes that are heard of now.
+    /// Returns the other nodes that are currently reachable.
     fn others(&self) -> Vec<u64>;
 
-    /// Those and the ones that fell silent seconds ago: they, or this one, may only have stood still.
+    /// Returns the other nodes that are reachable or were a few seconds ago, because either side may only have stalled.
     fn heard_lately(&self) -> Vec<u64>;
 
-    /// Asks the door of another node; None if it does not answer within two seconds.
+    /// Calls another node's frontend. Returns `None` if it does not respond within two seconds.
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse>;
 
-    /// Where the slots of database 0 are, in their order and without gaps; it is made if it does not exist.
+    /// Returns the slot map of database 0, sorted and without gaps. Creates the database if necessary.
     async fn slots(&self) -> Result<Vec<Slots>, ServiceError>;
 
-    /// The node that leads a slot of database 0, as far as is known here.
+    /// Returns the last known leader of a slot of database 0.
     fn leader(&self, slot: Slot) -> Option<u64>;
 
-    /// The databases that exist.
+    /// Returns the numbers of the databases that exist.
     fn databases(&self) -> Vec<u32>;
 
-    /// What INFO and CONFIG GET tell.
+    /// Returns the values that INFO and CONFIG GET report.
     fn facts(&self) -> Facts;
 
-    /// Counts the bytes of a request that is being read, or of answers that are not taken, while the result lives; None if the node's
-    /// budget has no room.
+    /// Reserves memory for connection buffers until the result is dropped. Returns `None` if the budget is exhausted.
     fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>>;
 
     /// Wraps a task so that a panic ends only that task. The result is false if the task panicked.
@@ -74,76 +76,78 @@ pub trait Node: Send + Sync {
     }
 }
 
-/// Whoever is at the other end of a connection.
+/// The authentication state of a connection.
 #[tonic::async_trait]
 pub trait Caller: Send + Sync {
-    /// The same connection as a user, by a password; or, under its name or `default`, by a key or a token.
+    /// Authenticates the connection. `secret` is the user's password, or an API key or token with `user` set to its
+    /// owner or to `default`.
     async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn Caller>, ServiceError>;
 
-    /// Who it is now; `Unauthenticated` if it has to log in first.
+    /// Returns the caller's current identity, or `Unauthenticated` if it must log in first.
     fn standing(&self) -> Result<Standing, ServiceError>;
 
-    /// What it may do now in a database; None for everything. Fails if that is nothing, or if it has to log in first.
+    /// Returns the caller's current permissions in a database, or `None` if it is unrestricted. Fails if it has none or
+    /// must log in first.
     fn rights(&self, database: u32) -> Result<Option<Rights>, ServiceError>;
 
-    /// Counts a job against the limits of the database's tenant and notes it in the audit log, as far as the keyspace asks for that.
+    /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError>;
 
-    /// Changes `notify-keyspace-events` for all nodes, if it may.
+    /// Sets `notify-keyspace-events` on all nodes, if the caller has permission.
     async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError>;
 }
 
-/// Who a caller is.
+/// A caller's user and cluster-wide permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// `default` for anyone in an open cluster.
+    /// The user name; `default` in an insecure cluster.
     pub user: String,
     /// Identifies the user, because a token's subject may have the name of another user. 0 for a caller that is no user.
     pub user_id: u64,
-    /// Its roles.
+    /// The names of the user's roles.
     pub roles: Vec<String>,
-    /// Whether it may see other clients, slow commands and settings.
+    /// Whether the user may see other clients, the slow log and settings.
     pub may_observe: bool,
-    /// Whether it may end other clients' connections, and reset what was counted.
+    /// Whether the user may close other clients' connections and reset statistics.
     pub may_operate: bool,
 }
 
-/// Slots that one shard holds.
+/// The hash slots of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slots {
-    /// Which.
+    /// The slot range.
     pub slots: RangeInclusive<u16>,
-    /// The nodes with a replica: first the one that leads, or led last.
+    /// The nodes that have a replica, starting with the current or last leader.
     pub nodes: Vec<u64>,
 }
 
-/// About this node.
+/// Node properties for INFO and CONFIG GET.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// Its id.
+    /// The node ID.
     pub node: u64,
-    /// Its cluster's.
+    /// The cluster ID.
     pub cluster: String,
-    /// Of its build.
+    /// The build version.
     pub version: String,
-    /// Since it started.
+    /// The time since the node started.
     pub uptime: Duration,
-    /// Where ordinary clients connect, if they do.
+    /// The address for standalone clients, if enabled.
     pub listen: Option<SocketAddr>,
-    /// Where cluster clients reach it; empty if they do not.
+    /// The address advertised to cluster clients, or empty if the cluster port is disabled.
     pub cluster_address: String,
-    /// Whether callers must log in.
+    /// Whether clients must authenticate.
     pub is_closed: bool,
-    /// Replicas of database 0, or of a keyspace that would be made now.
+    /// The replication factor of database 0, or the default if it does not exist yet.
     pub replicas: u32,
-    /// Bytes of memory that it takes.
+    /// Memory usage in bytes.
     pub memory: u64,
-    /// Bytes that it may take.
+    /// The memory budget in bytes.
     pub memory_budget: u64,
-    /// Most clients at once.
+    /// The limit on concurrent connections.
     pub connections_max: u32,
-    /// From when on a request is slow.
+    /// The slow log threshold.
     pub slow: Duration,
-    /// As `notify-keyspace-events` has it.
+    /// The value of `notify-keyspace-events`.
     pub notifications: String,
 }

@@ -1,68 +1,72 @@
-//! When a command of a connection may begin, given those before it that are not answered yet.
+//! Decides when a pipelined Redis command may start while earlier commands of its connection are still in flight.
 //!
-//! Invariants: the commands of a connection take effect in the order in which they were sent; all unanswered jobs are of one lane.
+//! Invariants:
+//! - The commands of a connection take effect in the order in which they were sent.
+//! - All in-flight jobs of a connection are in one shard queue, because only jobs within a queue are ordered.
 //!
-//! Not here: which turn a command takes, and the order of replies (connection).
+//! Not here: classifying commands, and ordering replies (`connection`).
 
 use crate::node::Lane;
 
-/// Unanswered commands of a connection: enough to fill a round.
+/// The most in-flight commands per connection: enough to fill an execution round.
 const OPEN_MAX: usize = 1024;
-/// Their bytes; one that is larger goes when no other is open.
+/// The limit on the total size of in-flight commands. A larger command starts when no other is in flight.
 const OPEN_BYTES_MAX: usize = 4 << 20;
 
-/// A pipeline that has gone from lane to lane so often goes on in the lane for all shards: one transaction costs less than a commit each.
+/// After this many switches between shard queues, a pipeline uses the cross-shard queue: one transaction is cheaper
+/// than one commit per switch.
 const SWITCHES_MAX: usize = 3;
 
-/// What a command must wait for.
+/// The earlier commands that a command must wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// Nothing: it has no effect that others could see.
+    /// Waits for nothing, because the command has no effect that other clients can see.
     Free,
-    /// The jobs of other lanes.
+    /// Waits for the jobs in other shard queues.
     Job(Lane),
-    /// All jobs, since whoever gets the message may look for what they wrote. Messages stay in order by themselves.
+    /// Waits for all jobs, because a subscriber may read their writes on receiving the message. Messages are already
+    /// delivered in order.
     Message,
-    /// Everything, and everything waits for it.
+    /// Waits for all earlier commands, and blocks all later ones.
     Alone,
 }
 
 impl Turn {
-    /// Of a job for this lane.
+    /// Returns the dependency of a job in this queue.
     pub(crate) fn of(lane: Lane) -> Self {
         if lane.shard.is_some() { Self::Job(lane) } else { Self::Alone }
     }
 }
 
-/// The commands that have begun and are not answered.
+/// Tracks the in-flight commands of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     open: usize,
     bytes: usize,
-    /// The lane of the jobs among them, and how many those are.
+    /// The queue and number of the in-flight jobs.
     jobs: Option<(Lane, usize)>,
     is_alone: bool,
-    /// The lane of the last job since the client last waited for all replies, and how often that has changed.
+    /// The queue of the latest job, and the number of queue switches since the pipeline was last empty.
     switches: Option<(Lane, usize)>,
 }
 
 impl Order {
-    /// That of the unanswered jobs.
+    /// Returns the queue of the in-flight jobs.
     pub(crate) fn lane(&self) -> Option<Lane> {
         self.jobs.map(|(lane, _)| lane)
     }
 
-    /// Whether the commands of this pipeline lie in many shards.
+    /// Returns whether this pipeline keeps switching between shards.
     pub(crate) fn is_scattered(&self) -> bool {
         self.switches.is_some_and(|(_, count)| count >= SWITCHES_MAX)
     }
 
-    /// The client has sent no further command.
+    /// Records that the client has sent no further command.
     pub(crate) fn rest(&mut self) {
         self.switches.take_if(|_| self.open == 0);
     }
 
-    /// Whether no command can begin, whatever it is.
+    /// Returns whether no command of any kind can start.
     pub(crate) fn is_shut(&self) -> bool {
         self.is_alone || self.open >= OPEN_MAX
     }
@@ -86,7 +90,7 @@ impl Order {
         }
     }
 
-    /// With what it began.
+    /// Records that a command has completed. The arguments must match those of `begin`.
     pub(crate) fn end(&mut self, turn: Turn, bytes: usize) {
         (self.open, self.bytes, self.is_alone) = (self.open - 1, self.bytes - bytes, false);
         if let Turn::Job(_) = turn {

@@ -1,8 +1,10 @@
-//! What goes to the doors of other nodes: messages, and questions about subscriptions and addresses.
+//! Forwards pub/sub messages to other nodes, and queries their subscriptions and cluster port addresses.
 //!
-//! Invariants: for each node one relay of messages is under way at most, so they come in order; a message comes once or not at all.
+//! Invariants:
+//! - At most one batch of messages is in flight per node, so messages arrive in order.
+//! - Delivery is at most once.
 //!
-//! Not here: subscribers (channels).
+//! Not here: local subscribers (`channels`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,23 +19,24 @@ use tokio_util::task::TaskTracker;
 
 use crate::node::Node;
 
-/// Of one relay, and so of one message.
+/// The size limit of one relay request, and therefore of one message.
 pub(crate) const RELAY_BYTES_MAX: usize = 4 << 20;
-/// What waits for one node. Beyond it messages are dropped: a node that is slow must not hold up writes that notify.
+/// The queue limit per node. Further messages are dropped, so that a slow node cannot delay writes that send
+/// notifications.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// An address is asked for again after so long: a node can come back with another.
+/// How long addresses are cached. A node can restart with a different one.
 const REMEMBERED: Duration = Duration::from_secs(5);
 
 pub(crate) struct Relay {
     node: Arc<dyn Node>,
     tasks: TaskTracker,
-    /// A node has one while a task sends to it.
+    /// A node has an entry exactly while a task is sending to it.
     queues: Mutex<BTreeMap<u64, Queue>>,
     addresses: RwLock<BTreeMap<u64, String>>,
     own_address: OnceLock<String>,
-    /// When all were asked for their addresses last.
+    /// When the addresses were last refreshed.
     asked: Mutex<Option<Instant>>,
-    /// Messages that a node was not sent, or has not confirmed.
+    /// The number of messages that were dropped or not acknowledged.
     pub(crate) lost: AtomicU64,
 }
 
@@ -46,7 +49,7 @@ struct Queue {
 /// Set if a publisher waits for the count.
 type Counted = Option<Arc<Tally>>;
 
-/// Adds up who got a message, and tells that when the last node is done with it.
+/// Sums the receivers of a message, and sends the total when the last node's reference is dropped.
 pub(crate) struct Tally(AtomicU64, Option<oneshot::Sender<u64>>);
 
 impl Tally {
@@ -72,7 +75,8 @@ impl Relay {
         Self { node, tasks, queues, addresses, own_address, asked, lost }
     }
 
-    /// A node that is silent gets the message too, but the publisher does not wait for its count.
+    /// Queues a message for other nodes. The publisher does not wait for the receiver count of a node that is
+    /// unreachable.
     pub(crate) fn send(self: &Arc<Self>, others: &[u64], message: &Publication, tally: Option<&Arc<Tally>>) {
         let counted = tally.map(|_| self.node.others()).unwrap_or_default();
         let (mut queues, bytes) = (self.queues.lock(), weight(message));
@@ -106,7 +110,7 @@ impl Relay {
         }
     }
 
-    /// What one relay takes. None ends the queue.
+    /// Takes the messages for one relay request. If there are none, removes the queue and returns `None`.
     fn next(&self, other: u64) -> Option<(Vec<Publication>, Vec<Counted>)> {
         let mut queues = self.queues.lock();
         let (queue, mut bytes) = (queues.get_mut(&other)?, 0);
@@ -132,13 +136,13 @@ impl Relay {
         Some(response)
     }
 
-    /// What those of the other nodes say that answer.
+    /// Queries all reachable nodes, and returns the responses that arrive.
     pub(crate) async fn ask_all(&self, asks_subscriptions: bool) -> Vec<RelayResponse> {
         let ask = |other| self.ask(other, RelayRequest { publications: Vec::new(), asks_subscriptions });
         join_all(self.node.others().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Has the addresses asked for, if that was not done lately.
+    /// Refreshes the addresses in the background if the cache is stale.
     pub(crate) fn refresh(self: &Arc<Self>) {
         let mut asked = self.asked.lock();
         if asked.is_none_or(|asked| asked.elapsed() >= REMEMBERED) {
@@ -148,14 +152,14 @@ impl Relay {
         }
     }
 
-    /// The same, and waits for those nodes that have never told theirs.
+    /// Refreshes the addresses, and waits for the nodes whose address is not known yet.
     pub(crate) async fn learn(self: &Arc<Self>) {
         self.refresh();
         let unknown = self.node.others().into_iter().filter(|other| !self.addresses.read().contains_key(other));
         join_all(unknown.map(|other| self.ask(other, RelayRequest::default()))).await;
     }
 
-    /// Where cluster clients reach another node, as it said last.
+    /// Returns the last reported cluster port address of another node.
     pub(crate) fn address(&self, other: u64) -> Option<String> {
         self.addresses.read().get(&other).filter(|address| !address.is_empty()).cloned()
     }

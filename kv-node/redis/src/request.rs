@@ -1,6 +1,8 @@
-//! Requests from the bytes that a client sends: arrays of strings, or lines as people type them.
+//! An incremental parser for Redis requests: RESP arrays of bulk strings, and inline commands.
 //!
-//! Invariants: the time is linear however the bytes are cut; memory grows with what has come, not with what was announced.
+//! Invariants:
+//! - Parsing takes linear time, however the input is fragmented.
+//! - Memory grows with the bytes received, never with an announced length.
 //!
 //! Not here: replies (kv-resp).
 
@@ -13,76 +15,78 @@ use kv_values::args::integer;
 
 use crate::failure::{Failure, NO_ROOM, TOO_LONG, error};
 
-/// A longer word is skipped. No value is so long, but a script may take one apart.
+/// A request with a longer argument is skipped. This exceeds the value size limit, because a script may split an
+/// argument.
 pub(crate) const BULK_BYTES_MAX: usize = 8 << 20;
-/// Of a request, and of the requests of a transaction together.
+/// The size limit of one request, and of all requests of a transaction together.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
-/// Of a request before a login: enough for a token.
+/// The request size limit before authentication. It is large enough for a token.
 const STRANGER_BYTES_MAX: usize = 16 << 10;
-/// What announces more is taken for noise, and not skipped.
+/// A larger announced length is treated as a protocol error instead of being skipped.
 const ANNOUNCED_BYTES_MAX: usize = 512 << 20;
 const WORDS_MAX: usize = 1 << 20;
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// What a word takes beside its bytes.
+/// The memory overhead per argument.
 pub(crate) const WORD_BYTES: usize = size_of::<Bytes>();
-/// Room for one reading: little for the many that send one command at a time, more for those that fill it.
+/// The size of one read: small for the many clients that send one command at a time, larger once a client fills the
+/// buffer.
 const ROOM: Range<usize> = 4 << 10..64 << 10;
 
-const TOO_LARGE: Failure = error("ERR a request has at most 16 MiB");
+const TOO_LARGE: Failure = error("ERR the request exceeds the limit of 16 MiB");
 
-/// A command as it came.
+/// A parsed request.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Request {
-    /// At least one.
+    /// The command name and its arguments. Never empty.
     pub(crate) words: Vec<Bytes>,
-    /// Its bytes, of which the words are slices.
+    /// The raw bytes of the request, which `words` are slices of.
     pub(crate) frame: Bytes,
 }
 
-/// What came next.
+/// The next item from the parser.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Decoded {
     Request(Request),
-    /// A request that was not kept, and why.
+    /// A request that was discarded, with the reason.
     Skipped(Failure),
-    /// Nothing after this can be understood.
+    /// A protocol error, after which no further input can be parsed.
     Broken(Failure),
 }
 
 #[derive(Default)]
 pub(crate) struct Decoder {
-    /// Begins with the request that is being read.
+    /// The input, starting with the current request.
     buffer: BytesMut,
-    /// So much of it is understood.
+    /// The number of bytes of `buffer` that have been parsed.
     at: usize,
-    /// Up to here the line that begins at `at` has no end.
+    /// The offset up to which the current line is known to have no terminator.
     searched: usize,
     words: Vec<Range<usize>>,
-    /// Words that are still to come; 0 between requests.
+    /// The number of words still expected; 0 between requests.
     missing: usize,
-    /// The bytes that are to come of a word whose length was read, with the end of its line.
+    /// The bytes still expected for the current bulk string, including its CRLF.
     bulk: Option<usize>,
     /// Set while a request is skipped.
     refusal: Option<Failure>,
-    /// Whether the buffer has grown beyond the room for a reading.
+    /// Whether the buffer has grown well beyond the read size.
     is_large: bool,
 }
 
-/// None if more bytes are needed.
+/// The result of a parsing step: `None` if more input is needed.
 type Step<T> = Result<Option<T>, Failure>;
 
 fn broken(what: &str) -> Failure {
     format!("ERR Protocol error: {what}").into()
 }
 
-/// The words of a request that was read before.
+/// Parses the raw bytes of an earlier request again.
 pub(crate) fn words_of(frame: &[u8]) -> Vec<Bytes> {
     let mut decoder = Decoder { buffer: frame.into(), ..Decoder::default() };
     if let Some(Decoded::Request(request)) = decoder.next(&|| true) { request.words } else { Vec::new() }
 }
 
 impl Decoder {
-    /// Where to append what comes.
+    /// Returns the buffer, with spare capacity for the next read.
     pub(crate) fn room(&mut self) -> &mut BytesMut {
         let (length, spare) = (self.buffer.len(), self.buffer.capacity() - self.buffer.len());
         if self.is_large && length < ROOM.start {
@@ -95,12 +99,12 @@ impl Decoder {
         &mut self.buffer
     }
 
-    /// What it holds.
+    /// Returns the parser's memory usage.
     pub(crate) fn bytes(&self) -> usize {
         self.buffer.len() + self.words.len() * WORD_BYTES
     }
 
-    /// Skips the request that has come in part, for want of memory.
+    /// Discards the partially received request because the node is short of memory.
     pub(crate) fn refuse(&mut self) {
         if self.missing > 0 {
             self.refusal.get_or_insert(NO_ROOM);
@@ -108,7 +112,8 @@ impl Decoder {
         }
     }
 
-    /// `is_known` tells whether the client has logged in, and is asked only of large requests.
+    /// Parses the next request. `is_known` reports whether the client has authenticated, and is called only for large
+    /// requests.
     pub(crate) fn next(&mut self, is_known: &dyn Fn() -> bool) -> Option<Decoded> {
         self.request(is_known).unwrap_or_else(|failure| Some(Decoded::Broken(failure)))
     }
@@ -149,7 +154,8 @@ impl Decoder {
         let words = inline::words(self.buffer.get(line).unwrap_or_default());
         let words = words.ok_or_else(|| broken("unbalanced quotes in request"))?;
         let Some(first) = words.first() else { return Ok(None) };
-        // A web page can have a browser send a form here, whose body would be taken for commands.
+        // Prevent cross-protocol attacks: a web page can make a browser post a form here, whose body would be run as
+        // commands.
         if first.eq_ignore_ascii_case(b"POST") || first.eq_ignore_ascii_case(b"Host:") {
             return Err(Failure::Close);
         }
@@ -186,7 +192,7 @@ impl Decoder {
         let length = length.filter(|length| *length <= ANNOUNCED_BYTES_MAX);
         let length = length.ok_or_else(|| broken("invalid bulk length"))?;
         let end = self.at + length;
-        // Once for each request, where it grows beyond the limit.
+        // Check once per request, at the argument that crosses the limit.
         let began = self.words.last().map_or(0, |word| word.end);
         if began <= STRANGER_BYTES_MAX && end > STRANGER_BYTES_MAX && !is_known() {
             return Err(broken("unauthenticated bulk length"));
@@ -197,7 +203,7 @@ impl Decoder {
         Ok(Some(length))
     }
 
-    /// Takes the next line; the result is without its end.
+    /// Consumes the next line, and returns its range without the terminator.
     fn line(&mut self, too_long: &str) -> Step<Range<usize>> {
         let (start, from) = (self.at, self.searched.max(self.at));
         let found = memchr::memchr(b'\n', self.buffer.get(from..).unwrap_or_default());
@@ -221,7 +227,7 @@ impl Decoder {
         self.buffer.split_to(std::mem::take(&mut self.at)).freeze()
     }
 
-    /// Forgets what is understood.
+    /// Drops the bytes that have been parsed.
     fn discard(&mut self) {
         self.searched = self.searched.saturating_sub(self.at);
         self.buffer.advance(std::mem::take(&mut self.at));

@@ -1,4 +1,4 @@
-//! What all connections of a node share, and how one of them has jobs evaluated.
+//! The state shared by all Redis connections of a node, and the per-connection handle that admits and submits jobs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,12 +35,12 @@ pub(crate) struct Shared {
     pub(crate) waits: Arc<Waits>,
     pub(crate) counts: Counts,
     pub(crate) sizes: Sizes,
-    /// Tells this start of the node from others.
+    /// A random ID of this process, reported as `run_id`.
     pub(crate) run: u128,
     last_id: AtomicU64,
 }
 
-/// One connection.
+/// A handle to one connection and the shared state.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
@@ -48,7 +48,7 @@ pub(crate) struct Session {
 }
 
 impl Shared {
-    /// For so many commands.
+    /// Creates the state. `commands` is the size of the command table.
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken, commands: usize) -> Self {
         let relay = Arc::new(Relay::new(Arc::clone(&node), tasks.clone()));
         let waits = Arc::new(Waits::new(Arc::clone(&node), tasks.clone(), stop.clone()));
@@ -78,7 +78,7 @@ impl Shared {
         self.clients.lock().remove(&client.id);
     }
 
-    /// In the order of their ids.
+    /// Returns all clients, sorted by ID.
     pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
     }
@@ -93,21 +93,21 @@ impl Shared {
         }
     }
 
-    /// Publishes at once; the result tells later how many got it.
+    /// Publishes immediately. The returned channel later yields the number of receivers.
     pub(crate) fn publish_counted(&self, message: &Publication) -> oneshot::Receiver<u64> {
         let (tally, sum) = Tally::new(self.channels.deliver(message));
         self.relay.send(&self.node.heard_lately(), message, Some(&tally));
         sum
     }
 
-    /// For a job with this first key.
+    /// Returns the queue for a job with this first key.
     pub(crate) fn lane(&self, database: u32, key: Option<&Bytes>) -> Lane {
         // The empty key has slot 0.
         self.node.lane(database, Slot::of(key.map_or(&[], |key| key)))
     }
 }
 
-/// Of one command.
+/// Creates a job of one command.
 pub(crate) fn job(words: Vec<Bytes>) -> Job {
     Job { commands: vec![Command { words }], ..Job::default() }
 }
@@ -117,7 +117,7 @@ impl Session {
         self.client.caller().standing().map_err(|failed| refusal(&failed))
     }
 
-    /// Gives a job the rights of the caller, and counts it against its limits.
+    /// Attaches the caller's permissions to a job, and charges it to the tenant's quotas.
     pub(crate) fn admit(&self, database: u32, mut job: Job) -> Result<Job> {
         let state = self.client.state.lock();
         job.connection = self.client.id;
@@ -130,14 +130,15 @@ impl Session {
         Ok(self.shared.node.submit(lane, self.admit(lane.database, job)?))
     }
 
-    /// Has an admitted job evaluated while no other of this connection is. Its messages are still to be published.
+    /// Evaluates an admitted job. No other job of this connection may be in flight, and the caller must publish the
+    /// job's messages.
     pub(crate) async fn evaluate(&self, database: u32, job: Job) -> Result<Answer> {
         let scans = job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect == Effect::Scans));
         let lane = if scans { Lane { database, shard: None } } else { self.shared.lane(database, first_key(&job)) };
         Ok(self.shared.node.submit(lane, job).await.map_err(|_| Failure::Close)??)
     }
 
-    /// Admits a command, has it evaluated, and publishes its messages.
+    /// Admits and evaluates a command, and publishes its messages.
     pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<Answer> {
         let mut answer = self.evaluate(database, self.admit(database, job(words))?).await?;
         self.shared.publish(std::mem::take(&mut answer.publications));

@@ -1,4 +1,5 @@
-//! How many keys the databases have, for INFO. Clients ask for that whenever they connect, so it is remembered and never waited for long.
+//! Counts the keys of each database for INFO. Clients send INFO whenever they connect, so the counts are cached, and
+//! INFO waits only briefly for a refresh.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use tokio_util::task::TaskTracker;
 use crate::node::{Lane, Node};
 
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// After so long from the beginning of a count, the one before is told.
+/// Once a refresh has run this long, INFO returns the previous counts.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// So many keys tell which share of all expires, and when.
+/// The number of keys sampled to estimate how many have a TTL, and its mean.
 const SAMPLE: usize = 100;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -92,12 +93,12 @@ async fn ask(node: &dyn Node, lane: Lane, words: Vec<Bytes>) -> Option<Reply> {
     Some(node.submit(lane, job).await.ok()?.ok()?.reply)
 }
 
-/// What a reply counts.
+/// Returns the value of a non-negative integer reply.
 pub(crate) fn number(reply: Option<Reply>) -> Option<u64> {
     if let Some(Reply::Integer(number)) = reply { number.try_into().ok() } else { None }
 }
 
-/// The cursor and the keys in a reply of SCAN.
+/// Returns the cursor and the keys of a SCAN reply.
 pub(crate) fn page(reply: Reply) -> Option<(Bytes, Vec<Bytes>)> {
     let Reply::Array(parts) = reply else { return None };
     let Ok([Reply::Bulk(cursor), Reply::Array(keys)]) = <[Reply; 2]>::try_from(parts) else { return None };

@@ -1,6 +1,7 @@
-//! What a connection gathers from WATCH and MULTI on, and EXEC.
+//! A connection's WATCH and MULTI state, and the execution of EXEC.
 //!
-//! The commands about keys are one job. Those that the door answers run after it, and their replies are put in their places.
+//! The queued data commands run as one atomic job. Commands that the frontend handles run after that job, and their
+//! replies are merged back in queue order.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +16,16 @@ use crate::failure::{Failure, Result, error};
 use crate::request::{REQUEST_BYTES_MAX, WORD_BYTES};
 use crate::session::Session;
 
-const TOO_LARGE: Failure = error("ERR a transaction has at most 16 MiB");
+const TOO_LARGE: Failure = error("ERR the transaction exceeds the limit of 16 MiB");
 const ABORTED: Failure = error("EXECABORT Transaction discarded because of previous errors.");
 
 #[derive(Default)]
 pub(crate) struct Transaction {
-    /// Set from MULTI on.
+    /// The queued commands. `Some` after MULTI.
     queued: Option<Vec<(&'static Command, Vec<Bytes>)>>,
-    /// A command was refused, so none will run.
+    /// A command was rejected, so EXEC will fail.
     is_spoilt: bool,
-    /// It takes more than a job in a lane.
+    /// The transaction cannot run as a single job in a shard queue.
     is_mixed: bool,
     /// Versions by database and key.
     watched: BTreeMap<(u32, Bytes), u64>,
@@ -32,7 +33,7 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
-    /// How many commands it has, if it is open.
+    /// Returns the number of queued commands, or `None` outside MULTI.
     pub(crate) fn queued(&self) -> Option<usize> {
         self.queued.as_ref().map(Vec::len)
     }
@@ -41,7 +42,7 @@ impl Transaction {
         self.bytes
     }
 
-    /// Whether EXEC is a job and no more.
+    /// Returns whether EXEC is a single job with no special handling.
     pub(crate) fn is_plain(&self) -> bool {
         !self.is_mixed && self.queued().is_some_and(|count| count > 0)
     }
@@ -63,7 +64,7 @@ impl Transaction {
         self.is_spoilt |= self.queued.is_some();
     }
 
-    /// Notes the versions with which WATCH was answered. A key that is watched already keeps its version.
+    /// Records the versions that WATCH read. A key that is already watched keeps its earlier version.
     pub(crate) fn watch(&mut self, database: u32, keys: &[Bytes], reply: Reply) -> Result<Reply> {
         let Reply::Array(versions) = reply else { return Ok(reply) };
         if self.bytes + weight(keys) > REQUEST_BYTES_MAX {
@@ -90,13 +91,13 @@ impl Transaction {
         let is_other = |word: &Bytes| integer(word).is_some_and(|number| number != i64::from(database));
         match (command.spec.name, words.as_mut_slice()) {
             ("select", [_, number]) if is_other(number) => {
-                return Err(error("ERR a transaction stays in one database"));
+                return Err(error("ERR a transaction cannot span databases"));
             }
             ("flushall", [name, ..]) if session.shared.node.databases().iter().all(|other| *other == database) => {
                 *name = "FLUSHDB".into();
                 command = crate::commands::find(&words)?;
             }
-            ("flushall", _) => return Err(error("ERR a transaction stays in one database")),
+            ("flushall", _) => return Err(error("ERR a transaction cannot span databases")),
             (name, _) if name.ends_with("subscribe") || name == "client|reply" => {
                 return Err(error("ERR Command not allowed inside a transaction"));
             }
@@ -114,7 +115,7 @@ impl Transaction {
         Ok(Reply::Status("QUEUED".into()))
     }
 
-    /// Ends it, and gives what is to run.
+    /// Leaves MULTI, and returns the transaction to execute.
     pub(crate) fn close(&mut self, database: u32) -> Result<Self> {
         self.queued.as_ref().ok_or(error("ERR EXEC without MULTI"))?;
         let closed = std::mem::take(self);
@@ -134,7 +135,7 @@ impl Transaction {
         }
     }
 
-    /// Runs one that is not plain.
+    /// Executes a transaction that is not a plain job.
     pub(crate) async fn run(self, session: &Session) -> Result<Reply> {
         let (queued, database) = (self.queued.clone().unwrap_or_default(), session.client.settings().database);
         let job = self.into_job();

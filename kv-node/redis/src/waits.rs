@@ -1,11 +1,13 @@
-//! Who waits for which keys on this node, and whose turn it is to look.
+//! Tracks the clients on this node that are blocked on keys, as by BLPOP, and wakes them in FIFO order.
 //!
-//! Those who would take the same thing from a key stand in one line. A change gives the turn to the first of each line; one who gets
-//! something or leaves hands it on, one who finds nothing ends it. So a push costs two tries, however many wait.
+//! Clients that compete for the same elements of a key share a wait queue. A change wakes only the first client of each
+//! queue. If that client succeeds or leaves, it wakes the next; if it finds nothing, the chain stops. This avoids a
+//! thundering herd: one push costs two attempts, however many clients wait.
 //!
-//! Invariants: after a change of a key, somebody of each of its lines begins a try; a change between a try and joining counts too.
+//! Invariants: after a key changes, one client in each of its queues starts an attempt. That includes a change between
+//! a client's first attempt and its joining the queue.
 //!
-//! Not here: trying (blocking).
+//! Not here: running the attempts (`blocking`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -24,36 +26,38 @@ use tokio_util::task::TaskTracker;
 use crate::failure::{Result, error};
 use crate::node::Node;
 
-/// A key is looked at for so long after its last waiter: a worker comes back for the next job.
+/// A key stays watched this long after its last waiter leaves, because a worker usually returns for the next item.
 const KEPT: Duration = Duration::from_secs(10);
-/// Before a stream of changes that has ended is begun again.
+/// The delay before restarting a watch that has ended.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Keys of one command, and of all; each takes a task and a stream.
-const KEYS_MAX: (usize, usize) = (1024, 65_536);
+/// The most keys that one command may block on.
+const COMMAND_KEYS_MAX: usize = 1024;
+/// The most watched keys on a node. Each needs a task and a stream.
+const NODE_KEYS_MAX: usize = 65_536;
 
-/// With its database.
+/// A database number and a key.
 type Key = (u32, Bytes);
 
 pub(crate) struct Waits {
     node: Arc<dyn Node>,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// Orders changes and the beginnings of waits.
+    /// A logical clock that orders key changes and the starts of waits.
     clock: AtomicU64,
     keys: Mutex<HashMap<Key, Waited>>,
 }
 
 struct Waited {
-    /// By the clock.
+    /// The logical time of the last change.
     changed: u64,
     lines: BTreeMap<Bytes, Line>,
-    /// When somebody left last.
+    /// When a waiter last left.
     left: Instant,
 }
 
 #[derive(Default)]
 struct Line {
-    /// By their tickets.
+    /// The waiters, ordered by ticket.
     waiters: BTreeMap<u64, watch::Sender<()>>,
     turn: Option<u64>,
 }
@@ -72,7 +76,7 @@ impl Line {
     }
 }
 
-/// A place in the lines of some keys, which is left when this is dropped.
+/// A client's membership in the wait queues of its keys. Dropping it leaves the queues.
 pub(crate) struct Waiter {
     waits: Arc<Waits>,
     ticket: u64,
@@ -86,12 +90,13 @@ impl Waits {
         Self { node, tasks, stop, clock: AtomicU64::new(1), keys: Mutex::default() }
     }
 
-    /// To be drawn before the first try.
+    /// Returns the next logical time. A client must take its ticket before its first attempt.
     pub(crate) fn ticket(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Without a `line` it takes nothing away, and stands in one of its own.
+    /// Joins the named wait queue of each key. A client that consumes nothing passes `None` and gets a queue of its
+    /// own.
     pub(crate) fn join(
         self: &Arc<Self>,
         ticket: u64,
@@ -99,12 +104,12 @@ impl Waits {
         line: Option<Bytes>,
     ) -> Result<Waiter> {
         let mut all = self.keys.lock();
-        if keys.len() > KEYS_MAX.0 {
-            return Err(error("ERR a command waits for at most 1024 keys"));
+        if keys.len() > COMMAND_KEYS_MAX {
+            return Err(error("ERR a command can block on at most 1024 keys"));
         }
         let keys: Vec<Key> = keys.iter().map(|key| (database, Bytes::copy_from_slice(key))).collect();
-        if all.len() >= KEYS_MAX.1 && !keys.iter().all(|key| all.contains_key(key)) {
-            return Err(error("ERR the clients of this node wait for too many keys"));
+        if all.len() >= NODE_KEYS_MAX && !keys.iter().all(|key| all.contains_key(key)) {
+            return Err(error("ERR clients are blocked on too many keys on this node"));
         }
         let (line, (ring, bell)) = (line.unwrap_or_else(|| ticket.to_string().into()), watch::channel(()));
         for key in &keys {
@@ -121,7 +126,7 @@ impl Waits {
         Ok(Waiter { waits: Arc::clone(self), ticket, keys, line, bell })
     }
 
-    /// How many keys have waiters.
+    /// Returns the number of keys that have waiters.
     pub(crate) fn keys(&self) -> usize {
         self.keys.lock().values().filter(|waited| !waited.lines.is_empty()).count()
     }
@@ -156,7 +161,7 @@ impl Waits {
         }
     }
 
-    /// None once it is forgotten.
+    /// Returns how long to keep watching a key. If that time has passed, removes the key and returns `None`.
     fn kept_until(&self, key: &Key) -> Option<Instant> {
         let (mut all, now) = (self.keys.lock(), Instant::now());
         let until = all.get(key).map(|waited| if waited.lines.is_empty() { waited.left } else { now })? + KEPT;
@@ -168,18 +173,19 @@ impl Waits {
 }
 
 impl Waiter {
-    /// Waits for its turn.
+    /// Waits until this client should retry.
     pub(crate) async fn woken(&mut self) {
-        // The lines hold the senders, so this fails only without any key.
+        // The queues own the senders, so this fails only if the waiter has no keys.
         if self.bell.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Its try has found nothing. That holds for those behind it too, unless it `was_hindered` by something of its own.
+    /// Records that an attempt found nothing. Later waiters would find nothing either, so the next one is woken only if
+    /// `was_hindered` reports a failure specific to this client.
     pub(crate) fn rest(&self, was_hindered: bool) {
         let mut all = self.waits.keys.lock();
-        // Woken again meanwhile, it keeps its turns for the next try.
+        // If the waiter was woken again in the meantime, it keeps its turn for the next attempt.
         if self.bell.has_changed().unwrap_or(false) {
             return;
         }

@@ -1,6 +1,6 @@
-//! The ports for clients of Redis: connections within the node's limits, handed to the door.
+//! Accepts connections on the Redis ports within the node's connection limits, and passes them to the Redis frontend.
 //!
-//! Not here: the protocol (kv-redis); who a connection is (caller); what becomes of its commands (redis).
+//! Not here: the protocol (kv-redis); authentication (`caller`); command execution (`crate::redis`).
 
 mod caller;
 
@@ -24,16 +24,17 @@ use crate::connections::{Connection, accept};
 use crate::redis::{Redis, service};
 use crate::serve::Server;
 
-/// Clients open connections long before they use them.
+/// How long a new connection may stay idle. Redis clients open connections long before they use them.
 const SILENCE: Duration = Duration::from_secs(24 * 3600);
 
-/// How long connections may take to answer what they have once the node stops.
+/// How long connections may take to finish their requests at shutdown.
 const END: Duration = Duration::from_secs(2);
 
-const KEPT_OUT: &str = "-DENIED this cluster is open, and serves Redis to its own machine alone: close it, or start its nodes with --open-to-the-network\r\n";
+const KEPT_OUT: &str = "-DENIED this cluster is insecure, so it accepts Redis connections only from localhost: run `kvctl security \
+ enable`, or start its nodes with --open-to-the-network\r\n";
 const FULL: &str = "-ERR max number of clients reached\r\n";
 
-/// The door with what stands behind it, whether it has ports or not.
+/// The Redis frontend and its executor. Both exist even if no Redis port is configured.
 pub struct RedisPorts {
     redis: Arc<Redis>,
     door: Arc<Door>,
@@ -41,14 +42,14 @@ pub struct RedisPorts {
 }
 
 impl RedisPorts {
-    /// Without ports yet.
+    /// Creates the frontend without listening yet.
     #[must_use]
     pub fn new(server: Server) -> Self {
         let (redis, serving) = (Redis::new(server), Serving::default());
         Self { door: redis.door(serving.tasks().clone(), serving.stop().clone()), redis, serving }
     }
 
-    /// With its gRPC services.
+    /// Adds the Redis gRPC services to `routes`.
     #[must_use]
     pub fn add_services(&self, routes: Routes) -> Routes {
         service::add(routes, &self.redis, &self.door)
@@ -57,11 +58,11 @@ impl RedisPorts {
     /// Cancels all commands without answering them, when the node fails. Must complete before the runtime shuts down.
     pub async fn abort(&self) {
         if tokio::time::timeout(END, self.redis.stop()).await.is_err() {
-            tracing::info!("Redis commands did not end in time");
+            tracing::info!("timed out waiting for Redis commands to stop");
         }
     }
 
-    /// Begins to serve.
+    /// Starts the background tasks and accepts connections on `ports`.
     pub fn start(
         &self,
         grpc: &Grpc,
@@ -94,13 +95,13 @@ impl RedisPorts {
 }
 
 async fn refuse(mut connection: Connection, why: &str) {
-    let told = async {
+    let send_error = async {
         connection.write_all(why.as_bytes()).await?;
         connection.shutdown().await?;
-        // Closed with its request unread, the connection would be reset before the client has read why.
+        // Drain the input: closing with unread data would reset the connection before the client has read the error.
         tokio::io::copy(&mut connection, &mut tokio::io::sink()).await
     };
-    let _ = tokio::time::timeout(END / 2, told).await;
+    let _ = tokio::time::timeout(END / 2, send_error).await;
 }
 
 #[tonic::async_trait]
@@ -111,7 +112,7 @@ impl Listener for RedisPorts {
 
     async fn drain(&self) {
         if tokio::time::timeout(END, self.serving.close()).await.is_err() {
-            tracing::info!("connections of Redis clients that did not end in time are cut");
+            tracing::info!("closing Redis connections that did not finish in time");
         }
         self.redis.stop().await;
     }

@@ -1,9 +1,12 @@
-//! A bundle on its way to its shard's leader, until it is answered.
+//! Sends a batch of Redis jobs to its shard's leader, and retries until it gets a response or times out.
 //!
-//! Invariants: a bundle that leaves this node has a name, and keeps it in all attempts, here as well; after an attempt whose outcome is
-//! unknown it says that it is a repeat, and a failure is one with an unknown outcome.
+//! Invariants:
+//! - A job batch gets a name (its idempotency key) before it first leaves this node, and keeps it in all later
+//!   attempts, including local ones.
+//! - After an attempt with an unknown outcome, the batch is marked as a repeat, and any final error has an unknown
+//!   outcome.
 //!
-//! Not here: how a name makes it apply once (kv-values, round).
+//! Not here: deduplication by name (kv-values, `round`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +27,10 @@ use crate::cluster::peers::{STATUS_TIMEOUT, timed};
 use crate::errors::deadline;
 use crate::router::RoutePlan;
 
-/// Between attempts, and between two looks whether a leader that does not answer was replaced.
+/// The delay between attempts. Polling for a leader change uses a multiple of it.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The slot that says where a bundle is evaluated, and where its answers are stored.
+/// Returns the slot that determines where a job batch is evaluated and where its responses are stored.
 pub(super) fn slot_of(bundle: &Bundle) -> Slot {
     Slot::of(bundle.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
 }
@@ -38,7 +41,7 @@ impl Redis {
         loop {
             let shard = lane.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
             let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
-                // Without a shard, as after a merge, any node can evaluate it.
+                // If the shard no longer exists, as after a merge, any node can evaluate the batch.
                 None | Some((RoutePlan::Serve, _)) => self.evaluate(lane, Arc::clone(&bundle), until).await,
                 Some((RoutePlan::Refuse(error), _)) => {
                     tried.clear();
@@ -85,24 +88,24 @@ impl Redis {
         let mut leader = RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX);
         match timeout_at(until, leader.evaluate(timed(request, left))).await {
             Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(Answer::from_pb).collect()),
-            // A connection that breaks says so in many ways.
+            // A broken connection shows up as many different gRPC statuses.
             Ok(Err(status)) => {
-                let told = ServiceError::from_status(&status);
-                let is_broken = matches!(told, ServiceError::Foreign { .. });
-                Err(if is_broken { crate::errors::outcome_unknown(ShardId(lane.shard.unwrap_or(0))) } else { told })
+                let error = ServiceError::from_status(&status);
+                let is_broken = matches!(error, ServiceError::Foreign { .. });
+                Err(if is_broken { crate::errors::outcome_unknown(ShardId(lane.shard.unwrap_or(0))) } else { error })
             }
             Err(_) => Err(deadline("forward", Outcome::Unknown)),
         }
     }
 
-    /// Until another node is known to lead.
+    /// Waits until a node other than `node` is known to lead the shard.
     async fn replaced(&self, shard: &ShardInfo, node: NodeId) {
         while self.leader(shard.id()).is_none_or(|leader| leader == node) {
             sleep(5 * PAUSE).await;
         }
     }
 
-    /// As far as is known here.
+    /// Returns the shard's leader as far as this node knows.
     pub(super) fn leader(&self, shard: ShardId) -> Option<NodeId> {
         match self.shared().host.replica(shard) {
             Some(replica) => replica.leader().map(|leader| leader.node),

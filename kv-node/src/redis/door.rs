@@ -1,4 +1,4 @@
-//! The node as its door sees it.
+//! Implements the `Node` trait, through which the Redis frontend submits jobs, watches keys and reads the slot map.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
 use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse};
-use kv_proto::pb::v1::watch_response::Response as Told;
+use kv_proto::pb::v1::watch_response::Response as WatchMessage;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, start_watch, watch_request};
 use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
@@ -36,7 +36,7 @@ use crate::security::access::caller::Caller;
 use crate::version::VERSION;
 use crate::watch::stream::{UNSENT, run};
 
-/// For so long a node that is silent is still sent messages.
+/// How long a node still receives pub/sub messages after it becomes unreachable.
 const LATELY: Duration = Duration::from_secs(10);
 
 struct Behind {
@@ -46,7 +46,7 @@ struct Behind {
 }
 
 impl Redis {
-    /// The door to this node; its connections end after `stop`.
+    /// Creates this node's Redis frontend. Its connections close once `stop` is cancelled.
     #[must_use]
     pub fn door(self: &Arc<Self>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Door> {
         Door::new(
@@ -56,7 +56,7 @@ impl Redis {
         )
     }
 
-    /// The shard in which a slot begins.
+    /// Returns the shard that contains the start of a slot.
     pub(super) fn shard(&self, database: u32, slot: Slot) -> Option<ShardId> {
         self.shard_in(&keyspace(database), slot)
     }
@@ -71,7 +71,7 @@ impl Redis {
     }
 }
 
-/// The first slot that begins in a shard; one that was cut belongs to its first part.
+/// Returns the first slot that starts in a shard. A slot that spans a split belongs to the first of its shards.
 fn first_slot(shard: &ShardInfo) -> u16 {
     let start = shard.range.start();
     keys::slot_of(start).map_or(0, |slot| slot.get() + u16::from(start.len() > SLOT_PREFIX_BYTES))
@@ -79,16 +79,17 @@ fn first_slot(shard: &ShardInfo) -> u16 {
 
 #[tonic::async_trait]
 impl Node for Behind {
-    /// No shard has the number 0: the jobs of a database that does not exist yet wait there while it is made.
+    /// If the database does not exist yet, its jobs wait under the unused shard ID 0 while it is created.
     fn lane(&self, database: u32, slot: Slot) -> Lane {
         let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
         Lane { database, shard: Some(shard.map_or(0, |shard| shard.0)) }
     }
 
-    /// No shard has this number either, so its rounds run here, and read every key by a request.
+    /// The cross-shard queue has the unused shard ID `u64::MAX`, so its rounds run on this node and read each key by a
+    /// request.
     ///
-    /// Those rounds count TTLs from this node's time. Unless the wall clock is confirmed and no shard is known to be ahead of it,
-    /// the jobs go to the leaders instead.
+    /// Those rounds count TTLs from this node's time. Unless the wall clock is confirmed and no shard is known to be
+    /// ahead of it, the jobs go to the leaders instead.
     fn lane_across(&self, database: u32) -> Option<Lane> {
         let shared = self.redis.shared();
         if !matches!(shared.clock.basis(), TimeBasis::Wall(_) | TimeBasis::SingleNode(_))
@@ -115,11 +116,15 @@ impl Node for Behind {
             ..StartWatch::default()
         };
         let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
-        let (out, told) = mpsc::channel(UNSENT);
+        let (out, messages) = mpsc::channel(UNSENT);
         let runs = run(feeds, Caller::Node, stream::iter([Ok(request)]).chain(stream::pending()), out);
-        stream::select(ReceiverStream::new(told).map(|told| told.response), runs.map(|()| None).into_stream())
-            .take_while(|told| future::ready(matches!(told, Some(Told::Started(_) | Told::Changes(_)))))
-            .filter(|told| future::ready(!matches!(told, Some(Told::Changes(told)) if told.changes.is_empty())))
+        stream::select(ReceiverStream::new(messages).map(|message| message.response), runs.map(|()| None).into_stream())
+            .take_while(|message| {
+                future::ready(matches!(message, Some(WatchMessage::Started(_) | WatchMessage::Changes(_))))
+            })
+            .filter(|message| {
+                future::ready(!matches!(message, Some(WatchMessage::Changes(message)) if message.changes.is_empty()))
+            })
             .map(drop)
             .boxed()
     }
@@ -157,7 +162,7 @@ impl Node for Behind {
         let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
             let (leader, own) = (self.redis.leader(shard.id()), self.redis.shared().node());
             let mut nodes: Vec<_> = shard.nodes().collect();
-            // During an election any replica that lives takes the commands, and holds them until there is a leader.
+            // List live replicas first: during an election they accept commands and hold them until there is a leader.
             nodes.sort_by_key(|node| (*node != own && !others.contains(&node.0), Some(*node) != leader));
             let nodes = nodes.into_iter().map(|node| node.0).collect();
             (first_slot(shard) < end).then(|| Slots { slots: first_slot(shard)..=end - 1, nodes })

@@ -1,4 +1,5 @@
-//! Tells subscribers of keys that have expired, as their shard's leader removes them, while `redis_notifications` asks for that.
+//! Publishes Redis `expired` keyspace notifications when a shard's leader removes expired keys, if the setting
+//! `redis_notifications` enables them.
 
 use std::sync::Arc;
 
@@ -16,17 +17,17 @@ impl Redis {
         let (mut catalog, mut removed) = (self.shared().current.watch(), None);
         loop {
             let flags = self.notifications();
-            // Leaders look closer at what they remove only while somebody listens.
+            // Subscribe only while needed, because leaders do extra work to report the keys that they remove.
             let listens = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
             removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
             tokio::select! {
-                Some(keys) = next(&mut removed) => self.tell(&door, &flags, &keys),
+                Some(keys) = next(&mut removed) => self.publish_expired(&door, &flags, &keys),
                 changed = catalog.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    fn tell(&self, door: &Door, flags: &str, encoded: &[Bytes]) {
+    fn publish_expired(&self, door: &Door, flags: &str, encoded: &[Bytes]) {
         for (database, space) in
             (0..DATABASES).filter_map(|database| Some((database, self.space(keyspace(database)).ok()?)))
         {
@@ -38,7 +39,7 @@ impl Redis {
     }
 }
 
-/// What was not taken in time is left out.
+/// Receives the next group of expired keys. Groups that a lagging receiver has missed are skipped.
 async fn next(removed: &mut Option<Receiver<Arc<[Bytes]>>>) -> Option<Arc<[Bytes]>> {
     Some(removed.as_mut()?.recv().await.unwrap_or_default())
 }

@@ -1,6 +1,7 @@
-//! The jobs of this node's clients: those that wait together in a lane go on as one bundle.
+//! Queues the Redis jobs of this node's clients per shard, and sends the jobs that have accumulated as one job batch.
 //!
-//! Invariants: a lane has one bundle on its way, and what that leaves unanswered goes first in the next: so jobs keep their order.
+//! Invariants: jobs keep their order. Each shard queue has at most one batch in flight, and jobs that were not
+//! evaluated go first in the next batch.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use crate::admission::Permit;
 use crate::errors::deadline;
 use crate::panics;
 
-/// A bundle ends at so many jobs or bytes: a round takes about as much.
-const BUNDLE_MAX: (usize, usize) = (1024, 1 << 20);
+/// The limits of one job batch, which roughly match the capacity of an execution round.
+const JOB_BATCH_JOBS_MAX: usize = 1024;
+const JOB_BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// What a job takes beside its words.
+/// The memory overhead per job, in addition to its arguments.
 const JOB_BYTES: usize = 256;
 
 pub(super) struct Waiting {
@@ -63,19 +65,19 @@ impl Redis {
     async fn gather(self: Arc<Self>, lane: Lane) {
         let mut left = Vec::new();
         loop {
-            // Connections that have something to say now go into this bundle, not the next.
+            // Yield, so that connections with commands ready join this batch instead of the next.
             tokio::task::yield_now().await;
             let (mut jobs, mut bytes) = (0, 0);
             let fits = |next: &Waiting| {
                 (jobs, bytes) = (jobs + 1, bytes + next.bytes);
-                jobs <= BUNDLE_MAX.0 && bytes <= BUNDLE_MAX.1
+                jobs <= JOB_BATCH_JOBS_MAX && bytes <= JOB_BATCH_BYTES_MAX
             };
             let Some(taken) = self.jobs.next(lane, left, fits) else { return };
             left = self.send(lane, taken).await;
         }
     }
 
-    /// Answers jobs; those that were not evaluated are left.
+    /// Sends one batch and passes the responses to the callers. Returns the jobs that were not evaluated.
     async fn send(self: &Arc<Self>, lane: Lane, taken: Vec<Waiting>) -> Vec<Waiting> {
         let (now, mut jobs, mut callers) =
             (Instant::now(), Vec::with_capacity(taken.len()), Vec::with_capacity(taken.len()));
@@ -94,7 +96,8 @@ impl Redis {
             Ok(answers) => answers.into_iter(),
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
-                    // What comes after them would overtake them, if they are still applied.
+                    // These jobs may still be applied, so drop the later jobs of their connections, which would
+                    // overtake them.
                     let cut: HashSet<_> = bundle.jobs.iter().map(|job| job.connection).collect();
                     self.jobs.retain(lane, |waiting| !cut.contains(&waiting.job.connection));
                 }

@@ -1,11 +1,11 @@
-//! What waits in each lane. A lane has an entry exactly while a task works on it.
+//! Per-shard FIFO queues for Redis jobs and job batches. A queue exists exactly while a task is draining it.
 
 use std::collections::{HashMap, VecDeque};
 
 use kv_redis::node::Lane;
 use parking_lot::Mutex;
 
-/// Bounded by the budget that each item holds a part of. None once it is closed.
+/// The queues, or `None` after shutdown. They are bounded because each item holds part of the memory budget.
 pub(super) struct Queues<T>(Mutex<Option<HashMap<Lane, VecDeque<T>>>>);
 
 impl<T> Default for Queues<T> {
@@ -15,7 +15,7 @@ impl<T> Default for Queues<T> {
 }
 
 impl<T> Queues<T> {
-    /// True if a task must begin to work on the lane.
+    /// Appends an item. Returns true if the queue is new, in which case the caller must start a task to drain it.
     pub(super) fn push(&self, lane: Lane, item: T) -> bool {
         let mut lanes = self.0.lock();
         let Some(lanes) = lanes.as_mut() else { return false };
@@ -24,7 +24,8 @@ impl<T> Queues<T> {
         is_first
     }
 
-    /// For the lane's task: what it has left over goes first, then the next items while `fits` says so, and at least one. None ends the task.
+    /// Puts `left` back at the front, then takes items while `fits` accepts them, and at least one. Returns `None` if
+    /// the queue is empty, and the draining task must then exit.
     pub(super) fn next(&self, lane: Lane, left: Vec<T>, mut fits: impl FnMut(&T) -> bool) -> Option<Vec<T>> {
         let mut lanes = self.0.lock();
         let lanes = lanes.as_mut()?;
@@ -38,14 +39,14 @@ impl<T> Queues<T> {
         Some(queue.drain(..count).collect())
     }
 
-    /// Drops what waits in a lane and does not pass.
+    /// Removes the items of one queue for which `passes` returns false.
     pub(super) fn retain(&self, lane: Lane, passes: impl FnMut(&T) -> bool) {
         if let Some(queue) = self.0.lock().as_mut().and_then(|lanes| lanes.get_mut(&lane)) {
             queue.retain(passes);
         }
     }
 
-    /// Drops what waits, and whatever comes.
+    /// Drops all queued items, and any that are pushed later.
     pub(super) fn close(&self) {
         self.0.lock().take();
     }

@@ -1,4 +1,7 @@
-//! What a caller may do in a database. A job carries that to whoever evaluates it, since only running it shows which keys it touches.
+//! Authorization, quotas and auditing for Redis jobs.
+//!
+//! A job carries the caller's permitted key ranges to the node that evaluates it, because the keys that it accesses are
+//! known only once it runs.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
@@ -14,13 +17,13 @@ use crate::security::access::caller::{Caller, Standing};
 use crate::serve::Use;
 
 impl Redis {
-    /// None for everything; fails if it is nothing.
+    /// Returns the caller's permitted key ranges in a database, or `None` if it is unrestricted. Fails if it has none.
     pub fn rights(&self, caller: &Caller, database: u32) -> Result<Option<Rights>, ServiceError> {
         let view = self.shared().view.load();
         let standing = self.shared().authenticate(caller, &view)?;
         let Standing::Bound(principal) = &standing else { return Ok(None) };
         let name = keyspace(database);
-        // No keyspace has the id 0: of one that does not exist yet only grants for all keyspaces count.
+        // No keyspace has ID 0, so only grants for all keyspaces apply to a database that does not exist yet.
         let id = view.keyspace(&name).map_or(0, |keyspace| keyspace.keyspace_id);
         let [read, write] = [Verb::Read, Verb::Write].map(|verb| {
             let ranges = principal.rights.ranges(verb, id).iter();
@@ -35,7 +38,7 @@ impl Redis {
         Ok(Some(Rights { read, write }))
     }
 
-    /// Counts a job against a tenant's limits and notes it in the audit log, if the database's keyspace asks for that.
+    /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
     pub fn admit(&self, caller: &Caller, database: u32, job: &Job) -> Result<(), ServiceError> {
         let view = self.shared().view.load();
         if !view.policies().is_any() {

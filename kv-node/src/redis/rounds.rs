@@ -1,11 +1,15 @@
-//! The rounds of a shard that is led here: read, evaluate, then commit or confirm, and again if something came between.
+//! Runs execution rounds for Redis jobs on a shard's leader, with optimistic concurrency control: read, evaluate,
+//! validate, and retry on a conflict.
 //!
-//! A round reads this node's replica as it is, without asking anybody whether that is recent. If it writes, the batch's conditions find
-//! that out. If it does not, the leader confirms afterwards that it still leads and that nothing was applied meanwhile.
+//! A round reads the local replica without first checking that it is current. A round that writes is validated by the
+//! conditions of its write batch. A read-only round is validated afterwards by confirming that this node still leads
+//! and that nothing was applied in the meantime.
 //!
-//! Invariants: nothing is answered before that; a round whose commit may have been applied is not evaluated again.
+//! Invariants:
+//! - No response is sent before validation.
+//! - A round whose commit may have been applied is never evaluated again.
 //!
-//! Not here: reading rows (rows); sending a batch until it is answered (calls).
+//! Not here: reading rows (`rows`); retrying the write batch (`calls`).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,13 +36,14 @@ use super::rows::{Home, READS_AT_ONCE, Reader};
 use super::{PATIENCE, ROUND_MIN, Redis, stopping, unknown};
 use crate::errors::{deadline, internal, locked, no_time};
 
-/// For each job of a bundle; None of one that is to be sent again.
+/// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
 pub(super) type Answers = Result<Vec<Option<Answer>>, ServiceError>;
 
-/// Bundles that one round looks at.
+/// The most job batches in one round.
 const BUNDLES_MAX: usize = 256;
 
-/// Once a round has tried for so long, a job whose rows cannot be read fails alone. An election takes less.
+/// Once a round has retried for this long, a job whose rows cannot be read fails without holding up the others. An
+/// election takes less time.
 const READS: Duration = Duration::from_secs(2);
 
 pub(super) struct Waiting {
@@ -47,19 +52,19 @@ pub(super) struct Waiting {
     answers: oneshot::Sender<Answers>,
 }
 
-/// Why an attempt came to nothing.
+/// Why an execution round was not committed.
 enum Miss {
-    /// What it read was changed.
+    /// A row changed after the round read it.
     Conflict,
     /// A row could not be read.
     Unread,
-    /// The keyspace takes no writes.
+    /// The keyspace does not accept writes.
     Closed(ServiceError),
     Failed(ServiceError),
 }
 
 impl Redis {
-    /// Has a bundle evaluated here. Dropping the future takes it out if its round has not begun.
+    /// Evaluates a job batch on this node. Dropping the future withdraws the batch unless its round has started.
     pub(super) async fn evaluate(self: &Arc<Self>, lane: Lane, bundle: Arc<Bundle>, until: Instant) -> Answers {
         if self.stop.is_cancelled() {
             return Err(stopping());
@@ -75,7 +80,7 @@ impl Redis {
             Ok(answers) => answers,
             // The round may have proposed its batch before the shutdown cancelled it.
             Err(_) if self.stop.is_cancelled() => Err(unknown(&stopping())),
-            Err(_) => Err(internal("the round ended without an answer", Outcome::Unknown)),
+            Err(_) => Err(internal("the execution round ended without a response", Outcome::Unknown)),
         }
     }
 
@@ -122,11 +127,13 @@ impl Redis {
                 }
                 Err(Miss::Conflict) => database.conflicts += 1,
                 Err(Miss::Unread) => {}
-                // Reads go on. A repeat needs a row of its own to be answered at all.
+                // Retry with writes refused, so that reads still succeed. A repeated batch fails anyway, because it
+                // must write its deduplication row.
                 Err(Miss::Closed(why)) if context.refusal.is_none() => {
                     context.refusal = Some(format!("READONLY You can't write against a read only replica. {why}"));
                 }
-                // As of too many shards: one job at a time shows whose fault that is.
+                // For example, the batch spans too many shards. Running one job at a time isolates the job that caused
+                // it.
                 Err(Miss::Failed(why @ (ServiceError::Invalid { .. } | ServiceError::Refused { .. })))
                     if context.refusal.is_none() =>
                 {
@@ -146,14 +153,15 @@ impl Redis {
         }
     }
 
-    /// This node's replica of the lane's shard, if rows can be read from it; fails if another node is to evaluate.
+    /// Returns the local replica of the queue's shard if rows can be read from it directly. Fails if this node is not
+    /// the leader.
     fn home(&self, lane: Lane, database: &Database) -> Result<Option<Arc<Replica>>, ServiceError> {
         let (shared, view) = (self.shared(), self.shared().view.load());
         let Some(shard) = lane.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
             return Err(shared.situation(&view).not_leader(shard, self.leader(shard.id())));
         };
-        // Sealed values are opened on the way of a request.
+        // Encrypted values must be read through the request path, which decrypts them.
         Ok(shared.sealer(database.space.id.0)?.is_none().then_some(replica))
     }
 
@@ -175,15 +183,15 @@ impl Redis {
         let now = self.shared().clock.stamp().ok_or_else(|| Miss::Failed(no_time()))?;
         // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at once.
         let last_commit = home.as_ref().map(|home| home.view.last_commit()).or_else(|| {
-            // An encrypted keyspace has no `home`.
+            // An encrypted keyspace is not read from the local replica.
             Some(self.shared().host.replica(ShardId(lane.shard?))?.last_commit())
         });
         context.now = last_commit.map_or(now, |last_commit| now.max(last_commit)).millis();
         let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
         let is_scan = bundles.iter().flat_map(|bundle| &bundle.jobs).all(round::only_scans);
-        let (place, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
+        let (permit, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
         let evaluated = kv_raft::blocking::spawn_blocking(move || {
-            let (_place, reader) = (place, Rc::new(reader));
+            let (_permit, reader) = (permit, Rc::new(reader));
             let round = round::evaluate_guarded(&bundles, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
             round.map(|round| (round, reader.stayed_home()))
         });
@@ -198,7 +206,7 @@ impl Redis {
         };
         let holds = if !round.batch.edits.is_empty() {
             for ahead in std::mem::take(&mut round.ahead) {
-                // Nothing leads to these rows, whatever became of them.
+                // Nothing references these rows yet, so it is safe to retry after an unknown outcome.
                 database.commit(ahead).await.map_err(|error| match error.outcome() {
                     Outcome::NotApplied => refused(error),
                     Outcome::Unknown => Miss::Conflict,
@@ -233,26 +241,27 @@ fn refused(error: ServiceError) -> Miss {
     }
 }
 
-/// Whether all that a round without edits has read was so at one moment since its jobs came.
+/// Validates a read-only round: returns whether all its reads were current at one point in time after its jobs arrived.
 async fn confirm(database: &Database, home: Option<Home>, round: &Round) -> Result<bool, Miss> {
     if let Some(Home { replica, view }) = home {
         let confirmed = timeout_at(database.until, replica.read(ReadMode::Linearizable)).await;
         let Ok(now) = confirmed.map_err(|_| Miss::Failed(deadline("read", Outcome::NotApplied)))? else {
             return Ok(false);
         };
-        // In this order: a transaction that is not locked any more has been applied.
+        // The order of the checks matters: a transaction that has released its locks has been applied.
         if replica.is_unlocked() && view.is_latest() && now.range() == view.range() {
             return Ok(true);
         }
     }
     let conditions = &round.batch.conditions;
-    // A version that is found twice was there in between. A key that is missing twice may have come and gone, which only the log can tell.
+    // A version that is read twice existed in between. A key that is missing twice may have been created and deleted
+    // (the ABA problem), so such conditions go through the log.
     if (2..=BATCH_OPERATIONS_MAX).contains(&conditions.len()) && conditions.iter().any(|(_, version)| version.is_none())
     {
         match database.commit(round.batch.clone()).await {
             Ok(holds) => return Ok(holds),
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(false),
-            // The log takes no such batch.
+            // The batch was refused, so fall back to rereading.
             Err(_) => {}
         }
     }

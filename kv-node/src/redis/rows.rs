@@ -1,4 +1,5 @@
-//! The rows of a round: those of its shard straight from this node's replica, all others by requests. Reading blocks.
+//! Reads the rows that Redis commands need: directly from the local replica for the shard being evaluated, and by
+//! requests for all other shards. Reads block the calling thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -17,20 +18,21 @@ use tokio::time::{Instant, sleep};
 
 use super::calls::Database;
 
-/// A shard that does not answer keeps the jobs of a lane waiting for so long in each attempt: an election fits into two.
+/// How long an unresponsive shard may delay a shard queue per attempt. Two attempts cover an election.
 const READ: Duration = Duration::from_secs(1);
 
-/// Rows that are asked for together, and the bytes of all such rows; more are read one by one.
-const FETCHED_MAX: (usize, usize) = (4096, 8 << 20);
+/// The limits of prefetching. Further rows are read one at a time.
+const PREFETCH_ROWS_MAX: usize = 4096;
+const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
-/// Requests of a round that are on their way together.
+/// The most concurrent read requests of one round.
 pub(super) const READS_AT_ONCE: usize = 128;
 
-/// The replica that a round reads.
+/// The local replica that a round reads.
 #[derive(Clone)]
 pub(super) struct Home {
     pub(super) replica: Arc<Replica>,
-    /// As it was when the round began; reads find that state or a later one.
+    /// The view from the start of the round. Reads see that state or a later one.
     pub(super) view: ReadView,
 }
 
@@ -49,21 +51,22 @@ impl Reader {
         Self { database, home, fetched, fetched_bytes, has_left_home, runtime: Handle::current() }
     }
 
-    /// Waits on this thread, and not beyond the end of the node.
+    /// Blocks this thread until the read completes or the node shuts down.
     pub(super) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         // A timer panics if it is polled after its runtime has shut down, so a stopping node waits for this call.
         let _waiting = self.database.tasks.token();
         self.runtime.block_on(self.database.stop.run_until_cancelled(read)).unwrap_or(Err(Fault::Unreadable))
     }
 
-    /// Whether all that was read is of this node's replica.
+    /// Returns whether all rows were read from the local replica.
     pub(super) fn stayed_home(&self) -> bool {
         !self.has_left_home.get()
     }
 
     fn at_home(&self, key: &Bytes) -> Option<(&ReadView, Bytes)> {
         let (Home { replica, view }, encoded) = (self.home.as_ref()?, self.database.space.encode(key));
-        // Reading a script is no condition, so nothing would find out that a transaction which was answered has yet to write it here.
+        // Script reads are not validated, so nothing would detect that an acknowledged transaction has yet to write the
+        // script here.
         let is_settled = || replica.is_unlocked() && replica.last_commit() == view.last_commit();
         let may_read = !is_script(key) || is_settled();
         (may_read && view.range().contains(&encoded)).then_some((view, encoded))
@@ -77,7 +80,7 @@ impl Reader {
         let (database, key) = (self.briefly(), key.clone());
         async move {
             if database.conflicts > 1 && user_key(&key).is_some() {
-                // A key is held from its first reading on, and a write that was on its way by then has to land.
+                // The first read reserves the key. Then wait for writes that were already in flight.
                 let _ = database.get(&key).await;
                 sleep(Duration::from_millis(database.conflicts.min(10).into())).await;
             }
@@ -108,11 +111,11 @@ impl Rows for Reader {
         let (mut fetched, mut seen) = (self.fetched.borrow_mut(), HashSet::new());
         let is_new =
             |key: &Bytes| key.len() <= KEY_BYTES_MAX && self.at_home(key).is_none() && !fetched.contains_key(key);
-        let keys: Vec<_> = keys.take(FETCHED_MAX.0).filter(is_new).filter(|key| seen.insert(key.clone())).collect();
+        let keys: Vec<_> = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone())).collect();
         let mut rows =
             stream::iter(keys).map(|key| self.ask(&key).map(|row| (key, row))).buffer_unordered(READS_AT_ONCE);
         let _ = self.wait(async {
-            while self.fetched_bytes.get() < FETCHED_MAX.1
+            while self.fetched_bytes.get() < PREFETCH_BYTES_MAX
                 && let Some((key, row)) = rows.next().await
             {
                 let bytes = key.len() + row.iter().flatten().map(|row| row.value.len()).sum::<usize>();

@@ -1,4 +1,5 @@
-//! `kv.redis.v1`: commands for callers of gRPC, and what nodes ask each other.
+//! The `kv.redis.v1` gRPC services: one runs Redis commands for gRPC clients, and the other receives job batches and
+//! pub/sub messages from other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ use crate::requests::validate::{self, Faults, GrpcTimeout, grpc_timeout};
 use crate::security::access::caller::{Caller, Standing};
 use crate::time::now_ms;
 
-/// A bundle ends with a largest transaction of the door.
+/// Large enough for a job batch with the largest transaction that the frontend accepts.
 const BUNDLE_BYTES_MAX: usize = 8 * MESSAGE_BYTES_MAX;
 
 #[derive(Clone)]
@@ -39,7 +40,7 @@ struct Api {
     door: Arc<Door>,
 }
 
-/// With both services.
+/// Adds the client service and the peer service to `routes`.
 #[must_use]
 pub fn add(routes: Routes, redis: &Arc<Redis>, door: &Arc<Door>) -> Routes {
     let api = Api { redis: Arc::clone(redis), door: Arc::clone(door) };
@@ -48,11 +49,11 @@ pub fn add(routes: Routes, redis: &Arc<Redis>, door: &Arc<Door>) -> Routes {
         .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(BUNDLE_BYTES_MAX))
 }
 
-/// How long its caller waits.
+/// Validates a request, and returns its timeout.
 fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
     let mut faults = Faults::default();
     if request.database >= DATABASES {
-        faults.add("database", format!("is {}; at most {}", request.database, DATABASES - 1));
+        faults.add("database", format!("is {}; the maximum is {}", request.database, DATABASES - 1));
     }
     if request.commands.is_empty() {
         faults.add("commands", "is empty");
@@ -60,13 +61,12 @@ fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<D
     faults.count("commands", request.commands.len());
     for (at, command) in request.commands.iter().enumerate() {
         match find(&command.words) {
-            Ok(spec) if spec.name == "watch" => {
-                faults.add(format!("commands[{at}]"), "is WATCH, which takes a connection: use a script")
-            }
+            Ok(spec) if spec.name == "watch" => faults
+                .add(format!("commands[{at}]"), "is WATCH, which requires a Redis connection: use a script instead"),
             Ok(_) => {}
             Err(Fault::Error(why)) => faults.add(format!("commands[{at}]"), why),
             Err(Fault::Abort(_) | Fault::Defer | Fault::Torn | Fault::Unreadable) => {
-                faults.add(format!("commands[{at}]"), "is none")
+                faults.add(format!("commands[{at}]"), "is not a valid command")
             }
         }
     }
@@ -90,7 +90,7 @@ impl Api {
         let mut bundle = Bundle { jobs: vec![job], ..Bundle::default() };
         let slot = slot_of(&bundle);
         if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
-            // Nobody is told the answers of another user.
+            // The idempotency key includes the user, so that one user cannot fetch another's stored responses.
             let user = match caller.standing(shared.view.load().access(), now_ms)? {
                 Standing::Bound(principal) => principal.mask,
                 Standing::Free => Default::default(),
@@ -102,14 +102,17 @@ impl Api {
         let delivered = timeout_at(until, redis.deliver(lane, Arc::new(bundle), until).boxed()).await;
         let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
         let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(lane, error) })?;
-        let answer =
-            answers.into_iter().flatten().next().ok_or_else(|| internal("a job was not answered", Outcome::Unknown))?;
+        let answer = answers
+            .into_iter()
+            .flatten()
+            .next()
+            .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
         self.door.publish(answer.publications);
         replies(answer.reply)
     }
 }
 
-/// A transaction that is not answered with an array was not applied.
+/// Unpacks a transaction's replies. Any reply other than an array means that the transaction was not applied.
 fn replies(reply: Reply) -> Result<Vec<Reply>, ServiceError> {
     if let Reply::Array(replies) = reply {
         return Ok(replies);
@@ -117,7 +120,7 @@ fn replies(reply: Reply) -> Result<Vec<Reply>, ServiceError> {
     let why = if let Reply::Error(why) = reply { why.into_owned() } else { String::new() };
     Err(match why.split_once(' ') {
         Some(("NOPERM", _)) => {
-            ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("do this: {why}") }
+            ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("run these commands: {why}") }
         }
         Some(("LOADING" | "TRYAGAIN", _)) => crate::router::creating(&why),
         Some(_) | None => ServiceError::Refused { why, force: String::new() },
@@ -139,7 +142,11 @@ impl RedisPeerService for Api {
     async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
         let EvaluateRequest { database, shard_id, jobs, bundle, is_repeat, timeout_ms } = request.into_inner();
         if database >= DATABASES || !kv_values::round::is_bundle_name(&bundle) {
-            return Err(ServiceError::invalid("bundle", "is not of a database").into());
+            return Err(ServiceError::invalid(
+                "bundle",
+                "is not a valid job batch name, or the database is out of range",
+            )
+            .into());
         }
         let _permit = self.redis.budget.admit(jobs.iter().map(bytes).sum::<usize>() as u64)?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());

@@ -1,6 +1,7 @@
-//! Has the pages of values deleted that are gone. Whoever leads the first shard of a database does that for all of it.
+//! Schedules garbage collection of the rows (pages) left behind by large Redis values. The leader of a database's first
+//! shard sweeps the whole database.
 //!
-//! Not here: which pages (kv-values, sweep).
+//! Not here: deciding which pages are garbage (kv-values, `sweep`).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,22 +17,22 @@ use super::calls::Database;
 use super::rows::Reader;
 use super::{PATIENCE, Redis};
 
-/// Between two looks for garbage, each of which wakes the shards of a database.
+/// The interval between sweeps. Each one wakes the database's hibernated shards.
 const EVERY: Duration = Duration::from_secs(30);
 
-/// One look in so many is also for orphans, which reads the head of every large value.
+/// One in this many sweeps also searches for orphans, which reads the head row of every large value.
 const ORPHANS: u32 = 120;
 
 impl Redis {
     pub(super) async fn sweep(self: Arc<Self>) {
-        for look in (1..=ORPHANS).cycle() {
+        for sweep in (1..=ORPHANS).cycle() {
             sleep(EVERY).await;
             for database in 0..DATABASES {
                 let first = self.shard(database, Slot::of(b""));
                 if first.and_then(|shard| self.leader(shard)) == Some(self.shared().node())
                     && let Ok(database) = self.open(database, Instant::now() + PATIENCE).await
                 {
-                    self.sweep_one(database, look == ORPHANS).await;
+                    self.sweep_one(database, sweep == ORPHANS).await;
                 }
             }
         }
@@ -45,7 +46,7 @@ impl Redis {
                 let began = Instant::now();
                 let database = Database { until: began + PATIENCE, ..database.clone() };
                 reader.wait(async { database.commit(batch).await.map_err(|_| Fault::Unreadable) })?;
-                // Half of the time is for others.
+                // Throttle to a 50% duty cycle, to leave time for client requests.
                 std::thread::sleep(began.elapsed());
                 Ok(())
             };
@@ -53,7 +54,7 @@ impl Redis {
             finds_orphans.then(|| orphans(&rows, now, &commit)).transpose().and_then(|_| garbage(&rows, &commit))
         });
         if !matches!(swept.await, Ok(Ok(()))) {
-            tracing::debug!("a sweep was cut short; the next one goes on");
+            tracing::debug!("a Redis sweep was interrupted; the next one will continue");
         }
     }
 }

@@ -1,13 +1,15 @@
-// Keeps the page fresh, previews forms and sends them to REST, follows watches. The node renders everything else.
+// Refreshes the page, previews forms and submits them to the REST API, and streams watches. The node renders everything
+// else.
 //
-// A token stays in this tab and goes in a header: a cookie would also go to every other port of the machine.
+// The token is kept in this tab's session storage and sent in a header, because a cookie would also be sent to every
+// other port of the host.
 
 // The node's root, which a reverse proxy may serve below a path prefix.
 const ROOT = new URL("..", import.meta.url);
 // Clusters below different prefixes of one origin must not get each other's tokens.
 const TOKEN_KEY = `token${ROOT.pathname.slice(0, -1)}`;
 const REFRESH_MS = 2000;
-const ANSWER_MS = 15000;
+const TIMEOUT_MS = 15000;
 const CHANGES_SHOWN = 200;
 const REDIS_HEAD = "\xffkv\x01";
 const REDIS_TYPES = ["", "hash", "list", "set", "zset", "stream"];
@@ -47,26 +49,26 @@ async function send(url, options = {}) {
   const token = sessionStorage.getItem(TOKEN_KEY);
   if (token) headers.set("Authorization", `Bearer ${token}`);
   try {
-    return await fetch(url, { signal: AbortSignal.timeout(ANSWER_MS), ...options, headers });
+    return await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options, headers });
   } catch {
-    throw new Error(`This node does not answer.${options.method ? " It may have got the request." : ""}`);
+    throw new Error(`This node is not responding.${options.method ? " It may have received the request." : ""}`);
   }
 }
 
-/** Fails with what the node says is wrong. @param {string} path @param {RequestInit} options */
+/** Sends a request, and throws the node's error message if it fails. @param {string} path @param {RequestInit} options */
 async function call(path, options = {}) {
   const response = await send(new URL(`.${path}`, ROOT), options);
   if (response.ok) return response;
   if (!response.headers.get("Content-Type")?.includes("json"))
-    throw new Error(`A proxy answers ${response.status}.${options.method ? " The node may have the request." : ""}`);
+    throw new Error(`A proxy returned ${response.status}.${options.method ? " The outcome is unknown." : ""}`);
   const problem = await response.json();
-  const doubt = problem.outcome === "UNKNOWN" ? ". It may have been done all the same." : "";
+  const doubt = problem.outcome === "UNKNOWN" ? ". The change may still have been applied." : "";
   throw new Error(problem.detail + doubt, { cause: problem });
 }
 
 // Pages
 
-/** Changes only what differs, so that focus, selection and what is typed stay. @param {ChildNode} old @param {ChildNode} fresh */
+/** Updates only the DOM nodes that differ, which preserves focus, selection and input. @param {ChildNode} old @param {ChildNode} fresh */
 function patch(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (!(old instanceof Element && fresh instanceof Element) || old.tagName !== fresh.tagName)
@@ -79,8 +81,8 @@ function patch(old, fresh) {
   for (const child of olds.slice(news.length)) child.remove();
 }
 
-/** Shows what the address names: as another page, or as the same one now. */
-async function load(isAnother = false) {
+/** Loads the current URL: replaces the page after a navigation, or patches it on a refresh. */
+async function load(isNavigation = false) {
   const own = ++loads;
   clearTimeout(timers.refresh);
   try {
@@ -89,9 +91,9 @@ async function load(isAnother = false) {
     if (own !== loads) return;
     const fresh = new DOMParser().parseFromString(text, "text/html");
     if (!response.headers.get("Content-Type")?.startsWith("text/html") || !find("#page", fresh))
-      throw new Error(`This node answers ${response.status}.`);
+      throw new Error(`This node returned ${response.status}.`);
     if (response.status === 401) sessionStorage.removeItem(TOKEN_KEY);
-    if (isAnother || response.status === 401) {
+    if (isNavigation || response.status === 401) {
       watching?.abort();
       find("#page").replaceWith(find("#page", fresh));
       (find("[autofocus]") ?? find("main")).focus({ preventScroll: true });
@@ -103,8 +105,8 @@ async function load(isAnother = false) {
     refreshLater();
   } catch (error) {
     if (own !== loads) return;
-    say(find("#stale"), `${reason(error)} What you see is out of date; every other node has a console too.`);
-    timers.refresh = setTimeout(() => load(isAnother), REFRESH_MS);
+    say(find("#stale"), `${reason(error)} This page is out of date. Try the console on another node.`);
+    timers.refresh = setTimeout(() => load(isNavigation), REFRESH_MS);
   }
 }
 
@@ -122,7 +124,7 @@ async function go(url) {
 
 /** @param {HTMLFormElement} form */
 async function logIn(form) {
-  if (!isSecureContext) throw new Error("Others could read the password on its way: open this page with https://.");
+  if (!isSecureContext) throw new Error("The password would be sent unencrypted: open this page with https://.");
   const { user, password } = Object.fromEntries(new FormData(form));
   try {
     const given = user && (await call("/v1/login", { method: "POST", body: JSON.stringify({ user, password }) }));
@@ -212,12 +214,12 @@ async function preview(form) {
 async function apply(form) {
   const answer = await request(form, false);
   dialog.close();
-  toast(`${find("h2", form).textContent}: ${answer.action || answer.node?.state === "draining" ? "begun" : "done"}.`);
+  toast(`${find("h2", form).textContent}: ${answer.action || answer.node?.state === "draining" ? "started" : "done"}.`);
   await load();
 }
 
-/** What is wrong, in the words of the form and not those of REST. @param {HTMLFormElement} form @param {unknown} error */
-function inWordsOf(form, error) {
+/** Returns the error message, with REST field names replaced by the form's labels. @param {HTMLFormElement} form @param {unknown} error */
+function errorMessage(form, error) {
   const problem = /** @type {Problem | undefined} */ (error instanceof Error ? error.cause : undefined);
   const { conflict, command } = form.dataset;
   if (conflict && problem?.reason === "CONDITION_FAILED") return conflict;
@@ -227,15 +229,15 @@ function inWordsOf(form, error) {
     const field = fieldsOf(form).find(({ name }) => name.split(" ").some((own) => path.startsWith(`${own}.`)));
     text = text.replace(`${named}:`, `${(field && labelOf(field)) ?? named}:`);
   }
-  return text.replace("all the same: force=", `all the same: ${command ?? "kvctl with"} --force `);
+  return text.replace(" force=", ` ${command ?? "kvctl with"} --force `);
 }
 
-/** Nothing is typed or pressed meanwhile: what is applied is what was previewed, once. @param {HTMLFormElement} form @param {(form: HTMLFormElement) => Promise<void>} work */
+/** Disables the form while `work` runs, so that exactly the previewed change is applied, once. @param {HTMLFormElement} form @param {(form: HTMLFormElement) => Promise<void>} work */
 async function attempt(form, work) {
   const focused = /** @type {HTMLElement} */ (document.activeElement);
   say(find(".notice", form), "");
   form.inert = true;
-  await work(form).catch((error) => say(find(".notice", form), inWordsOf(form, error)));
+  await work(form).catch((error) => say(find(".notice", form), errorMessage(form, error)));
   form.inert = false;
   (focused.hidden ? find("[data-close]", form) : focused).focus();
 }
@@ -266,10 +268,10 @@ function showChange({ change, written_ms, key, key_base64, value, value_base64 }
   list.children[CHANGES_SHOWN]?.remove();
 }
 
-/** EventSource cannot send a token. @param {string} url @param {AbortSignal} signal */
+/** Streams a watch with fetch, because EventSource cannot send a token. @param {string} url @param {AbortSignal} signal */
 async function follow(url, signal) {
   const reader = (await call(url, { signal })).body?.pipeThrough(new TextDecoderStream()).getReader();
-  say(find("#watching"), "Watching, the newest first.");
+  say(find("#watching"), "Watching, newest changes first.");
   let rest = "";
   for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
     const lines = (rest + read.value).split("\n");
@@ -280,7 +282,7 @@ async function follow(url, signal) {
       event.changes.slice(-CHANGES_SHOWN).forEach(showChange);
     }
   }
-  throw new Error("the node stops");
+  throw new Error("the node is shutting down");
 }
 
 /** @param {HTMLElement} button */
@@ -296,9 +298,9 @@ async function toggleWatch(button) {
   watching = undefined;
 }
 
-// What people do
+// Event handlers
 
-/** By the data attribute of a button. @type {Record<string, (button: HTMLButtonElement) => unknown>} */
+/** Click handlers, keyed by a button's first data attribute. @type {Record<string, (button: HTMLButtonElement) => unknown>} */
 const BUTTONS = {
   form: (button) => openForm(String(button.dataset.form)),
   apply: (button) => button.form && attempt(button.form, apply),
@@ -307,7 +309,7 @@ const BUTTONS = {
   async copy(button) {
     getSelection()?.selectAllChildren(button.previousSibling ?? button);
     await navigator.clipboard?.writeText(String(getSelection()));
-    toast(navigator.clipboard ? "Copied." : "It is selected: copy it with the keyboard.");
+    toast(navigator.clipboard ? "Copied." : "Text selected: copy it with the keyboard.");
   },
   logout() {
     sessionStorage.removeItem(TOKEN_KEY);
@@ -326,7 +328,7 @@ const BUTTONS = {
 document.addEventListener("click", async (event) => {
   const target = event.target instanceof Element && event.target.closest("a, button");
   if (target instanceof HTMLButtonElement) {
-    // The second half of a double click on Preview must not apply.
+    // The second click of a double click on Preview must not trigger Apply.
     if (event.detail > 1 && "apply" in target.dataset) return;
     await Promise.resolve(BUTTONS[Object.keys(target.dataset)[0]]?.(target)).catch((error) => toast(reason(error)));
   } else if (target instanceof HTMLAnchorElement && target.href.startsWith(`${ROOT}console/`) && !target.hash) {

@@ -1,5 +1,5 @@
-//! The console of a cluster that is made up, to see and to measure it at sizes that no one machine runs:
-//! `generated_cluster ADDRESS NODES`. Each node holds 30 replicas; some are down, and some short of disk.
+//! Serves the console for a simulated cluster, to view and measure it at sizes that one machine cannot run:
+//! `generated_cluster ADDRESS NODES`. Each node holds 30 replicas; some nodes are down, and some are low on disk space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use kv_proto::rpc::Rpc;
 use prost::Message as _;
 use tonic::{Request, Status};
 
-/// Answers by the path of their call; all others are empty.
+/// Canned responses by gRPC path. All other calls get an empty response.
 struct Generated(BTreeMap<&'static str, Bytes>);
 
 #[tonic::async_trait]

@@ -1,7 +1,8 @@
-//! Schedules barriers, which advance all shards of a watch past one timestamp so that an event id needs only that one.
+//! Schedules barriers for REST watches. A barrier advances all shards of a watch past one timestamp, so that an event
+//! ID can hold that timestamp instead of one position per shard.
 //!
-//! A shard's place moves only with its commits, and an idle shard may have a place that a busy one has long forgotten. A barrier commits
-//! an empty command in every shard that is behind. It takes no locks.
+//! A shard's position moves only with its commits, so an idle shard may be at a timestamp that a busy shard has long
+//! compacted. A barrier commits an empty command in every shard that is behind. It takes no locks.
 //!
 //! Invariant: for its running watches, a node starts at most one barrier per [`Scope`] and [`INTERVAL`].
 //!
@@ -36,7 +37,7 @@ struct Running {
 }
 
 impl Barriers {
-    /// Runs `barrier` with the timestamp that it must reach, unless the watch's lowest place or the scope's last barrier is recent.
+    /// Runs `barrier` with the timestamp that it must reach, unless the watch's lowest position or the scope's last barrier is recent.
     ///
     /// The timestamp comes from the clock. A watch's own position may be old or forged, and the other watches of the scope depend on
     /// this barrier.

@@ -1,4 +1,5 @@
-//! Bounds the memory of large bodies that have not come whole, or have not been read.
+//! Limits the memory held by large HTTP bodies: requests that are still arriving, and responses that the client has not
+//! read yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +10,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::problem::Problem;
 
-/// Smaller bodies are part of what a connection costs, so that large ones never keep them out.
+/// Bodies up to this size bypass the budget and count as connection overhead, so large bodies cannot starve them.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
-/// One largest answer fits, with every byte of it escaped.
+/// The minimum budget. It fits the largest response even if every byte is escaped.
 const BYTES_MIN: usize = 32 << 20;
 
 pub(crate) struct Budget(Arc<Semaphore>);
@@ -34,18 +35,18 @@ impl Budget {
         )))
     }
 
-    /// Counts so many bytes while the result lives.
+    /// Reserves `bytes` until the returned permit is dropped.
     pub(crate) fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.0).try_acquire_many_owned(bytes.min(BYTES_MIN) as u32).map_err(|_| {
             ServiceError::Overloaded {
-                queue: "the node's budget of HTTP bodies".to_owned(),
+                queue: "the node's memory budget for HTTP bodies".to_owned(),
                 retry_after: Duration::from_secs(1),
             }
             .into()
         })
     }
 
-    /// Counts an answer until it was sent.
+    /// Charges a response body to the budget until it has been sent.
     pub(crate) fn hold(&self, bytes: Bytes) -> Result<Bytes, Problem> {
         if bytes.len() <= SMALL_BYTES {
             return Ok(bytes);

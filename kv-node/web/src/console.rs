@@ -1,7 +1,10 @@
-//! The console: pages that the node renders, and a script that keeps them fresh and sends forms to REST.
+//! The web console: server-rendered pages, plus a script that refreshes them and submits forms to the REST API.
 //!
-//! Invariants: no page changes anything; a button is there only for who may press it; what is refreshed stays small however large the
-//! cluster is; whatever a colour says, a word or a shape says too.
+//! Invariants:
+//! - Loading a page never changes the cluster.
+//! - A button is shown only to users with permission for its action.
+//! - Pages that refresh stay small, however large the cluster is.
+//! - Colour is never the only signal: a word or a shape carries the same meaning.
 
 mod overview;
 mod map;
@@ -34,7 +37,7 @@ use crate::rest::{no_route, openapi};
 use crate::summary::Cache;
 use crate::url;
 
-/// A page, or a part of one.
+/// A rendered page or page fragment.
 type Shown = Result<Markup, Problem>;
 
 pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Problem> {
@@ -83,7 +86,7 @@ async fn page(name: &str, visit: &Visit) -> Shown {
         "settings" => settings::page(visit).await,
         "users" => users::page(visit).await,
         "backups" => backups::page(visit),
-        _ => Err(Reason::NoRoute.with("there is no such page")),
+        _ => Err(Reason::NoRoute.with("page not found")),
     }
 }
 
@@ -97,5 +100,5 @@ async fn form(name: &str, visit: &Visit) -> Shown {
         ("schedule", verb) => backups::form(verb, visit),
         (noun, verb) => users::form(noun, verb, visit),
     };
-    form.map(|form| form.render()).ok_or_else(|| Reason::NoRoute.with("what was to be changed is not there any more"))
+    form.map(|form| form.render()).ok_or_else(|| Reason::NoRoute.with("the item no longer exists: reload the page"))
 }

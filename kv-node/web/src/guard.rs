@@ -1,4 +1,5 @@
-//! Keeps other web pages out. An open cluster asks nobody who they are, and any page can have a browser send it requests. Pure.
+//! Protects the HTTP port from cross-site request forgery and DNS rebinding. An insecure cluster does not authenticate
+//! clients, and any web page can make a browser send it requests. Does no I/O.
 //!
 //! Invariants: no CORS header is ever sent, and no cookie is set or read.
 
@@ -14,8 +15,8 @@ const SCRIPT: &str = "/console/console.js";
 /// The X-Requested-With header of the console's requests.
 const CONSOLE: &str = "kv-console";
 
-/// Refuses a name that another page may have pointed at this node, and what a browser asks for another origin. Only links to the
-/// console may stand anywhere.
+/// Refuses unknown host names and cross-origin browser requests. Following a link to the console is allowed from any
+/// origin.
 pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bool) -> Result<(), Problem> {
     let header = |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let named = head.uri.authority().map(Authority::as_str).or(header("host")).unwrap_or("localhost");
@@ -39,9 +40,8 @@ pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bo
     };
     let is_link = !is_call && header("sec-fetch-dest") == Some("document");
     if !is_ours && !is_link {
-        return Err(
-            Reason::CrossOrigin.with("pages of other origins may not call this node: call it from their server")
-        );
+        return Err(Reason::CrossOrigin
+            .with("cross-origin requests are not allowed: call this node from your application's server"));
     }
     Ok(())
 }
@@ -53,7 +53,7 @@ fn check_host(named: &str, answers_to: impl Fn(&str) -> bool) -> Result<(), Prob
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     if !is_address && !host.eq_ignore_ascii_case("localhost") && !answers_to(host) {
         return Err(Reason::UnknownHost.with(format!(
-            "this node does not answer to {host:?}: use its address, or add the name to the setting http_hosts"
+            "unknown host {host:?}: use the node's IP address, or add the name to the setting http_hosts"
         )));
     }
     Ok(())

@@ -1,9 +1,9 @@
-//! REST and the console: HTTP on one side, the gRPC calls of one node on the other.
+//! The REST API and the web console. Both translate HTTP requests into gRPC calls to the local node.
 //!
-//! Invariants: nothing is read or changed but by a call that kvctl could make, under the credentials of the request; so rights, limits
-//! and the audit log are those of gRPC.
+//! Invariants: every read and change is a gRPC call that kvctl could also make, with the credentials of the HTTP
+//! request. Permissions, limits and auditing are therefore the same as for gRPC.
 //!
-//! Not here: sockets and TLS (kv-node, listen); the documents that are answered (kv-view).
+//! Not here: sockets and TLS (kv-node, `listen`); the JSON response documents (kv-view).
 
 mod web;
 mod guard;

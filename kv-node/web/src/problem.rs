@@ -1,4 +1,4 @@
-//! Errors as RFC 9457 has them, with the reason and the outcome that gRPC tells.
+//! HTTP error responses as RFC 9457 problem details, extended with the reason and outcome of the gRPC error.
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tonic::Code;
 
-/// Fields that gRPC calls otherwise.
+/// Maps gRPC field names to their REST names in validation errors.
 const RENAMED: [(&str, &str); 7] = [
     ("header.keyspace", "keyspace"),
     ("page_size", "limit"),
@@ -20,37 +20,37 @@ const RENAMED: [(&str, &str); 7] = [
     ("start.", ""),
 ];
 
-/// Why a request failed.
+/// An HTTP error response.
 #[derive(Clone, Debug)]
 pub struct Problem(pub(crate) Box<Details>);
 
-/// Why a request failed, as RFC 9457 has it.
+/// Problem details, as defined by RFC 9457.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub(crate) struct Details {
     pub(crate) status: u16,
     pub(crate) title: &'static str,
-    /// What is wrong and what to do, for people.
+    /// A human-readable description of the error and its remedy.
     pub(crate) detail: String,
-    /// The same for programs, as in NO_LEADER.
+    /// A machine-readable error code, such as NO_LEADER.
     pub(crate) reason: &'static str,
-    /// NOT_APPLIED, or UNKNOWN if a change may have been made all the same.
+    /// NOT_APPLIED, or UNKNOWN if the change may have been applied despite the error.
     outcome: String,
-    /// Least time until sending again may help.
+    /// The minimum time to wait before retrying.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    /// Of INVALID_REQUEST: those at fault.
+    /// For INVALID_REQUEST: the invalid fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     fields: Vec<String>,
-    /// Of CONDITION_FAILED: the position of the first that does not hold.
+    /// For CONDITION_FAILED: the index of the first condition that failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failed_condition: Option<u32>,
-    /// Of CONDITION_FAILED: its key as it is, null if that does not exist.
+    /// For CONDITION_FAILED: the key's current state, or null if it does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) current: Option<Option<EntryView>>,
 }
 
-/// What only HTTP has.
+/// Error reasons that have no gRPC equivalent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reason {
     UnknownHost,
@@ -81,7 +81,7 @@ impl Reason {
     }
 }
 
-/// One field at fault.
+/// Returns a validation error for one field.
 pub(crate) fn invalid(field: impl Into<String>, description: impl Into<String>) -> Problem {
     ServiceError::invalid(field, description).into()
 }
@@ -92,20 +92,24 @@ impl Problem {
         Self(Box::new(Details { status: status.as_u16(), title, detail, reason, outcome, ..Details::default() }))
     }
 
-    /// The last error of a request, with what became of it over all attempts.
-    pub(crate) fn of(mut told: Explained, outcome: Outcome) -> Self {
+    /// Converts the last error of a request. `outcome` covers all attempts.
+    pub(crate) fn of(mut explained: Explained, outcome: Outcome) -> Self {
         let mut fields = Vec::new();
-        if let ServiceError::Invalid { violations } = &mut told.error {
+        if let ServiceError::Invalid { violations } = &mut explained.error {
             for violation in violations {
                 violation.field =
                     RENAMED.iter().fold(violation.field.clone(), |field, (theirs, ours)| field.replace(theirs, ours));
                 fields.push(violation.field.clone());
             }
         }
-        let reason = Some(told.error.reason()).filter(|reason| !reason.is_empty()).unwrap_or("TRANSPORT");
-        let mut problem =
-            Self::new(status(&told.error, outcome), reason, told.to_string().replace("--force ", "force="), outcome);
-        problem.0.retry_after_ms = told.error.retry_after().and_then(|after| after.as_millis().try_into().ok());
+        let reason = Some(explained.error.reason()).filter(|reason| !reason.is_empty()).unwrap_or("TRANSPORT");
+        let mut problem = Self::new(
+            status(&explained.error, outcome),
+            reason,
+            explained.to_string().replace("--force ", "force="),
+            outcome,
+        );
+        problem.0.retry_after_ms = explained.error.retry_after().and_then(|after| after.as_millis().try_into().ok());
         problem.0.fields = fields;
         problem
     }

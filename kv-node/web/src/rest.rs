@@ -1,6 +1,6 @@
-//! REST: finds the route of a request, gathers its fields, and has it answered.
+//! The REST router: matches a request to a route, collects its fields and calls the handler.
 //!
-//! Not here: what a route does (the module of its noun).
+//! Not here: the handlers (one module per resource).
 
 pub(crate) mod openapi;
 pub(crate) mod keys;
@@ -29,7 +29,7 @@ use self::route::{Kind, Route};
 use crate::call::Call;
 use crate::problem::{Problem, Reason};
 
-/// All routes, under the headings of the reference.
+/// All routes, grouped by their heading in the API reference.
 static ROUTES: LazyLock<[(&str, Vec<Route>); 10]> = LazyLock::new(|| {
     [
         ("Keys", keys::routes()),
@@ -63,13 +63,14 @@ pub(crate) async fn answer(mut call: Call, body: Body) -> Result<Response, Probl
     Ok((id, (route.run)(Arc::new(call), fields).await).into_response())
 }
 
-/// Of a path that takes only these methods, if any.
+/// Returns 405 if the path supports other `methods`, and 404 otherwise.
 pub(crate) fn no_route(path: &str, methods: &str) -> Response {
     if methods.is_empty() {
         let detail = format!(
-            "there is nothing at {path}: a key is at /v1/keyspaces/default/keys/KEY, and /console/api lists all routes"
+            "no route matches {path}: keys are at /v1/keyspaces/default/keys/KEY, and /console/api lists all \
+             routes"
         );
         return Reason::NoRoute.with(detail).into_response();
     }
-    ([(ALLOW, methods)], Reason::Method.with(format!("{path} takes {methods}"))).into_response()
+    ([(ALLOW, methods)], Reason::Method.with(format!("{path} supports only {methods}"))).into_response()
 }

@@ -1,6 +1,7 @@
-//! The cluster at one moment, with what doctor finds in it.
+//! Collects and caches the cluster's status and doctor findings for the console.
 //!
-//! Invariants: however many look at a console, its node asks the others once a second at most, and never while nobody looks.
+//! Invariants: a node polls the other nodes at most once per second, however many consoles are open, and not at all
+//! while none is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +22,10 @@ use crate::call::Call;
 use crate::problem::Problem;
 
 const FRESH: Duration = Duration::from_secs(1);
-/// After a longer time between two looks a finding may have ended and come again.
+/// After a longer gap between polls, first-seen times are reset, because a finding may have cleared and returned.
 const WATCHED: Duration = Duration::from_secs(120);
-/// Only this takes a leader of shard 1, and a cluster without one is the one that people look at.
+/// The balance status is the only part that needs a leader of the catalog shard. Its timeout is short, because users
+/// open the console precisely when there is no leader.
 const BALANCE: Duration = Duration::from_millis(300);
 
 pub(crate) struct Summary {
@@ -37,7 +39,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Asks all nodes.
+    /// Polls all nodes. `before` is the previous summary.
     pub(crate) async fn take(call: &Call, before: Option<&Self>) -> Result<Self, Problem> {
         let changes = call.shared.changes.load(Ordering::Relaxed);
         let GetCatalogResponse { catalog, full_tenants } = call.ask(GetCatalogRequest {}).await?;
@@ -72,12 +74,12 @@ impl Summary {
         Ok(Self { cluster_id: catalog.cluster_id, facts, kinds, findings, since_ms, taken: Instant::now(), changes })
     }
 
-    /// Since when it was in every look.
+    /// Returns the time since which every poll has reported this finding.
     pub(crate) fn since_ms(&self, finding: &Finding) -> Option<u64> {
         self.since_ms.get(&(finding.problem, finding.subject.clone())).copied()
     }
 
-    /// All nodes but those that were removed.
+    /// Returns all nodes that have not been removed.
     pub(crate) fn members(&self) -> impl Iterator<Item = &NodeListing> {
         self.facts
             .nodes
@@ -96,7 +98,8 @@ pub(crate) struct Cache(Mutex<Option<Arc<Summary>>>);
 
 impl Cache {
     pub(crate) async fn get(&self, call: &Call) -> Result<Arc<Summary>, Problem> {
-        // It may have been taken for somebody else: the node says whether this caller may observe it.
+        // The cached summary may come from another user's request. This call checks that the caller has the observe
+        // permission.
         call.ask(ListKeyspacesRequest {}).await?;
         let mut last = self.0.lock().await;
         let changes = call.shared.changes.load(Ordering::Relaxed);

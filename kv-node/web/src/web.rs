@@ -1,4 +1,4 @@
-//! One HTTP request, from its arrival to its response.
+//! The entry point for HTTP requests: checks the origin, dispatches to REST or the console, and adds security headers.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use crate::call::{Call, Node, Shared};
 use crate::{console, guard, rest};
 
-/// Pages run what this node serves and nothing else, and in nobody's frame.
+/// The Content Security Policy: pages load resources only from this node, and cannot be framed.
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 const ALWAYS: [(HeaderName, &str); 3] =
     [(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff"), (CONTENT_SECURITY_POLICY, POLICY)];
@@ -22,13 +22,13 @@ pub struct Web {
 }
 
 impl Web {
-    /// Bodies of requests may take so many bytes at once, and unread answers as many.
+    /// Creates the handler. Request bodies and unread responses may each use `budget` bytes of memory.
     #[must_use]
     pub fn new(node: Arc<dyn Node>, budget: u64) -> Self {
         Self { shared: Arc::new(Shared::new(node, budget)), summaries: Default::default() }
     }
 
-    /// Answers a request. Its extensions go with each call to the node.
+    /// Handles a request. Its extensions are passed along with each gRPC call to the node.
     pub fn answer(&self, request: Request) -> futures::future::BoxFuture<'_, Response> {
         Box::pin(async move {
             let (head, body) = request.into_parts();

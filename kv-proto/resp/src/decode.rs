@@ -1,4 +1,4 @@
-//! Replies from the bytes that a server sent.
+//! Parses RESP2 and RESP3 replies from a Redis server.
 
 use std::str::FromStr;
 
@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use crate::reply::Reply;
 
-/// No command nests its reply deeper.
+/// The nesting limit. No command returns a deeper reply.
 const DEPTH_MAX: usize = 64;
 
-/// What came is no RESP.
+/// The input is not valid RESP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer is not in the protocol of Redis")]
+#[error("the response is not valid RESP (the Redis protocol)")]
 pub struct Malformed;
 
 enum Stop {
@@ -19,7 +19,7 @@ enum Stop {
     Malformed,
 }
 
-/// The first reply and how many bytes it takes; None if it has not come whole. A push is an array.
+/// Returns the first reply and its length in bytes, or `None` if it is incomplete. A push is decoded as an array.
 pub fn decode(bytes: &[u8]) -> Result<Option<(Reply, usize)>, Malformed> {
     let mut rest = bytes;
     match reply(&mut rest, 0) {

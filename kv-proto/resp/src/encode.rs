@@ -1,21 +1,21 @@
-//! Replies and commands as bytes.
+//! Serializes Redis replies and commands as RESP2 or RESP3.
 
 use bytes::{BufMut as _, BytesMut};
 
 use crate::reply::{Reply, double_text};
 
-/// What a client speaks.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// Until it says `HELLO 3`.
+    /// The default, until the client sends `HELLO 3`.
     #[default]
     Resp2,
-    /// With maps, sets, doubles and pushes.
+    /// Adds maps, sets, doubles and pushes.
     Resp3,
 }
 
 impl Reply {
-    /// Appends it.
+    /// Appends the encoded reply to `out`.
     pub fn encode(&self, protocol: Protocol, out: &mut BytesMut) {
         let is_3 = protocol == Protocol::Resp3;
         match self {
@@ -42,7 +42,7 @@ impl Reply {
     }
 }
 
-/// Appends what answers no command, as the message of a channel.
+/// Appends an out-of-band push, such as a pub/sub message.
 pub fn encode_push(items: &[Reply], protocol: Protocol, out: &mut BytesMut) {
     list(if protocol == Protocol::Resp3 { b'>' } else { b'*' }, items, protocol, out);
 }
@@ -59,7 +59,7 @@ fn head(kind: u8, number: impl itoa::Integer, out: &mut BytesMut) {
     out.put_slice(b"\r\n");
 }
 
-/// A line may quote what a client sent, which must not end it.
+/// Appends a single-line reply. Line breaks become spaces, because the text may quote client input.
 fn line(kind: u8, text: &str, out: &mut BytesMut) {
     out.put_u8(kind);
     out.extend(text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));

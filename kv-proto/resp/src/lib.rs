@@ -1,6 +1,6 @@
-//! RESP, the protocol of Redis: replies in both of its versions, and as gRPC carries them.
+//! RESP, the Redis wire protocol: a reply type with encodings for RESP2, RESP3 and protobuf.
 //!
-//! Not here: reading what clients send (kv-redis), what a command means (kv-values).
+//! Not here: parsing client requests (kv-redis); command semantics (kv-values).
 
 mod decode;
 mod encode;

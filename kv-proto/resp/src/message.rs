@@ -1,4 +1,4 @@
-//! Replies as messages of gRPC, and back.
+//! Converts Redis replies to and from the protobuf messages that carry them over gRPC.
 
 use kv_proto::pb::redis::v1::value::Kind;
 use kv_proto::pb::redis::v1::{Value, Values};

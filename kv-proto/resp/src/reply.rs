@@ -1,39 +1,39 @@
-//! What a command is answered with, whichever version of the protocol its client speaks.
+//! The reply to a Redis command, independent of the protocol version.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
-/// A reply. Where the versions differ, a variant says what each has.
+/// A Redis reply. Each variant documents its encoding where RESP2 and RESP3 differ.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// RESP2: the null string.
+    /// Null; a null bulk string in RESP2.
     Null,
-    /// RESP2: the null array.
+    /// Null; a null array in RESP2.
     NullArray,
-    /// One line.
+    /// A simple string, such as `OK`.
     Status(Cow<'static, str>),
-    /// One line that begins with a word in capitals, as `ERR`.
+    /// A one-line error that starts with an upper-case code, such as `ERR`.
     Error(Cow<'static, str>),
-    /// A whole number.
+    /// A signed integer.
     Integer(i64),
-    /// Any bytes.
+    /// A binary-safe bulk string.
     Bulk(Bytes),
-    /// RESP2: as a string.
+    /// A double; a bulk string in RESP2.
     Double(f64),
-    /// RESP2: 1 or 0.
+    /// A boolean; 1 or 0 in RESP2.
     Boolean(bool),
-    /// In order.
+    /// An ordered list of replies.
     Array(Vec<Reply>),
-    /// RESP2: an array.
+    /// A set; an array in RESP2.
     Set(Vec<Reply>),
-    /// RESP2: keys and values in turn.
+    /// A map; a flat array of alternating keys and values in RESP2.
     Map(Vec<(Reply, Reply)>),
-    /// RESP2: both parts in turn. RESP3: an array of arrays of two.
+    /// An array of two-element arrays; a flat array in RESP2.
     Pairs(Vec<(Reply, Reply)>),
-    /// RESP2: an array of arrays of two. RESP3: a map.
+    /// A map; an array of two-element arrays in RESP2.
     NestedMap(Vec<(Reply, Reply)>),
-    /// For people, with line breaks. RESP2: a string.
+    /// Human-readable text that may span lines; a bulk string in RESP2.
     Text(String),
 }
 
@@ -41,22 +41,22 @@ impl Reply {
     /// `+OK`.
     pub const OK: Self = Self::Status(Cow::Borrowed("OK"));
 
-    /// An error; the text begins with its kind, as in `ERR syntax error`.
+    /// Creates an error. The text starts with its code, as in `ERR syntax error`.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Self {
         Self::Error(text.into())
     }
 
-    /// An array of anything that is a reply.
+    /// Creates an array from items that convert to replies.
     pub fn array<T: Into<Self>>(items: impl IntoIterator<Item = T>) -> Self {
         Self::Array(items.into_iter().map(Into::into).collect())
     }
 
-    /// A map with fixed names.
+    /// Creates a map with static field names.
     pub fn record(fields: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
         Self::Map(fields.into_iter().map(|(name, value)| (name.into(), value)).collect())
     }
 
-    /// About as many bytes as it takes to send.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         const FRAME: usize = 8;
@@ -110,7 +110,7 @@ impl From<usize> for Reply {
     }
 }
 
-/// 1 or 0 in both versions, as commands tell whether something was so.
+/// Converts to the integer 1 or 0, which is how Redis commands report a boolean in both protocol versions.
 impl From<bool> for Reply {
     fn from(is_so: bool) -> Self {
         Self::Integer(is_so.into())
@@ -129,7 +129,7 @@ impl<T: Into<Self>> From<Option<T>> for Reply {
     }
 }
 
-/// The fewest digits that mean this number, with an exponent where `%.17g` has one.
+/// Formats a double with the fewest digits that round-trip, using an exponent where `%.17g` would.
 #[must_use]
 pub fn double_text(number: f64) -> String {
     if number.is_nan() {

@@ -1,4 +1,4 @@
-//! CLIENT: the connections of this node.
+//! The CLIENT commands, which inspect and manage this node's Redis connections.
 
 use std::sync::Arc;
 
@@ -13,23 +13,31 @@ use crate::failure::{Failure, Result, SYNTAX, error};
 use crate::session::Session;
 
 commands! { "connection":
-    "client|id" 2 User => Now(|session, _| Ok(session.client.id.into())), "", "Tells the number of this connection on its node.";
-    "client|setname" 3 User => Now(set_name), "connection-name", "Names this connection.";
-    "client|getname" 2 User => Now(get_name), "", "Tells the name of this connection.";
-    "client|setinfo" 4 User => Now(set_info), "<LIB-NAME libname|LIB-VER libver>", "Notes which library this connection is of.";
-    "client|info" 2 User => Now(|session, _| Ok(Reply::Text(describe(&session.client)))), "", "Describes this connection.";
-    "client|list" -2 User => Now(list), "[TYPE <NORMAL|PUBSUB>] [ID client-id [client-id ...]]", "Describes the connections of this node; only the user's own without the right to observe.";
-    "client|kill" -3 User => Now(kill), "[ID client-id] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [SKIPME <YES|NO>]", "Ends connections of this node; only the user's own without the right to operate.";
-    "client|unblock" -3 User => Now(unblock), "client-id [TIMEOUT|ERROR]", "Ends the wait of a blocked connection of this node.";
-    "client|reply" 3 User => Now(reply), "<ON|OFF|SKIP>", "Says whether commands are answered.";
-    "client|no-evict" 3 User => Now(switch), "<ON|OFF>", "Changes nothing: no connection is evicted.";
-    "client|no-touch" 3 User => Now(switch), "<ON|OFF>", "Changes nothing: reading a key leaves no trace.";
-    "client|help" 2 User => Now(help), "", "Lists these subcommands.";
+    "client|id" 2 User => Now(|session, _| Ok(session.client.id.into())),
+        "", "Returns the ID of this connection, which is unique on its node.";
+    "client|setname" 3 User => Now(set_name), "connection-name", "Sets the name of this connection.";
+    "client|getname" 2 User => Now(get_name), "", "Returns the name of this connection.";
+    "client|setinfo" 4 User => Now(set_info),
+        "<LIB-NAME libname|LIB-VER libver>", "Records the name or version of the client library.";
+    "client|info" 2 User => Now(|session, _| Ok(Reply::Text(describe(&session.client)))),
+        "", "Describes this connection.";
+    "client|list" -2 User => Now(list),
+        "[TYPE <NORMAL|PUBSUB>] [ID client-id [client-id ...]]",
+        "Lists this node's connections. Without the observe permission, lists only the user's own.";
+    "client|kill" -3 User => Now(kill),
+        "[ID client-id] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [SKIPME <YES|NO>]",
+        "Closes connections to this node. Without the operate permission, closes only the user's own.";
+    "client|unblock" -3 User => Now(unblock),
+        "client-id [TIMEOUT|ERROR]", "Interrupts a blocking command of another connection to this node.";
+    "client|reply" 3 User => Now(reply), "<ON|OFF|SKIP>", "Turns replies on or off, or skips the next one.";
+    "client|no-evict" 3 User => Now(switch), "<ON|OFF>", "Has no effect: connections are never evicted.";
+    "client|no-touch" 3 User => Now(switch), "<ON|OFF>", "Has no effect: key access times are not recorded.";
+    "client|help" 2 User => Now(help), "", "Lists the subcommands of CLIENT.";
 }
 
 const LABEL_BYTES_MAX: usize = 1024;
 
-/// What can stand in a line of CLIENT LIST.
+/// Validates a name that will appear in a line of CLIENT LIST.
 pub(super) fn label(what: &str, text: &[u8]) -> Result<String> {
     if !text.iter().all(u8::is_ascii_graphic) {
         return Err(format!("ERR {what} cannot contain spaces, newlines or special characters.").into());
@@ -110,7 +118,7 @@ fn describe(client: &Client) -> String {
     fields.map(|(name, value)| format!("{name}={}", value.to_string())).join(" ") + "\n"
 }
 
-/// All clients if the caller `may`, else those of its own user.
+/// Returns all clients if `may` is true, and otherwise only those of the caller's user.
 fn reachable(session: &Session, may: bool) -> Vec<Arc<Client>> {
     let user_id = |client: &Client| client.caller().standing().ok().map(|standing| standing.user_id);
     let (mut clients, own) = (session.shared.clients(), user_id(&session.client));
@@ -147,7 +155,7 @@ fn list(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let mut clients = reachable(session, session.standing()?.may_operate);
     let (is_by_address, mut skips_own) = (args.rest().len() == 1, args.rest().len() > 1);
-    // Each filter goes over all clients.
+    // Limit the number of filters, because each one scans all clients.
     if args.rest().len() > 32 {
         return Err(SYNTAX);
     }
@@ -183,7 +191,7 @@ fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     }
 }
 
-/// Whether the next word is the second of these.
+/// Consumes one of two keywords, and returns whether it was the second.
 fn choice(args: &mut Args<'_>, [no, yes]: [&str; 2]) -> Option<bool> {
     if args.keyword(no) { Some(false) } else { args.keyword(yes).then_some(true) }
 }

@@ -1,7 +1,8 @@
-//! CLUSTER, and the commands about all keys as the cluster port answers them.
+//! Emulates Redis Cluster on the cluster port: the CLUSTER commands, and per-node versions of KEYS, SCAN and DBSIZE.
 //!
-//! Every node is a primary without replicas: Redis has no node that leads some slots and follows others, and clients that were told
-//! of one would leave it out when they ask all primaries. Only CLUSTER SLOTS names those that lead nothing as replicas.
+//! Every node is reported as a primary without replicas. A Redis node cannot lead some slots and follow others, and
+//! clients skip replicas when they send a command to all primaries. The exception is CLUSTER SLOTS, which lists nodes
+//! that lead no slots as replicas.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -22,21 +23,24 @@ use crate::session::Session;
 use crate::sizes::{number, page};
 
 commands! { "cluster":
-    "cluster|info" 2 User => later!(info), "", "Tells whether all slots are served, and by how many nodes.";
-    "cluster|slots" 2 User => later!(slots), "", "Tells which node leads which slots.";
-    "cluster|shards" 2 User => later!(shards), "", "Tells the nodes, each with the slots that it leads.";
-    "cluster|nodes" 2 User => later!(nodes), "", "Tells the nodes and their slots, a line for each.";
-    "cluster|myid" 2 User => Now(own_id), "", "Tells the id of this node.";
-    "cluster|keyslot" 3 User => Now(key_slot), "key", "Tells the slot of a key.";
-    "cluster|help" 2 User => Now(|session, args| enabled(session).and_then(|()| help(session, args))), "", "Lists these subcommands.";
-    "readonly" 1 User => Now(read_anywhere), "", "Has this node answer reads of slots that others lead.";
-    "readwrite" 1 User => Now(read_anywhere), "", "Ends what READONLY began.";
-    "asking" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Does nothing: no client is sent on by ASK.";
+    "cluster|info" 2 User => later!(info),
+        "", "Reports whether all hash slots are available, and how many nodes serve them.";
+    "cluster|slots" 2 User => later!(slots), "", "Lists the hash slot ranges with the leader of each.";
+    "cluster|shards" 2 User => later!(shards), "", "Lists the nodes with the hash slots that each one leads.";
+    "cluster|nodes" 2 User => later!(nodes), "", "Lists the nodes and their hash slots as text, one node per line.";
+    "cluster|myid" 2 User => Now(own_id), "", "Returns this node's ID.";
+    "cluster|keyslot" 3 User => Now(key_slot), "key", "Computes the hash slot of a key.";
+    "cluster|help" 2 User => Now(|session, args| enabled(session).and_then(|()| help(session, args))),
+        "", "Lists the subcommands of CLUSTER.";
+    "readonly" 1 User => Now(read_anywhere),
+        "", "Lets this connection read any hash slot on this node without a MOVED redirect.";
+    "readwrite" 1 User => Now(read_anywhere), "", "Cancels READONLY for this connection.";
+    "asking" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Has no effect: nodes never send an ASK redirect.";
 }
 
-/// CLUSTER INFO waits no longer for the slots.
+/// How long CLUSTER INFO waits for the slot map.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Up to so many keys DBSIZE counts them.
+/// DBSIZE is exact up to this number of keys, and an estimate above it.
 const COUNTED_MAX: u64 = 100_000;
 
 struct Primary {
@@ -44,7 +48,7 @@ struct Primary {
     is_own: bool,
     host: String,
     port: i64,
-    /// In order.
+    /// The slots that the node leads, in ascending order.
     slots: Vec<RangeInclusive<u16>>,
 }
 
@@ -56,7 +60,8 @@ fn id(node: u64) -> String {
     format!("{node:040x}")
 }
 
-/// The nodes that cluster clients reach. Slots whose leader is not among them go to another, the same on all nodes.
+/// Returns the nodes that have a cluster port. Slots whose leader has none are assigned to another node, which all
+/// nodes choose identically.
 async fn primaries(session: &Session) -> Result<Vec<Primary>> {
     enabled(session)?;
     let (shared, facts) = (&session.shared, session.shared.node.facts());
@@ -108,7 +113,8 @@ async fn slots(session: &Session, _: Args<'_>) -> Result<Reply> {
     let node = |one: &Primary| {
         Reply::Array(vec![one.host.clone().into(), one.port.into(), id(one.node).into(), Reply::Map(Vec::new())])
     };
-    // Clients forget the nodes that are not named here, even those they began with: if the leaders died, they would have nobody to ask.
+    // Clients forget unlisted nodes, even their seed nodes. Without the idle nodes, they could not refresh the slot map
+    // if the leaders died.
     let idle = || all.iter().filter(|one| one.slots.is_empty()).map(node);
     Ok(Reply::array(
         ranges.into_iter().map(|(slots, one)| Reply::array(ends(slots).into_iter().chain([node(one)]).chain(idle()))),
@@ -165,7 +171,7 @@ impl Own {
         Ok(Self(primaries(session).await?.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect()))
     }
 
-    /// The first of them from this slot on.
+    /// Returns the first local slot at or after `slot`.
     fn from(&self, slot: u16) -> Option<u16> {
         self.0.get(self.0.partition_point(|slots| *slots.end() < slot)).map(|slots| slot.max(*slots.start()))
     }
@@ -175,7 +181,7 @@ impl Own {
         self.from(slot) == Some(slot)
     }
 
-    /// A cursor of SCAN is a slot, so those of other nodes can be leapt over.
+    /// Scans one page of local keys. A SCAN cursor is a slot number, so other nodes' slots can be skipped.
     async fn page(&self, session: &Session, cursor: &Bytes, options: &[Bytes]) -> Result<(u16, Vec<Bytes>)> {
         let onward = |cursor: &[u8]| self.from(integer(cursor)?.try_into().ok()?);
         let cursor = onward(cursor).map_or(cursor.clone(), |slot| slot.to_string().into());

@@ -1,4 +1,5 @@
-//! SLOWLOG and LATENCY. A command's time runs from its beginning at this door to its answer, so it holds the way through Raft.
+//! The SLOWLOG and LATENCY commands. A command is timed from its start in this frontend until its reply, so the time
+//! includes Raft replication.
 
 use kv_resp::Reply;
 use kv_values::args::{Args, integer};
@@ -11,18 +12,21 @@ use crate::failure::{Result, error};
 use crate::session::Session;
 
 commands! { "server":
-    "slowlog|get" -2 Observer => Now(slow), "[count]", "Tells the latest slow commands of this node.";
-    "slowlog|len" 2 Observer => Now(|session, _| Ok(session.shared.counts.delays.lock().slow.len().into())), "", "Counts the slow commands that are kept.";
-    "slowlog|reset" 2 Operator => Now(forget_slow), "", "Forgets the slow commands.";
-    "slowlog|help" 2 User => Now(help), "", "Lists these subcommands.";
-    "latency|latest" 2 Observer => Now(latest), "", "Tells the latest and the worst delay of a slow command.";
-    "latency|history" 3 Observer => Now(history), "event", "Tells the worst delay of each second that had a slow command.";
-    "latency|reset" -2 Operator => Now(forget_delays), "[event [event ...]]", "Forgets the delays.";
-    "latency|histogram" -2 Observer => Now(histograms), "[command [command ...]]", "Tells how many calls of commands took how long.";
-    "latency|help" 2 User => Now(help), "", "Lists these subcommands.";
+    "slowlog|get" -2 Observer => Now(slow), "[count]", "Returns the most recent slow commands on this node.";
+    "slowlog|len" 2 Observer => Now(|session, _| Ok(session.shared.counts.delays.lock().slow.len().into())),
+        "", "Counts the entries in this node's slow log.";
+    "slowlog|reset" 2 Operator => Now(forget_slow), "", "Empties this node's slow log.";
+    "slowlog|help" 2 User => Now(help), "", "Lists the subcommands of SLOWLOG.";
+    "latency|latest" 2 Observer => Now(latest), "", "Returns the latest and the highest latency of slow commands.";
+    "latency|history" 3 Observer => Now(history),
+        "event", "Returns the highest latency of each second that had a slow command.";
+    "latency|reset" -2 Operator => Now(forget_delays), "[event [event ...]]", "Clears the latency history.";
+    "latency|histogram" -2 Observer => Now(histograms),
+        "[command [command ...]]", "Returns a latency histogram for each command.";
+    "latency|help" 2 User => Now(help), "", "Lists the subcommands of LATENCY.";
 }
 
-/// The only one there is.
+/// The only latency event that is recorded.
 const EVENT: &str = "command";
 
 fn slow(session: &Session, mut args: Args<'_>) -> Result<Reply> {

@@ -1,4 +1,4 @@
-//! COMMAND and ACL: what clients are told about the commands.
+//! The COMMAND and ACL commands, which report command metadata to clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -15,21 +15,26 @@ use crate::failure::{Result, SYNTAX, error};
 use crate::session::Session;
 
 commands! { "server":
-    "command|count" 2 User => Now(|_, _| Ok(tops().count().into())), "", "Counts the commands.";
-    "command|list" -2 User => Now(list), "[FILTERBY <MODULE module-name|ACLCAT category|PATTERN pattern>]", "Lists the names of the commands.";
-    "command|info" -2 User => Now(info), "[command-name [command-name ...]]", "Tells the flags of commands, and where their keys stand.";
-    "command|docs" -2 User => Now(docs), "[command-name [command-name ...]]", "Tells what commands do, and their arguments.";
-    "command|getkeys" -3 User => Now(keys), "command [arg [arg ...]]", "Tells the keys among the words of a command.";
-    "command|help" 2 User => Now(help), "", "Lists these subcommands.";
-    "acl|whoami" 2 User => Now(|session, _| Ok(session.standing()?.user.into())), "", "Tells the user of this connection.";
-    "acl|cat" -2 User => Now(category), "[category]", "Lists the categories, or the commands in one.";
-    "acl|help" 2 User => Now(help), "", "Lists these subcommands. Users and their rights are managed by `kvctl user`.";
+    "command|count" 2 User => Now(|_, _| Ok(tops().count().into())), "", "Counts the supported commands.";
+    "command|list" -2 User => Now(list),
+        "[FILTERBY <MODULE module-name|ACLCAT category|PATTERN pattern>]", "Lists the names of the commands.";
+    "command|info" -2 User => Now(info),
+        "[command-name [command-name ...]]", "Returns the arity, flags and key positions of commands.";
+    "command|docs" -2 User => Now(docs),
+        "[command-name [command-name ...]]", "Returns the summaries and arguments of commands.";
+    "command|getkeys" -3 User => Now(keys),
+        "command [arg [arg ...]]", "Returns the arguments of a command that are keys.";
+    "command|help" 2 User => Now(help), "", "Lists the subcommands of COMMAND.";
+    "acl|whoami" 2 User => Now(|session, _| Ok(session.standing()?.user.into())),
+        "", "Returns the name of this connection's user.";
+    "acl|cat" -2 User => Now(category), "[category]", "Lists the command categories, or the commands in one category.";
+    "acl|help" 2 User => Now(help), "", "Lists the subcommands of ACL. Manage users and permissions with `kvctl user`.";
 }
 
-/// More names are not looked up: each is answered with some thousand bytes.
+/// The most names that COMMAND INFO accepts, because each adds a few kilobytes to the reply.
 const NAMES_MAX: usize = 1024;
 
-/// A command, a subcommand, or the name that subcommands share.
+/// A command, a subcommand, or a container of subcommands such as CLIENT.
 #[derive(Default)]
 struct Entry {
     command: Option<&'static Command>,
@@ -55,7 +60,7 @@ fn known(name: &Bytes) -> Option<&'static str> {
     ENTRIES.get_key_value(quoted(name).to_lowercase().as_str()).map(|(name, _)| *name)
 }
 
-/// Those of these names that commands have.
+/// Returns the given names that are known commands.
 pub(super) fn named(names: &[Bytes]) -> BTreeSet<&'static str> {
     names.iter().filter_map(known).collect()
 }
@@ -82,7 +87,7 @@ impl Command {
         matches!(self.access, Access::Observer | Access::Operator) || self.spec.name == "config|set"
     }
 
-    /// Cluster clients route shard channels as keys.
+    /// Returns the arguments that cluster clients route by. Shard channels are routed like keys.
     fn routed_by(&self) -> Keys {
         match self.spec.name {
             "spublish" => Keys::FIRST,
@@ -127,7 +132,7 @@ impl Command {
         ])
     }
 
-    /// The first key, the last and the step, of those that stand in fixed places.
+    /// Returns the first index, last index and step of the keys at fixed positions.
     fn positions(&self) -> [i64; 3] {
         match self.routed_by() {
             Keys::Range(first, last, step) => [first as i64, last.into(), step as i64],

@@ -1,4 +1,5 @@
-//! INFO, and what else clients ask about replicas and disks. A figure of Redis that means nothing here is left out.
+//! INFO, and the commands about replication and persistence, such as WAIT and SAVE. INFO omits Redis fields that have
+//! no meaning here.
 
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
@@ -16,14 +17,21 @@ use crate::node::Facts;
 use crate::session::Session;
 
 commands! { "server":
-    "info" -1 User => later!(info), "[section [section ...]]", "Tells of this node, its clients and the databases.";
-    "role" 1 User => Now(role), "", "Answers master: every node takes writes.";
-    "wait" 3 User => Now(wait), "numreplicas timeout", "Tells how many replicas beside the leader have each write before it is answered.";
-    "waitaof" 4 User => Now(wait), "numlocal numreplicas timeout", "Tells how many disks have each write before it is answered.";
-    "lastsave" 1 User => Now(|_, _| Ok(since_1970().as_secs().into())), "", "Tells the time: all that was answered is on disk.";
-    "save" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Does nothing: all that was answered is on disk.";
-    "bgsave" -1 User => Now(save), "[SCHEDULE]", "Does nothing: all that was answered is on disk.";
-    "bgrewriteaof" 1 User => Now(|_, _| Ok(Reply::Status("Background append only file rewriting started".into()))), "", "Does nothing: logs are kept short by themselves.";
+    "info" -1 User => later!(info),
+        "[section [section ...]]", "Reports statistics about this node, its clients and the databases.";
+    "role" 1 User => Now(role), "", "Always returns master, because every node accepts writes.";
+    "wait" 3 User => Now(wait),
+        "numreplicas timeout",
+        "Returns the number of followers that store each write before it is acknowledged. Never blocks.";
+    "waitaof" 4 User => Now(wait),
+        "numlocal numreplicas timeout",
+        "Returns the number of disks that store each write before it is acknowledged. Never blocks.";
+    "lastsave" 1 User => Now(|_, _| Ok(since_1970().as_secs().into())),
+        "", "Returns the current time, because every acknowledged write is already on disk.";
+    "save" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Has no effect: every acknowledged write is already on disk.";
+    "bgsave" -1 User => Now(save), "[SCHEDULE]", "Has no effect: every acknowledged write is already on disk.";
+    "bgrewriteaof" 1 User => Now(|_, _| Ok(Reply::Status("Background append only file rewriting started".into()))),
+        "", "Has no effect: logs are compacted automatically.";
 }
 
 type Fields = Vec<(String, String)>;
@@ -34,7 +42,7 @@ macro_rules! fields {
 
 type Section = fn(&Session, &Facts) -> Fields;
 
-/// Each with whether it is told without being asked for. That of the keys follows them.
+/// The INFO sections, each with whether it is included by default. The Keyspace section is appended separately.
 const SECTIONS: [(&str, bool, Section); 9] = [
     ("Server", true, server),
     ("Clients", true, clients),
@@ -152,12 +160,12 @@ fn stats(Session { shared, .. }: &Session, _: &Facts) -> Fields {
     ]
 }
 
-/// Redisson compares this with what WAIT answers.
+/// Redisson compares `connected_slaves` with the result of WAIT.
 fn replication(_: &Session, facts: &Facts) -> Fields {
     fields!["role": "master", "connected_slaves": followers(facts), "master_failover_state": "no-failover"]
 }
 
-/// A majority without the leader.
+/// Returns the number of followers in a quorum.
 fn followers(facts: &Facts) -> u64 {
     (facts.replicas / 2).into()
 }

@@ -1,4 +1,5 @@
-//! Deleting more keys than one batch takes. Others can see a part of them gone.
+//! FLUSHALL, FLUSHDB, and DEL with more keys than fit one write batch. They delete in chunks and are not atomic: other
+//! clients can see a partial result.
 
 use bytes::Bytes;
 use kv_proto::slot::Slot;
@@ -16,9 +17,9 @@ commands! { "server":
     "flushall" -1 User => later!(flush), "[ASYNC|SYNC]", "Deletes all keys of all databases.";
 }
 
-/// So many are deleted at one moment.
+/// The most keys that DEL deletes atomically.
 pub(super) const KEYS_MAX: usize = 2048;
-/// A part fits a batch even if all its keys are of the longest.
+/// Keys per chunk. A chunk fits one write batch even if all keys have the maximum length.
 const PART_KEYS: usize = 256;
 
 pub(super) async fn delete(session: &Session, args: Args<'_>) -> Result<Reply> {
@@ -28,7 +29,7 @@ pub(super) async fn delete(session: &Session, args: Args<'_>) -> Result<Reply> {
     {
         return Err(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)).into());
     }
-    // Neighbours share a shard.
+    // Sort by slot, so that each chunk touches few shards.
     let mut keys = args.rest().to_vec();
     keys.sort_by_cached_key(|key| Slot::of(key).get());
     Ok(in_parts(session, database, &keys).await?.into())
@@ -49,7 +50,7 @@ pub(super) async fn flush(session: &Session, mut args: Args<'_>) -> Result<Reply
         loop {
             let scan = vec!["SCAN".into(), cursor, "COUNT".into(), KEYS_MAX.to_string().into()];
             let mut scan = session.admit(database, job(scan))?;
-            // The keys are not shown, so it need not be allowed to read them.
+            // The keys are not returned to the client, so no read permission is needed.
             scan.rights = None;
             let (next, keys) = page(succeeded(session.evaluate(database, scan).await?.reply)?).ok_or(Failure::Close)?;
             in_parts(session, database, &keys).await?;

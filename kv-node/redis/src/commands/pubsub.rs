@@ -1,4 +1,4 @@
-//! Subscribing, publishing, and asking who listens on any node.
+//! The pub/sub commands: subscribing, publishing, and listing subscriptions across all nodes.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +17,25 @@ use crate::relay::{RELAY_BYTES_MAX, weight};
 use crate::session::{Session, job};
 
 commands! { "pubsub":
-    "subscribe" -2 User => Now(subscribe), "channel [channel ...]", "Listens on channels.";
-    "psubscribe" -2 User => Now(subscribe), "pattern [pattern ...]", "Listens on the channels that match patterns.";
-    "ssubscribe" -2 User => Now(subscribe), "shardchannel [shardchannel ...]", "Listens on shard channels.";
-    "unsubscribe" -1 User => Now(unsubscribe), "[channel [channel ...]]", "Stops listening on these channels, or on all.";
-    "punsubscribe" -1 User => Now(unsubscribe), "[pattern [pattern ...]]", "Stops listening by these patterns, or by all.";
-    "sunsubscribe" -1 User => Now(unsubscribe), "[shardchannel [shardchannel ...]]", "Stops listening on these shard channels, or on all.";
+    "subscribe" -2 User => Now(subscribe), "channel [channel ...]", "Subscribes to channels.";
+    "psubscribe" -2 User => Now(subscribe),
+        "pattern [pattern ...]", "Subscribes to all channels that match the patterns.";
+    "ssubscribe" -2 User => Now(subscribe), "shardchannel [shardchannel ...]", "Subscribes to shard channels.";
+    "unsubscribe" -1 User => Now(unsubscribe),
+        "[channel [channel ...]]", "Unsubscribes from the given channels, or from all.";
+    "punsubscribe" -1 User => Now(unsubscribe),
+        "[pattern [pattern ...]]", "Unsubscribes from the given patterns, or from all.";
+    "sunsubscribe" -1 User => Now(unsubscribe),
+        "[shardchannel [shardchannel ...]]", "Unsubscribes from the given shard channels, or from all.";
     "pubsub|channels" -2 User => later!(channels), "[pattern]", "Lists the channels that have subscribers on any node.";
-    "pubsub|shardchannels" -2 User => later!(channels), "[pattern]", "Lists the shard channels that have subscribers on any node.";
-    "pubsub|numsub" -2 User => later!(subscribers), "[channel [channel ...]]", "Counts the subscribers of channels on all nodes.";
-    "pubsub|shardnumsub" -2 User => later!(subscribers), "[shardchannel [shardchannel ...]]", "Counts the subscribers of shard channels on all nodes.";
+    "pubsub|shardchannels" -2 User => later!(channels),
+        "[pattern]", "Lists the shard channels that have subscribers on any node.";
+    "pubsub|numsub" -2 User => later!(subscribers),
+        "[channel [channel ...]]", "Counts the subscribers of channels on all nodes.";
+    "pubsub|shardnumsub" -2 User => later!(subscribers),
+        "[shardchannel [shardchannel ...]]", "Counts the subscribers of shard channels on all nodes.";
     "pubsub|numpat" 2 User => later!(patterns), "", "Counts the patterns that have subscribers on any node.";
-    "pubsub|help" 2 User => Now(help), "", "Lists these subcommands.";
+    "pubsub|help" 2 User => Now(help), "", "Lists the subcommands of PUBSUB.";
 }
 
 fn kind(args: &Args<'_>) -> Kind {
@@ -50,7 +57,7 @@ fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<R
     Err(Failure::Silent)
 }
 
-/// Publishes at once; the result is the reply.
+/// Publishes immediately, and returns a future of the number of receivers.
 pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture<'static, Result<Reply>>> {
     let (channel, payload) = (args.take()?.clone(), args.take()?.clone());
     let as_job = job(vec![args.name().into(), channel.clone(), payload.clone()]);
@@ -65,7 +72,8 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
     Ok(Box::pin(async { Ok(sum.await.unwrap_or(0).into()) }))
 }
 
-/// The subscribers of each name on all nodes. Channels that name keys are only for those who may read them.
+/// Counts the subscribers of each name on all nodes. Keyspace notification channels reveal key names, so they are
+/// included only for users who may read the whole database.
 async fn gather(session: &Session, kind: Kind) -> Result<BTreeMap<Bytes, u64>> {
     may_listen(&session.client.state.lock())?;
     let others = session.shared.relay.ask_all(true).await.into_iter().flat_map(|response| response.subscriptions);

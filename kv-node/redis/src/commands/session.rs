@@ -1,4 +1,4 @@
-//! What a connection says about itself: who it is, what it speaks, which database it means.
+//! Commands that set up a Redis connection: authentication, protocol version and database selection.
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
@@ -13,15 +13,18 @@ use crate::failure::{Failure, Result, error, refusal};
 use crate::session::Session;
 
 commands! { "connection":
-    "hello" -1 Anyone => later!(hello), "[protover [AUTH username password] [SETNAME clientname]]", "Chooses the version of the protocol, and tells of the server.";
-    "auth" -2 Anyone => later!(auth), "[username] password", "Logs in by a password, or without a name by a key or a token.";
-    "select" 2 User => Now(select), "index", "Chooses the database of the commands that follow.";
-    "quit" -1 Anyone => Quit, "", "Ends the connection.";
-    "reset" 1 Anyone => Reset, "", "Makes the connection as it was when it began.";
-    "multi" 1 User => Multi, "", "Begins to gather commands that run at one moment.";
-    "exec" 1 User => Exec, "", "Runs the commands since MULTI, unless a watched key has changed.";
-    "discard" 1 User => Discard, "", "Forgets the commands since MULTI, and the watched keys.";
-    "unwatch" 1 User => Unwatch, "", "Forgets the watched keys.";
+    "hello" -1 Anyone => later!(hello),
+        "[protover [AUTH username password] [SETNAME clientname]]",
+        "Selects RESP2 or RESP3, optionally authenticates, and describes the server.";
+    "auth" -2 Anyone => later!(auth),
+        "[username] password", "Authenticates with a username and password, or with just an API key or token.";
+    "select" 2 User => Now(select), "index", "Selects the database for this connection.";
+    "quit" -1 Anyone => Quit, "", "Disconnects after sending the reply.";
+    "reset" 1 Anyone => Reset, "", "Restores the initial state of this connection.";
+    "multi" 1 User => Multi, "", "Begins a transaction: later commands are queued until EXEC.";
+    "exec" 1 User => Exec, "", "Runs the queued commands atomically, unless a watched key has changed.";
+    "discard" 1 User => Discard, "", "Drops the queued commands and stops watching all keys.";
+    "unwatch" 1 User => Unwatch, "", "Stops watching all keys.";
 }
 
 const WRONG_PASSWORD: Failure = error("WRONGPASS invalid username-password pair or user is disabled.");
@@ -101,7 +104,7 @@ async fn auth(session: &Session, args: Args<'_>) -> Result<Reply> {
 
 async fn log_in(session: &Session, user: &Bytes, secret: &Bytes) -> Result<()> {
     let (Ok(user), Ok(secret)) = (str::from_utf8(user), str::from_utf8(secret)) else { return Err(WRONG_PASSWORD) };
-    // Anyone is this user in an open cluster, whatever the password.
+    // In an insecure cluster, the user `default` accepts any password.
     if user == "default" && !session.shared.node.facts().is_closed {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! CONFIG, as far as its settings mean something here.
+//! The CONFIG commands, limited to the Redis settings that have an equivalent here.
 
 use kv_resp::Reply;
 use kv_values::args::{Args, quoted};
@@ -13,15 +13,19 @@ use crate::request::{BULK_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::session::Session;
 
 commands! { "server":
-    "config|get" -3 Observer => Now(get), "parameter [parameter ...]", "Tells the settings whose names match patterns.";
-    "config|set" -4 User => later!(set), "parameter value [parameter value ...]", "Changes notify-keyspace-events on all nodes.";
-    "config|resetstat" 2 Operator => Now(reset), "", "Has this node count commands, errors and bytes from zero.";
-    "config|help" 2 User => Now(help), "", "Lists these subcommands.";
+    "config|get" -3 Observer => Now(get),
+        "parameter [parameter ...]", "Returns the settings whose names match the patterns.";
+    "config|set" -4 User => later!(set),
+        "parameter value [parameter value ...]", "Changes notify-keyspace-events on all nodes.";
+    "config|resetstat" 2 Operator => Now(reset), "", "Resets this node's command, error and traffic counters.";
+    "config|help" 2 User => Now(help), "", "Lists the subcommands of CONFIG.";
 }
 
 const NOTIFICATIONS: &str = "notify-keyspace-events";
-/// The classes of events that `A` stands for, and the other letters, as CONFIG GET orders them.
-const LETTERS: (&str, &str) = ("g$lshzxetd", "nKEm");
+/// The event classes that `A` stands for, in the order of CONFIG GET.
+const ALL_CLASSES: &str = "g$lshzxetd";
+/// The remaining flags of `notify-keyspace-events`, in the order of CONFIG GET.
+const OTHER_FLAGS: &str = "nKEm";
 const PATTERNS_MAX: usize = 1024;
 
 fn settings(session: &Session) -> Vec<(&'static str, String)> {
@@ -65,7 +69,9 @@ async fn set(session: &Session, args: Args<'_>) -> Result<Reply> {
     for [name, value] in args.pairs()? {
         let failed = |why| format!("ERR CONFIG SET failed (possibly related to argument '{}') - {why}", quoted(name));
         if !name.eq_ignore_ascii_case(NOTIFICATIONS.as_bytes()) {
-            return Err(failed("only notify-keyspace-events is set so; see `kvctl settings`").into());
+            return Err(
+                failed("only notify-keyspace-events can be set here; use `kvctl settings` for other settings").into()
+            );
         }
         flags = ordered(value).ok_or_else(|| failed("Invalid event class character. Use 'Ag$lshzxeKEtmdn'."))?;
     }
@@ -73,12 +79,13 @@ async fn set(session: &Session, args: Args<'_>) -> Result<Reply> {
     Ok(Reply::OK)
 }
 
-/// None if a letter means nothing.
+/// Returns the flags in canonical order, or `None` if one is unknown.
 fn ordered(flags: &[u8]) -> Option<String> {
     let set = |letters: &str| letters.chars().filter(|letter| flags.contains(&(*letter as u8))).collect::<String>();
-    let classes = if flags.contains(&b'A') || set(LETTERS.0) == LETTERS.0 { "A".to_owned() } else { set(LETTERS.0) };
-    let is_known = |letter: char| letter == 'A' || LETTERS.0.contains(letter) || LETTERS.1.contains(letter);
-    flags.iter().all(|letter| is_known((*letter).into())).then(|| classes + &set(LETTERS.1))
+    let classes =
+        if flags.contains(&b'A') || set(ALL_CLASSES) == ALL_CLASSES { "A".to_owned() } else { set(ALL_CLASSES) };
+    let is_known = |letter: char| letter == 'A' || ALL_CLASSES.contains(letter) || OTHER_FLAGS.contains(letter);
+    flags.iter().all(|letter| is_known((*letter).into())).then(|| classes + &set(OTHER_FLAGS))
 }
 
 fn reset(session: &Session, _: Args<'_>) -> Result<Reply> {

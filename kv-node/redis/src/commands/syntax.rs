@@ -1,4 +1,4 @@
-//! The arguments of a command as COMMAND DOCS tells them, from the line that a manual shows.
+//! Parses a command's syntax line, such as `key value [NX|XX]`, into the argument tree that COMMAND DOCS returns.
 
 use kv_resp::Reply;
 
@@ -6,18 +6,18 @@ const MARKS: [char; 5] = ['[', ']', '<', '>', '|'];
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Argument {
-    /// The word in capitals that it begins with.
+    /// The upper-case keyword that introduces the argument.
     token: Option<&'static str>,
     shape: Shape,
     is_optional: bool,
     is_repeated: bool,
-    /// Whether the token is repeated with it.
+    /// Whether each repetition includes the keyword.
     repeats_token: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 enum Shape {
-    /// Its token and no more.
+    /// A keyword without a value.
     #[default]
     Token,
     Value(&'static str),
@@ -25,19 +25,19 @@ enum Shape {
     OneOf(Vec<Argument>),
 }
 
-/// `has_keys` says whether a value named `key` is one.
+/// Returns the argument tree. If `has_keys` is true, values named `key` get the type `key`.
 pub(super) fn arguments(syntax: &'static str, has_keys: bool) -> Reply {
     let pieces = syntax.split_whitespace().flat_map(|word| word.split_inclusive(MARKS));
     let pieces = pieces.flat_map(|piece| <[&str; 2]>::from(piece.split_at(piece.trim_end_matches(MARKS).len())));
     let whole = choice(&mut pieces.filter(|piece| !piece.is_empty()));
-    Reply::array(parts(whole).iter().map(|argument| argument.told(has_keys)))
+    Reply::array(parts(whole).iter().map(|argument| argument.to_reply(has_keys)))
 }
 
 fn of(shape: Shape) -> Argument {
     Argument { shape, ..Argument::default() }
 }
 
-/// What a plain block holds; anything else by itself.
+/// Unwraps a plain block into its arguments. Any other argument is returned alone.
 fn parts(argument: Argument) -> Vec<Argument> {
     if let Argument { token: None, shape: Shape::Block(parts), is_optional: false, is_repeated: false, .. } = argument {
         parts
@@ -46,7 +46,7 @@ fn parts(argument: Argument) -> Vec<Argument> {
     }
 }
 
-/// Reads up to the bracket that closes it.
+/// Parses alternatives up to the matching closing bracket.
 fn choice(pieces: &mut dyn Iterator<Item = &'static str>) -> Argument {
     let (mut choices, mut row, mut is_repeated) = (Vec::new(), Vec::new(), false);
     while let Some(piece) = pieces.next().filter(|piece| !matches!(*piece, "]" | ">")) {
@@ -64,7 +64,7 @@ fn choice(pieces: &mut dyn Iterator<Item = &'static str>) -> Argument {
     if is_repeated { Argument { is_repeated, repeats_token: one.token.is_some(), ..one } } else { one }
 }
 
-/// `a b [a b ...]` is one argument that is repeated.
+/// Appends an optional argument, folding `a b [a b ...]` into one repeated argument.
 fn append_optional(row: &mut Vec<Argument>, inner: Argument) {
     let once = Argument { is_repeated: false, repeats_token: false, ..inner.clone() };
     let start = (0..row.len()).find(|start| row.get(*start..).is_some_and(|end| joined(end.to_vec()) == once));
@@ -73,7 +73,7 @@ fn append_optional(row: &mut Vec<Argument>, inner: Argument) {
     row.push(Argument { is_optional: start.is_none(), ..inner });
 }
 
-/// Arguments that follow each other, as one.
+/// Combines consecutive arguments into one.
 fn joined(row: Vec<Argument>) -> Argument {
     match row.as_slice() {
         [one] => one.clone(),
@@ -97,7 +97,7 @@ impl Argument {
         }
     }
 
-    fn told(&self, has_keys: bool) -> Reply {
+    fn to_reply(&self, has_keys: bool) -> Reply {
         let (kind, parts) = match &self.shape {
             Shape::Token => ("pure-token", None),
             Shape::Value("key") if has_keys => ("key", None),
@@ -116,7 +116,7 @@ impl Argument {
             ("key_spec_index", (kind == "key").then_some(Reply::Integer(0))),
             ("token", self.token.map(Reply::from)),
             ("flags", (!flags.is_empty()).then_some(Reply::Set(flags))),
-            ("arguments", parts.map(|parts| Reply::array(parts.iter().map(|part| part.told(has_keys))))),
+            ("arguments", parts.map(|parts| Reply::array(parts.iter().map(|part| part.to_reply(has_keys))))),
         ];
         Reply::record(fields.into_iter().filter_map(|(name, value)| Some((name, value?))))
     }

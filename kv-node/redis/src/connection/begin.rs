@@ -1,4 +1,5 @@
-//! Beginning a request: which turn it takes, whether it is allowed, and who works on it.
+//! Starts a parsed Redis request: determines which earlier commands it must wait for, checks permissions, and
+//! dispatches it.
 
 use std::time::Instant;
 
@@ -19,7 +20,7 @@ use crate::session::job;
 use crate::transaction::Transaction;
 
 impl Connection {
-    /// Tells whether any has begun.
+    /// Starts as many buffered requests as possible. Returns whether any was started.
     pub(super) fn begin_all(&mut self) -> bool {
         let mut has_moved = false;
         while !self.is_over && !self.order.is_shut() && !self.wire.is_full() {
@@ -49,7 +50,7 @@ impl Connection {
         self.owe(Work::Refused(failure), None, (Turn::Free, 0), (Bytes::new(), Instant::now()));
     }
 
-    /// Gives it back if it is not its turn.
+    /// Starts a request, or returns it if it must wait for earlier ones.
     fn begin(&mut self, request: Request) -> Option<Request> {
         let command = match commands::find(&request.words) {
             Ok(command) => command,
@@ -98,12 +99,12 @@ impl Connection {
 
     fn turn(&self, command: &Command, words: &[Bytes]) -> Turn {
         match command.run {
-            // The versions must have come before they are used or forgotten.
+            // The versions from a pending WATCH must arrive before they are used or cleared.
             Run::Exec | Run::Discard | Run::Unwatch if self.watches > 0 => Turn::Alone,
             Run::Quick(_) | Run::Multi | Run::Discard | Run::Unwatch => Turn::Free,
             Run::Exec if self.transaction.is_plain() => Turn::of(self.lane(self.transaction.first_key())),
             Run::Job | Run::Watch if self.is_plain(command, words) => {
-                // A script reads key by key, which is quick only where its keys are.
+                // A script reads one key at a time, which is fast only on the leader of its keys.
                 let is_scattered = self.order.is_scattered() && command.spec.effect != Effect::Script;
                 let across = is_scattered.then(|| self.session.shared.node.lane_across(self.settings.database));
                 Turn::of(across.flatten().unwrap_or_else(|| self.lane(command.spec.keys.first(words))))
@@ -113,7 +114,7 @@ impl Connection {
         }
     }
 
-    /// Whether it is one job in a lane, and no more.
+    /// Returns whether the command is a single job in a shard queue, with no special handling.
     fn is_plain(&self, command: &Command, words: &[Bytes]) -> bool {
         let effect = command.spec.effect;
         !effect.blocks() && effect != Effect::Scans && commands::instead(&self.session, command, words).is_none()
@@ -125,7 +126,7 @@ impl Connection {
     }
 
     fn permit(&self, command: &Command, is_queued: bool) -> Result<()> {
-        // Whoever has a job evaluated is asked for its rights then.
+        // The permissions for a job are checked when it is submitted.
         if is_queued || !matches!(command.run, Run::Job | Run::Exec) {
             command.permit(&self.session)?;
         }
@@ -211,7 +212,8 @@ impl Connection {
         Ok(Work::Task(Box::pin(async move { transaction.run(&session).await })))
     }
 
-    /// Sends a client of the cluster port to the leader of its key, if it can get there. Any node can serve it.
+    /// On the cluster port, returns MOVED if another reachable node leads the key's slot. This is only an optimization:
+    /// any node can serve any key.
     fn redirect(&self, command: &Command, words: &[Bytes]) -> Result<()> {
         let shared = &self.session.shared;
         if let Some(own) = self.node

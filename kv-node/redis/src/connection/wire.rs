@@ -1,4 +1,4 @@
-//! The bytes of a connection, in both directions, and what they count against the node's memory.
+//! Buffered socket I/O for a Redis connection. Both buffers are charged to the node's memory budget.
 
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
@@ -13,31 +13,32 @@ use crate::node::Node;
 use crate::request::{Decoded, Decoder};
 use crate::session::Session;
 
-/// So much in each direction is not counted, and counting goes in such steps.
+/// Memory is reserved in steps of this size. A smaller buffer is not charged.
 const STEP_BYTES: usize = 256 << 10;
-/// Read beyond a request that cannot begin yet, in order to see a client hang up.
+/// How far to read ahead of a request that cannot start yet, in order to detect a disconnect.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
-/// Many libraries send all of a pipeline before they read any reply; they would wait for ever if reading stopped much earlier.
+/// The output buffer limit. It is large because many libraries send a whole pipeline before reading any reply, and
+/// would deadlock if the node stopped reading.
 const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
-/// A buffer for replies that has grown beyond this is given back once it is empty.
+/// An output buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BYTES_MAX: usize = 64 << 10;
-/// How long a connection that ends waits for its client to take more.
+/// How long a closing connection waits for the client to read more output.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// The same for one whose unread replies take all the room that there is.
+/// How long a connection with a full output buffer waits for the client to read.
 const STALLED: Duration = Duration::from_secs(30);
 
-/// A connection, in the clear or secured.
+/// A plaintext or TLS connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A share of the node's memory.
+/// A reservation in the node's memory budget.
 #[derive(Default)]
 struct Held(Vec<Box<dyn Send + Sync>>);
 
 impl Held {
-    /// Grows or shrinks; tells whether there was room.
+    /// Resizes the reservation. Returns whether the budget allowed it.
     fn fit(&mut self, node: &dyn Node, bytes: usize) -> bool {
         let steps = bytes / STEP_BYTES;
         self.0.truncate(steps);
@@ -52,7 +53,7 @@ pub(super) struct Wire {
     input: Decoder,
     output: BytesMut,
     held: (Held, Held),
-    /// Whether the node has no room for more input, and for more output.
+    /// Whether the budget refused more memory for input and for output, respectively.
     is_short: (bool, bool),
     is_reading: bool,
     is_flushed: bool,
@@ -68,7 +69,8 @@ impl Wire {
         Self { stream, session, input, output, held, is_short, is_reading, is_flushed, is_large, is_broken, linger }
     }
 
-    /// Reads once; `queued` bytes of earlier requests are still kept. Tells whether anything has happened.
+    /// Reads once, and returns whether that made progress. `queued` is the size of the earlier requests still in
+    /// memory.
     pub(super) fn read(&mut self, context: &mut Context<'_>, is_stalled: bool, queued: usize) -> bool {
         self.is_short.0 = !self.held.0.fit(&*self.session.shared.node, self.input.bytes() + queued);
         if self.is_short.0 && !is_stalled && self.input.bytes() > AHEAD_BYTES_MAX {
@@ -100,7 +102,7 @@ impl Wire {
         self.is_reading
     }
 
-    /// Whether the node had no room for what was read and queued.
+    /// Returns whether the buffered input and queued commands exceed the memory budget.
     pub(super) fn is_short(&self) -> bool {
         self.is_short.0
     }
@@ -124,7 +126,7 @@ impl Wire {
         self.output.len()
     }
 
-    /// Whether the client has to read before it gets more.
+    /// Returns whether the client must read before more replies can be buffered.
     pub(super) fn is_full(&self) -> bool {
         self.is_short.1 || self.output.len() >= UNWRITTEN_BYTES_MAX
     }
@@ -137,7 +139,7 @@ impl Wire {
         self.is_broken
     }
 
-    /// Writes once. Tells whether anything has happened.
+    /// Writes once, and returns whether that made progress.
     pub(super) fn write(&mut self, context: &mut Context<'_>) -> bool {
         if self.is_written() {
             return false;
@@ -153,8 +155,8 @@ impl Wire {
             Poll::Ready(result) => self.is_broken |= result.is_err(),
             Poll::Pending if self.is_reading && !self.is_full() => {}
             Poll::Pending => {
-                let patience = if self.is_reading { STALLED } else { LINGER };
-                let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(patience)));
+                let stall_timeout = if self.is_reading { STALLED } else { LINGER };
+                let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(stall_timeout)));
                 self.is_broken |= linger.as_mut().poll(context).is_ready();
             }
         }

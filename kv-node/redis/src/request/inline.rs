@@ -1,8 +1,8 @@
-//! The words of a line that somebody has typed.
+//! Splits an inline Redis command, as typed into telnet, into words.
 
 use bytes::Bytes;
 
-/// None if a quote is not closed, or not followed by a blank.
+/// Returns the words, or `None` if a quote is not closed or not followed by a space.
 pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
     while !rest.is_empty() {
@@ -20,7 +20,7 @@ pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     Some(words)
 }
 
-/// Appends what stands before the closing quote, and gives what follows it.
+/// Appends the unescaped text up to the closing quote to `word`, and returns the remaining input.
 fn quoted<'l>(mut rest: &'l [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'l [u8]> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
     loop {

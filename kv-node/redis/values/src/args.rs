@@ -1,10 +1,10 @@
-//! The arguments of a command, taken one by one, and numbers as Redis reads them.
+//! A cursor over the arguments of a Redis command, and number parsing that matches Redis.
 
 use bytes::Bytes;
 
 use crate::fault::{Fault, NOT_FLOAT, NOT_INTEGER, Result, SYNTAX, error};
 
-/// What is left of a command's words.
+/// The arguments of a command that have not been consumed yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
     name: &'static str,
@@ -12,92 +12,92 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    /// Those after the name, which is as in the table of commands.
+    /// Creates a cursor over the words after the command name. `name` is the name in the command table.
     #[must_use]
     pub fn new(name: &'static str, rest: &'a [Bytes]) -> Self {
         Self { name, rest }
     }
 
-    /// In small letters, as errors name it.
+    /// Returns the lower-case command name, as used in errors.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Those that were not taken yet.
+    /// Returns the remaining arguments.
     #[must_use]
     pub fn rest(&self) -> &'a [Bytes] {
         self.rest
     }
 
-    /// Whether all were taken.
+    /// Returns whether all arguments have been consumed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// The next one; a syntax error if there is none.
+    /// Consumes the next argument, or fails with a syntax error.
     pub fn take(&mut self) -> Result<&'a Bytes> {
         self.rest.split_off_first().ok_or(SYNTAX)
     }
 
-    /// The next so many; a syntax error if there are fewer.
+    /// Consumes the next `count` arguments, or fails with a syntax error.
     pub fn take_many(&mut self, count: usize) -> Result<&'a [Bytes]> {
         self.rest.split_off(..count).ok_or(SYNTAX)
     }
 
-    /// The last one; a syntax error if there is none.
+    /// Consumes the last argument, or fails with a syntax error.
     pub fn take_last(&mut self) -> Result<&'a Bytes> {
         self.rest.split_off_last().ok_or(SYNTAX)
     }
 
-    /// Takes the next one if it is this word, in any case.
+    /// Consumes the next argument if it equals `word`, ignoring case.
     pub fn keyword(&mut self, word: &str) -> bool {
         let is_next = self.rest.first().is_some_and(|next| next.eq_ignore_ascii_case(word.as_bytes()));
         is_next && self.take().is_ok()
     }
 
-    /// The next one, as a whole number.
+    /// Consumes the next argument as an integer.
     pub fn integer(&mut self) -> Result<i64> {
         integer(self.take()?).ok_or(NOT_INTEGER)
     }
 
-    /// The next one, as a whole number of at least `least`; any other is answered with this error.
+    /// Consumes the next argument as an integer of at least `least`, or fails with the error `otherwise`.
     pub fn at_least(&mut self, least: u64, otherwise: &'static str) -> Result<u64> {
         let number = integer(self.take()?).and_then(|number| u64::try_from(number).ok());
         number.filter(|number| *number >= least).ok_or(error(otherwise))
     }
 
-    /// The next one, as a number that may be infinite.
+    /// Consumes the next argument as a float, which may be infinite.
     pub fn float(&mut self) -> Result<f64> {
         float(self.take()?).ok_or(NOT_FLOAT)
     }
 
-    /// All that are left, two by two; the error of a wrong number if one is left over.
+    /// Returns the remaining arguments as pairs, or an arity error if their number is odd.
     pub fn pairs(&self) -> Result<&'a [[Bytes; 2]]> {
         if let (pairs, []) = self.rest.as_chunks() { Ok(pairs) } else { Err(wrong_number(self.name)) }
     }
 
-    /// A syntax error if any is left.
+    /// Fails with a syntax error if any argument remains.
     pub fn end(&self) -> Result<()> {
         if self.is_empty() { Ok(()) } else { Err(SYNTAX) }
     }
 }
 
-/// Of a command with too many or too few arguments.
+/// Returns the error for a command with too many or too few arguments.
 #[must_use]
 pub fn wrong_number(name: &str) -> Fault {
     format!("ERR wrong number of arguments for '{name}' command").into()
 }
 
-/// Only as it would be written: no plus, no blanks, no zeros in front.
+/// Parses an integer in canonical form: no plus sign, spaces or leading zeros.
 #[must_use]
 pub fn integer(text: &[u8]) -> Option<i64> {
     let is_plain = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     std::str::from_utf8(text).ok().filter(|_| is_plain)?.parse().ok()
 }
 
-/// Decimal, or `inf`; None of `nan`, and of what is too large or too small to be told from infinity or zero.
+/// Parses a decimal number or `inf`. Returns `None` for `nan`, and on overflow or underflow.
 #[must_use]
 pub fn float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
@@ -107,7 +107,7 @@ pub fn float(text: &[u8]) -> Option<f64> {
     (!number.is_nan() && !is_lost).then_some(number)
 }
 
-/// How long a command blocks, in milliseconds, from seconds; 0 is for ever.
+/// Parses a blocking timeout in seconds, and returns it in milliseconds. 0 means no timeout.
 pub fn timeout_ms(seconds: &[u8]) -> Result<u64> {
     let ms = (float(seconds).ok_or(error("ERR timeout is not a float or out of range"))? * 1000.0).ceil();
     match ms {
@@ -117,7 +117,7 @@ pub fn timeout_ms(seconds: &[u8]) -> Result<u64> {
     }
 }
 
-/// The positions from `first` through `last` among so many, where -1 is the last one.
+/// Converts inclusive indexes, where -1 is the last element, to a range within `0..length`.
 #[must_use]
 pub fn positions(first: i64, last: i64, length: u64) -> std::ops::Range<u64> {
     let from_start = |index: i64| if index < 0 { i128::from(length) + i128::from(index) } else { index.into() };
@@ -126,7 +126,7 @@ pub fn positions(first: i64, last: i64, length: u64) -> std::ops::Range<u64> {
     start..within(from_start(last) + 1).max(start)
 }
 
-/// What a client sent, as an error quotes it.
+/// Truncates client input for use in an error message.
 #[must_use]
 pub fn quoted(word: &[u8]) -> String {
     String::from_utf8_lossy(word.get(..128).unwrap_or(word)).into_owned()

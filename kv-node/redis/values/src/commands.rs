@@ -1,7 +1,7 @@
-//! The commands that are about keys, a file for each type, and running one.
+//! The table of Redis data commands and their dispatcher. Each data type has its own module.
 //!
-//! Invariants: a command looks at all of its arguments and keys before it changes any, in the order in which Redis does, so that it gives
-//! the same error.
+//! Invariants: a command validates all its arguments and keys before it changes anything. It does so in the same order
+//! as Redis, so that it returns the same error.
 
 mod scripts;
 mod streams;
@@ -28,10 +28,10 @@ use crate::db::{Db, denied};
 use crate::fault::{Fault, Result, TOO_LONG};
 use crate::spec::{Spec, Table};
 
-/// Runs a command, given the words after its name.
+/// A command's implementation, which receives the arguments after the name.
 type Run = fn(&mut Db, Args<'_>) -> Result<Reply>;
 
-/// A line of a table of commands.
+/// One row of a command table.
 type Command = (Spec, Run);
 
 /// Declares a command table. Each row is `name arity effect [+ flag] keys => function, syntax, summary;`.
@@ -56,7 +56,7 @@ macro_rules! commands {
 }
 pub(crate) use commands;
 
-/// By the groups that COMMAND DOCS names.
+/// The command tables, each with the group that COMMAND DOCS reports.
 const GROUPS: [(&str, &[Command]); 14] = [
     ("string", strings::COMMANDS),
     ("bitmap", bits::COMMANDS),
@@ -76,24 +76,25 @@ const GROUPS: [(&str, &[Command]); 14] = [
 
 static TABLE: LazyLock<Table<Run>> = LazyLock::new(|| GROUPS.iter().flat_map(|(_, group)| *group).copied().collect());
 
-/// All of them, each with its group.
+/// Returns the group and specification of every command.
 pub fn specs() -> impl Iterator<Item = (&'static str, &'static Spec)> {
     GROUPS.into_iter().flat_map(|(group, commands)| commands.iter().map(move |(spec, _)| (group, spec)))
 }
 
-/// The command that these words are.
+/// Looks up the command that `words` invoke, and checks its arity.
 pub fn find(words: &[Bytes]) -> Result<&'static Spec> {
     TABLE.find(words).map(|(spec, _)| spec)
 }
 
-/// Runs one. What ends the job is noted in `db`, and answered as an error here.
+/// Runs one command. An error that aborts the whole job is recorded in `db`, and the reply is then a placeholder error.
 pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
-    let ended = || Reply::error("ERR the transaction has ended");
+    let ended = || Reply::error("ERR the transaction was aborted");
     if db.has_failed() {
         return ended();
     }
     let ran = TABLE.find(words).and_then(|(spec, run)| {
-        // Most who may not are found before they change anything, which would cost others their round.
+        // Catch most permission errors before any change, because aborting after a change makes the whole round run
+        // again.
         if spec.effect.writes()
             && let Some(key) = spec.keys.first(words).filter(|key| !db.may_write(key))
             && !spec.keys.of(words).iter().any(|key| db.may_write(key))
@@ -104,7 +105,7 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
     });
     match db.settle().and(ran) {
         Ok(reply) => reply,
-        // Redis would have taken it, so no transaction is prepared to go on without.
+        // Redis would accept this value, so no application expects its transaction to continue without it.
         Err(Fault::Error(text)) if Fault::Error(text.clone()) == TOO_LONG => {
             db.fail(Fault::Abort(text.into_owned()));
             ended()

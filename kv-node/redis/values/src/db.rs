@@ -1,9 +1,12 @@
-//! A database as the commands of one round see it: rows, and above them what earlier commands did.
+//! The view of a Redis database during one execution round: the stored rows, overlaid with the buffered writes of
+//! earlier commands.
 //!
-//! Invariants: a key is read once in a round, and that reading is one of the batch's conditions; a caller's rights are asked for every key
-//! that is touched, named or not; a command that fails has changed nothing, or ends its job.
+//! Invariants:
+//! - A key is read at most once per round, and the version read becomes a condition of the commit.
+//! - Permissions are checked for every key accessed, whether or not the command declared it.
+//! - A command that fails has either changed nothing or aborts its job.
 //!
-//! Not here: the commands (commands); what becomes of a job that ends so (round).
+//! Not here: the commands (`commands`); discarding the writes of an aborted job (`round`).
 
 mod effects;
 mod flush;
@@ -26,54 +29,55 @@ use crate::rows::{Edit, Rows, Sort, head_key};
 use crate::value::pages::{Mismatch, Source};
 use crate::value::{Collection, Kind, Value};
 
-/// As much as a row holds.
+/// The size limit of a string, which must fit one row.
 pub const STRING_BYTES_MAX: usize = VALUE_BYTES_MAX;
 
-/// What a round is told beside rows and jobs.
+/// The parameters of an execution round.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
-    /// As SELECT names it.
+    /// The database number, as in SELECT.
     pub database: u32,
-    /// In milliseconds since 1970; the same for all its commands.
+    /// Unix time in milliseconds. All commands of the round see the same time.
     pub now: u64,
-    /// As `notify-keyspace-events` has it.
+    /// The value of `notify-keyspace-events`.
     pub notifications: String,
-    /// It was tried often enough: a job whose rows cannot be read, or do not fit their head, fails alone.
+    /// Retries are exhausted: a job whose rows are unreadable or do not match their head fails without failing the
+    /// round.
     pub is_last_try: bool,
-    /// The error of every job that would write, once a batch was refused for good.
+    /// If set, every job that tries to write fails with this error. Used after a write batch was refused permanently.
     pub refusal: Option<String>,
     /// Only the first job is evaluated.
     pub takes_one: bool,
 }
 
-/// What becomes of a key's time to live when it is written.
+/// How a write affects a key's TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// It stays as it is.
+    /// Keeps the current TTL.
     Keep,
-    /// It has none.
+    /// Removes the TTL.
     Never,
-    /// It ends at so many milliseconds since 1970.
+    /// Expires the key at this Unix time in milliseconds.
     At(u64),
 }
 
-/// One key.
+/// The state of one key during a round.
 #[derive(Default)]
 struct Head {
-    /// The version that was read, 0 if there was none; None if it was written without a look.
+    /// The version that was read: 0 if the key did not exist, `None` after a blind write.
     read: Option<u64>,
     value: Option<Value>,
     expires: Option<u64>,
     is_changed: bool,
-    /// It is in `Db::lent`.
+    /// The key is listed in `Db::lent`.
     is_lent: bool,
-    /// It was made for a command that has not ended yet.
+    /// The running command created the collection.
     is_new: bool,
-    /// Its pages are known to be another key's.
+    /// The value was renamed, so its owner row must be updated.
     is_renamed: bool,
 }
 
-/// See the module.
+/// A transactional view of a Redis database, which records reads and buffers writes.
 pub struct Db {
     context: Context,
     source: Rc<Source>,
@@ -81,9 +85,9 @@ pub struct Db {
     places: HashMap<Bytes, usize, foldhash::fast::RandomState>,
     /// Collections that the running command may have changed.
     lent: Vec<usize>,
-    /// Of rows that are neither heads nor pages.
+    /// Buffered writes to rows other than heads and pages.
     edits: Vec<Edit>,
-    /// A row was left out that only the clock says has expired.
+    /// A stored row was treated as missing because it has expired by this round's clock.
     saw_expired: bool,
     rights: Option<Rights>,
     effects: Effects,
@@ -105,34 +109,35 @@ impl Db {
         }
     }
 
-    /// In milliseconds since 1970.
+    /// Returns the round's Unix time in milliseconds.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.context.now
     }
 
-    /// As SELECT names it.
+    /// Returns the database number.
     #[must_use]
     pub fn database(&self) -> u32 {
         self.context.database
     }
 
-    /// Counts bytes that a command makes out of few, as SRANDMEMBER with a negative count does; ends the job if they are too many.
+    /// Charges `bytes` to the round's memory limit, and aborts the job if that is exceeded. Commands that amplify their
+    /// input, such as SRANDMEMBER with a negative count, must call this.
     pub fn hold(&self, bytes: usize) -> Result<()> {
         self.source.hold(bytes)
     }
 
-    /// These keys are about to be read, which is quicker together.
+    /// Prefetches keys that are about to be read.
     pub fn expect(&self, keys: impl Iterator<Item = Bytes>) {
         self.source.rows.expect(&mut keys.filter(|key| self.may_read(key)).map(|key| head_key(&key)));
     }
 
-    /// What a key holds.
+    /// Returns a key's type, or `None` if it does not exist.
     pub fn kind(&mut self, key: &Bytes) -> Result<Option<Kind>> {
         Ok(self.head(key)?.value.as_ref().map(Value::kind))
     }
 
-    /// The string of a key.
+    /// Returns a key's string value. Fails with WRONGTYPE for a collection.
     pub fn string(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         match &self.head(key)?.value {
             None => Ok(None),
@@ -141,7 +146,7 @@ impl Db {
         }
     }
 
-    /// Has a key hold a string, whatever it held. Unless its expiry is kept, the key is not read for that.
+    /// Sets a key to a string, replacing a value of any type. The key is read only for `Expiry::Keep`.
     pub fn set_string(&mut self, key: &Bytes, string: Bytes, expiry: Expiry) -> Result<()> {
         if string.len() + crate::value::marking_bytes(&string) > STRING_BYTES_MAX {
             return Err(TOO_LONG);
@@ -155,7 +160,8 @@ impl Db {
         self.replace(key, Some(Value::String(string)), expires)
     }
 
-    /// The collection of a key, to be read or changed. A change is noticed when the command ends, and so is that it became empty.
+    /// Returns a key's collection for reading or writing. After the command, changes are detected and an empty
+    /// collection is deleted.
     pub fn collection(&mut self, key: &Bytes, kind: Kind) -> Result<Option<&mut Collection>> {
         let place = self.load(key)?;
         let (_, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
@@ -173,7 +179,7 @@ impl Db {
         }
     }
 
-    /// The same, or an empty one. If that is left as it is, the key does not come to exist.
+    /// Returns a key's collection, or a new empty one. The key is created only if the command changes the collection.
     pub fn collection_or_new(&mut self, key: &Bytes, kind: Kind) -> Result<&mut Collection> {
         if self.kind(key)?.is_none() {
             let new = Collection::new(kind, key, &self.source);
@@ -183,7 +189,7 @@ impl Db {
         self.collection(key, kind)?.ok_or_else(damaged)
     }
 
-    /// Ends a key; whether there was one.
+    /// Deletes a key, and returns whether it existed.
     pub fn delete(&mut self, key: &Bytes) -> Result<bool> {
         let exists = self.kind(key)?.is_some();
         if exists {
@@ -192,18 +198,18 @@ impl Db {
         Ok(exists)
     }
 
-    /// When a key ends, in milliseconds since 1970; None also if there is no such key.
+    /// Returns a key's expiry as Unix time in milliseconds, or `None` if it has no TTL or does not exist.
     pub fn expiry(&mut self, key: &Bytes) -> Result<Option<u64>> {
         Ok(self.head(key)?.expires)
     }
 
-    /// Changes when a key ends, if there is one. A time that has passed ends it now.
+    /// Sets the expiry of a key, if it exists. A time in the past deletes the key.
     pub fn set_expiry(&mut self, key: &Bytes, expires: Option<u64>) -> Result<()> {
         let Some(value) = self.head(key)?.value.take() else { return Ok(()) };
         self.replace(key, Some(value), expires)
     }
 
-    /// Gives all of a key to another one, whatever that held. Pages stay where they are.
+    /// Moves a value and its TTL to another key, overwriting it. The value's pages are not moved.
     pub fn rename(&mut self, from: &Bytes, to: &Bytes) -> Result<()> {
         self.kind(to)?;
         let head = self.head(from)?;
@@ -217,7 +223,7 @@ impl Db {
         Ok(())
     }
 
-    /// Has another key hold the same, whatever it held.
+    /// Copies a value and its TTL to another key, overwriting it.
     pub fn copy(&mut self, from: &Bytes, to: &Bytes) -> Result<()> {
         self.kind(to)?;
         let source = Rc::clone(&self.source);
@@ -231,7 +237,7 @@ impl Db {
         self.replace(to, value, expires)
     }
 
-    /// What WATCH goes by: 0 if there is no such key, None if this round has changed it.
+    /// Returns a key's version for WATCH: 0 if it does not exist, `None` if this round has changed it.
     pub(crate) fn version(&mut self, key: &Bytes) -> Result<Option<u64>> {
         let head = self.head(key)?;
         Ok(head.read.filter(|_| !head.is_changed))
@@ -242,7 +248,7 @@ impl Db {
         self.source.mismatch.take()
     }
 
-    /// Once a command has ended: notes the collections that it changed, and ends those that it emptied.
+    /// Finishes a command: marks the collections that it changed, and deletes those that it emptied.
     pub(crate) fn settle(&mut self) -> Result<()> {
         for place in std::mem::take(&mut self.lent) {
             let (key, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
@@ -305,7 +311,7 @@ impl Db {
         self.add(key, head)
     }
 
-    /// A row that is no valid head is the string of its bytes.
+    /// Decodes a head row. An invalid one is treated as a plain string.
     fn decode(&self, key: &Bytes, head: Bytes, version: u64) -> Result<Value> {
         let Ok(value) = Value::decode(head.clone(), &self.source) else { return Ok(Value::String(head)) };
         if let Value::Collection(collection) = &value {
@@ -348,7 +354,7 @@ impl Db {
     }
 }
 
-/// Whether one of these ranges holds a key.
+/// Returns whether one of the ranges contains `key`.
 #[must_use]
 pub fn allows(ranges: &[UserRange], key: &[u8]) -> bool {
     ranges.iter().any(|UserRange { start, end }| start <= key && (end.is_empty() || end > key))
@@ -358,12 +364,12 @@ pub(crate) fn denied(key: &[u8]) -> Fault {
     Fault::Abort(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)))
 }
 
-/// The key of its head, if a row can have that.
+/// Returns the row key of a key's head, or an error if it is too long.
 fn checked(key: &Bytes) -> Result<Bytes> {
     let head = head_key(key);
     if head.len() > KEY_BYTES_MAX {
         let most = KEY_BYTES_MAX - (head.len() - key.len());
-        return Err(Fault::Abort(format!("ERR a key has {} bytes; at most {most}", key.len())));
+        return Err(Fault::Abort(format!("ERR the key has {} bytes; the limit is {most}", key.len())));
     }
     Ok(head)
 }

@@ -1,39 +1,39 @@
-//! Why a command gives no result.
+//! The errors of Redis data commands.
 
 use std::borrow::Cow;
 
-/// What fails, and how much with it.
+/// Why a command failed. The variant determines whether the command, its job or the whole round is affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The command is answered with this error. It has changed nothing.
+    /// The command changed nothing, and this is its error reply.
     Error(Cow<'static, str>),
-    /// The whole job is answered with this error, and nothing of it is applied.
+    /// The whole job fails with this error, and none of its writes are applied.
     Abort(String),
-    /// The job needs what this round has not committed yet, and goes into the next.
+    /// The job needs a version that this round has yet to commit, so it moves to the next round.
     Defer,
-    /// A page is not the one that its head names: the value was changed since that was read.
+    /// A torn read: a page does not match its head row, because the value changed after the head was read.
     Torn,
-    /// A row could not be read; whoever was asked for it knows why.
+    /// A row could not be read. The `Rows` implementation knows the cause.
     Unreadable,
 }
 
-/// Of everything that may read rows.
+/// The result of any operation that may read rows.
 pub type Result<T> = std::result::Result<T, Fault>;
 
-/// Of a word that does not belong where it stands.
+/// An argument is unexpected or missing.
 pub const SYNTAX: Fault = error("ERR syntax error");
-/// Of a key that holds another type.
+/// The key holds a different type.
 pub const WRONG_TYPE: Fault = error("WRONGTYPE Operation against a key holding the wrong kind of value");
-/// Of an argument or a value.
+/// An argument or stored value is not an integer.
 pub const NOT_INTEGER: Fault = error("ERR value is not an integer or out of range");
-/// Of an argument or a value.
+/// An argument or stored value is not a float.
 pub const NOT_FLOAT: Fault = error("ERR value is not a valid float");
-/// Where a command needs the key.
+/// The command requires an existing key.
 pub const NO_KEY: Fault = error("ERR no such key");
-/// Of a string that a row does not hold.
+/// A string does not fit one row.
 pub const TOO_LONG: Fault = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
-/// An error with a fixed text, which begins with its kind.
+/// Creates an error from static text, which must start with its code.
 #[must_use]
 pub const fn error(text: &'static str) -> Fault {
     Fault::Error(Cow::Borrowed(text))
@@ -45,8 +45,8 @@ impl From<String> for Fault {
     }
 }
 
-/// Of a row that something else than these commands has written.
+/// Returns the error for a row that was not written by Redis commands and cannot be decoded.
 #[must_use]
 pub fn damaged() -> Fault {
-    Fault::Abort("ERR the value is damaged: its rows were changed by other means than commands. SET replaces it".into())
+    Fault::Abort("ERR the value is damaged: its rows were modified outside the Redis API. Use SET to replace it".into())
 }

@@ -1,12 +1,16 @@
-//! The types and commands of Redis, as a function from rows and jobs to answers and one conditional batch.
+//! The Redis data types and commands, implemented on plain key-value rows. Evaluating jobs (commands or MULTI/EXEC
+//! transactions) yields their replies and one conditional write batch.
 //!
-//! A key is a row, its head. A string is that row's value as it is. Every other type is one or two trees, whose roots lie in the head and
-//! whose other pages are rows of their own. Every change rewrites the head, so its version is that of the whole value.
+//! Each Redis key has one row, its head. A string is stored directly in the head. Any other type is one or two B+
+//! trees, whose roots are in the head and whose other pages are separate rows. Every change rewrites the head, so the
+//! head's version is the version of the whole value.
 //!
-//! Invariants: nothing here writes or waits, and only the limits of a round and of scripts go by a clock; what was evaluated holds only once its conditions were found to; no row and no
-//! argument makes it panic.
+//! Invariants:
+//! - This crate never writes or waits. It reads a clock only for the time limits of rounds and scripts.
+//! - The results of an evaluation are valid only after its conditions have been verified.
+//! - No row and no argument causes a panic.
 //!
-//! Not here: connections (kv-redis); committing a batch, and who does (kv-node, redis).
+//! Not here: connections (kv-redis); routing jobs and committing the batch (kv-node, `redis`).
 
 pub mod memory;
 pub mod round;

@@ -1,4 +1,4 @@
-//! A database in memory, for tests of commands and of connections, and to try commands where there is no cluster.
+//! An in-memory Redis database, for testing commands and connections without a cluster.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::round::{self, Answer, Bundle, Context};
 use crate::rows::{Among, Batch, Edit, Position, Row, Rows};
 use crate::sweep;
 
-/// Clones share the rows.
+/// An in-memory row store. Clones share the rows.
 #[derive(Clone, Default)]
 pub struct Memory(Arc<Mutex<State>>);
 
@@ -58,18 +58,18 @@ impl Memory {
         }
     }
 
-    /// The same of one job.
+    /// Evaluates and commits one job.
     pub fn execute(&self, job: Job, context: &Context) -> Answer {
         let answers = self.round(&[Bundle { jobs: vec![job], ..Bundle::default() }], context);
         answers.into_iter().flatten().flatten().next().expect("the first job is always answered")
     }
 
-    /// The same of one command, whose words are parted by blanks, one second after 1970 began.
+    /// Runs one space-separated command, with the clock fixed at Unix time 1 s.
     pub fn run(&self, line: &str) -> Reply {
         self.execute(job(&[line]), &Context { now: 1000, ..Context::default() }).reply
     }
 
-    /// Deletes pages that nothing leads to at this time.
+    /// Deletes the pages that are unreferenced at the time `now`.
     pub fn sweep(&self, now: u64) {
         let commit = |batch: Batch| {
             self.commit(&batch);
@@ -79,7 +79,7 @@ impl Memory {
         swept.expect("memory can always be read");
     }
 
-    /// How many rows begin so.
+    /// Counts the rows whose key starts with `prefix`.
     #[must_use]
     pub fn count(&self, prefix: &[u8]) -> usize {
         self.0.lock().rows.keys().filter(|(_, key)| key.starts_with(prefix)).count()
@@ -90,7 +90,7 @@ impl Memory {
     }
 }
 
-/// The job of one command, or a transaction of several; words are parted by blanks.
+/// Builds a job from space-separated command lines. Several lines form a transaction.
 #[must_use]
 pub fn job(lines: &[&str]) -> Job {
     let command = |line: &&str| Command { words: line.split(' ').map(|word| word.to_owned().into()).collect() };

@@ -1,11 +1,14 @@
-//! One round: jobs are evaluated one after the other, each seeing what those before did, and all of them commit by one batch.
+//! Evaluates an execution round, the unit of group commit for Redis commands. Jobs (commands or MULTI/EXEC
+//! transactions) run in sequence, each seeing the writes of the earlier ones, and all commit in one write batch.
 //!
-//! So commands on one key run at the speed of batches, and the log carries their effects: time and chance are drawn once.
+//! Many commands on a hot key thus share one Raft commit. The log carries their effects rather than the commands, so
+//! time and random numbers are evaluated only once.
 //!
-//! Invariants: a job is in the batch whole or not at all; jobs are taken in order, and after one that is not taken none is; the first is
-//! always answered.
+//! Invariants:
+//! - A job's writes are in the batch completely or not at all.
+//! - A round evaluates a prefix of its jobs, and always responds to the first.
 //!
-//! Not here: what a command does (commands).
+//! Not here: command semantics (`commands`).
 
 mod remembered;
 
@@ -28,39 +31,40 @@ use crate::rows::{Batch, Edit, Rows, head_key};
 use crate::spec::Effect;
 use crate::value::pages::Mismatch;
 
-/// A round takes no further job once it has touched so many keys or holds so many bytes: what is left of a batch is for its last job.
-const FULL: (usize, usize) = (BATCH_OPERATIONS_MAX / 4, BATCH_BYTES_MAX / 4);
+/// A round accepts no further job after reaching either limit. The rest of the write batch is left for its last job.
+const ROUND_KEYS_MAX: usize = BATCH_OPERATIONS_MAX / 4;
+const ROUND_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
-/// Nor once it has taken so long: those that it has are answered first.
-/// Unit tests assert which jobs share a round, which must not depend on the speed of the machine.
+/// A round accepts no further job after this time, so that finished jobs are not delayed. Unit tests have no limit,
+/// because they assert which jobs share a round.
 const LONG: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_millis(100) };
 
-/// Rows that go ahead of a batch at once.
+/// The size of each batch of pages that is written ahead of the commit.
 const AHEAD_BYTES: usize = 1 << 20;
 
 /// The reply to a job that panicked.
 const PANICKED: &str =
     "ERR internal error: a bug in the node caused a panic, and nothing was changed; see the node's log";
 
-/// Jobs that came together.
+/// Jobs that are sent and deduplicated together.
 #[derive(Clone, Debug, Default)]
 pub struct Bundle {
-    /// In order.
+    /// The jobs, in execution order.
     pub jobs: Vec<Job>,
-    /// Set if whoever sent them may send them again: their answers are then stored under it, see [`bundle_name`].
+    /// The idempotency key under which responses are stored, if the sender may retry. See [`bundle_name`].
     pub name: Option<Bytes>,
-    /// An earlier attempt may still be alive, and must find the name taken even if this one writes nothing.
+    /// An earlier attempt may still be in flight. This attempt must claim the name even if it writes nothing else.
     pub is_repeat: bool,
 }
 
-/// What a job came to.
+/// The result of an evaluated job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
-    /// For its client.
+    /// The reply for the client.
     pub reply: Reply,
-    /// To be published once it is committed.
+    /// Messages to publish after the commit.
     pub publications: Vec<Publication>,
-    /// Set if it blocks, and found nothing.
+    /// Set if a blocking command found nothing.
     pub wait: Option<Wait>,
 }
 
@@ -71,34 +75,36 @@ impl From<Reply> for Answer {
 }
 
 impl Answer {
-    /// As nodes send it.
+    /// Converts a response to its protobuf form. `None` represents a job that was not evaluated.
     #[must_use]
     pub fn to_pb(answer: Option<Self>) -> pb::Answer {
         let sent = |Self { reply, publications, wait }| pb::Answer { reply: Some(reply.into()), publications, wait };
         answer.map(sent).unwrap_or_default()
     }
 
-    /// None of a job that was not evaluated.
+    /// Converts a response from its protobuf form. Returns `None` for a job that was not evaluated.
     #[must_use]
     pub fn from_pb(pb::Answer { reply, publications, wait }: pb::Answer) -> Option<Self> {
         Some(Self { reply: reply?.into(), publications, wait })
     }
 }
 
-/// What a round comes to, if its batch applies. One without edits applies if its conditions held at one moment since the jobs came.
+/// The result of a round, which is valid only if its batch commits. A read-only round is valid if its conditions held
+/// at one point in time after its jobs arrived.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// For each of the first bundles, and each of its jobs. One without an answer is to be sent again, under another name.
+    /// The response to each job, for a prefix of the job batches. A job with `None` must be sent again under a new
+    /// name.
     pub answers: Vec<Vec<Option<Answer>>>,
-    /// To be written first, in order: pages of new values that the batch has no room for.
+    /// Pages of new values that do not fit `batch`. They must be written first, in order.
     pub ahead: Vec<Batch>,
-    /// What it goes by and changes.
+    /// The round's read conditions and writes.
     pub batch: Batch,
-    /// It goes by the clock for a key that has expired, so the log must come to that time: else the key could come back.
+    /// The round treated a stored key as expired. The log must reach that time too, or the key could reappear.
     pub saw_expired: bool,
 }
 
-/// The first key that a job names, which says where it is evaluated.
+/// Returns a job's first key, which determines the shard that evaluates it.
 #[must_use]
 pub fn first_key(job: &Job) -> Option<&Bytes> {
     let named = job.commands.iter().find_map(|command| find(&command.words).ok()?.keys.first(&command.words));
@@ -109,19 +115,19 @@ fn effects(job: &Job) -> impl Iterator<Item = Effect> {
     job.commands.iter().filter_map(|command| Some(find(&command.words).ok()?.effect))
 }
 
-/// Whether it has a command that can change anything.
+/// Returns whether any command of the job may write.
 #[must_use]
 pub fn may_write(job: &Job) -> bool {
     effects(job).any(|effect| effect.writes() || effect == Effect::Script)
 }
 
-/// Whether it only goes through keys, which promises no moment.
+/// Returns whether the job only scans keys, which requires no point-in-time consistency.
 #[must_use]
 pub fn only_scans(job: &Job) -> bool {
     job.watched.is_empty() && effects(job).all(|effect| effect == Effect::Scans)
 }
 
-/// The keys that a job is known to read, which can be fetched together before.
+/// Returns the keys that a job is known to read, for prefetching.
 pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
     let named = job.commands.iter().flat_map(|pb::Command { words }| match find(words) {
         Ok(spec) if !is_blind(spec.name, words) => spec.keys.of(words),
@@ -130,7 +136,7 @@ pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
     named.chain(job.watched.iter().map(|watched| &watched.key))
 }
 
-/// Whether a command writes its keys without a look at them.
+/// Returns whether a command writes its keys without reading them.
 fn is_blind(name: &str, words: &[Bytes]) -> bool {
     let looks =
         |word: &Bytes| ["nx", "xx", "get", "keepttl"].iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
@@ -164,7 +170,8 @@ pub fn evaluate_guarded(
         let (taken, mut round) = match attempt(bundles, rows, context, &plan, guard)? {
             Attempt::Ended { taken, round } => (taken, round),
             Attempt::Spoilt { job, refusal } => {
-                // One that has no room behind others may have it alone.
+                // Retry without this job. If it exceeded a limit shared with earlier jobs, it may succeed in the next
+                // round.
                 plan = Plan { jobs_max: job.max(1), refusal: (job == 0).then_some(refusal) };
                 continue;
             }
@@ -195,25 +202,27 @@ pub fn evaluate_guarded(
             return Ok(round);
         }
         let most = BATCH_BYTES_MAX >> 20;
-        let refusal =
-            format!("ERR at most {BATCH_OPERATIONS_MAX} rows and {most} MiB change at once: do this in parts");
+        let refusal = format!(
+            "ERR an atomic write is limited to {BATCH_OPERATIONS_MAX} rows and {most} MiB: split it into \
+             smaller commands"
+        );
         plan = Plan { jobs_max: 1, refusal: Some(refusal) };
     }
 }
 
-/// What earlier attempts have shown.
+/// Restrictions on the next attempt, learnt from earlier ones.
 struct Plan {
     jobs_max: usize,
-    /// What the first job is answered with, without being run.
+    /// If set, the first job is not run and gets this error.
     refusal: Option<String>,
 }
 
 enum Attempt {
     /// `round.ahead` holds all rows of new values.
     Ended { taken: usize, round: Round },
-    /// This job has left changes behind that must not be applied.
+    /// This job was aborted after buffering writes, which must be discarded.
     Spoilt { job: usize, refusal: String },
-    /// This job found a row that does not fit its head.
+    /// This job read a row that does not match its head.
     Mismatched { job: usize, mismatch: Mismatch },
 }
 
@@ -229,7 +238,7 @@ fn attempt(
     let (mut reply_bytes, began) = (0, Instant::now());
     for bundle in bundles {
         if let Some(name) = &bundle.name {
-            // The same bundle twice in one round would not find the answers that the first is about to store.
+            // Defer a duplicate within this round: it would miss the responses that the first copy is about to store.
             is_full |= bundles.iter().take(answers.len()).any(|earlier| earlier.name == bundle.name);
             if let Some(before) = remembered::read(name, rows.as_ref())?.filter(|_| !is_full) {
                 answers.push(before);
@@ -239,7 +248,7 @@ fn attempt(
         let mut own = Vec::with_capacity(bundle.jobs.len());
         for job in &bundle.jobs {
             let (keys, bytes) = db.weight();
-            is_full |= taken >= plan.jobs_max || keys >= FULL.0 || bytes + reply_bytes >= FULL.1;
+            is_full |= taken >= plan.jobs_max || keys >= ROUND_KEYS_MAX || bytes + reply_bytes >= ROUND_BYTES_MAX;
             if is_full {
                 break;
             }
@@ -298,7 +307,7 @@ fn text(fault: Fault) -> String {
     match fault {
         Fault::Abort(text) => text,
         Fault::Error(text) => text.into_owned(),
-        Fault::Unreadable => "LOADING a shard that holds some of these keys does not answer".to_owned(),
+        Fault::Unreadable => "LOADING a shard that holds some of these keys is not responding".to_owned(),
         Fault::Defer | Fault::Torn => {
             "TRYAGAIN the value changes faster than it can be read, or its pages are missing".to_owned()
         }
@@ -322,7 +331,8 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }
 
-/// A transaction keeps all its replies, of which each may be all of one large value.
+/// Runs one command of a transaction, and charges its reply to the memory limit. All replies are kept, and each may be
+/// a whole large value.
 fn held(db: &mut Db, words: &[Bytes]) -> Reply {
     let reply = call(db, words);
     db.hold(reply.bytes()).unwrap_or_else(|fault| db.fail(fault));

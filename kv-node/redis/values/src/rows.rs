@@ -1,6 +1,7 @@
-//! The rows of a database: how they are read and changed.
+//! The storage interface of the Redis data types: a trait for reading key-value rows, and the conditional batch that
+//! writes them.
 //!
-//! Not here: what their keys are (kv-proto, `redis_rows`).
+//! Not here: the layout of row keys (kv-proto, `redis_rows`).
 
 use bytes::Bytes;
 use kv_proto::redis_rows::HEADS_END;
@@ -10,13 +11,13 @@ use kv_proto::slot::Slot;
 
 use crate::fault::Result;
 
-/// The keyspace of a database.
+/// Returns the name of the keyspace that holds a database.
 #[must_use]
 pub fn keyspace(database: u32) -> String {
     format!("redis{database}")
 }
 
-/// Whether the row with this key is the text of a script.
+/// Returns whether this row key belongs to a stored script.
 #[must_use]
 pub fn is_script(key: &[u8]) -> bool {
     Sort::Script.matches(key)
@@ -28,7 +29,7 @@ thread_local! {
     pub(crate) static NEXT_ID_NUMBER: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// An id that no value has, in the slot of a key.
+/// Returns a new random value ID in the slot of `key`.
 pub(crate) fn new_value_id(key: &[u8]) -> ValueId {
     #[cfg(test)]
     if let Some(number) = NEXT_ID_NUMBER.get() {
@@ -38,59 +39,59 @@ pub(crate) fn new_value_id(key: &[u8]) -> ValueId {
     ValueId { slot: Slot::of(key), number: rand::random() }
 }
 
-/// What is stored under a key.
+/// A stored row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Its bytes.
+    /// The row's value.
     pub value: Bytes,
-    /// Its commit timestamp.
+    /// The commit timestamp of the last write.
     pub version: u64,
-    /// In milliseconds since 1970.
+    /// The expiry time, as Unix time in milliseconds.
     pub expires: Option<u64>,
 }
 
-/// A place in the order of a hash keyspace.
+/// A position in the scan order of a hash keyspace.
 pub type Position = (Slot, Bytes);
 
-/// Which keys of each slot a scan is of: from the first on, and before the second.
+/// The inclusive start and exclusive end of the keys to scan within each slot.
 pub type Among = (Bytes, Bytes);
 
-/// All heads.
+/// Returns the bounds of all head rows.
 pub(crate) fn heads() -> Among {
     (Bytes::new(), Bytes::from_static(HEADS_END))
 }
 
-/// The rows that begin so.
+/// Returns the bounds of the rows that start with `prefix`.
 pub(crate) fn below(prefix: Bytes) -> Among {
     let end = kv_proto::keys::prefix_end(&prefix).unwrap_or_default();
     (prefix, end)
 }
 
-/// Where rows are read from. They need not be of one moment, nor the latest: conditions find that out.
+/// A source of rows. Reads may be stale or mutually inconsistent; the batch's conditions detect that.
 pub trait Rows {
-    /// One row, which may have expired.
+    /// Reads one row, which may have expired.
     fn get(&self, key: &Bytes) -> Result<Option<Row>>;
 
-    /// These are about to be read: where that takes a request, they can be asked for together.
+    /// Hints that these rows are about to be read, so that remote reads can run concurrently.
     fn expect(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
 
-    /// The versions of these rows, in order; None for a row that does not exist.
+    /// Returns the version of each row, or `None` for a row that does not exist.
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
         keys.iter().map(|key| Ok(self.get(key)?.map(|row| row.version))).collect()
     }
 
-    /// Up to so many keys, maybe none, and where the scan goes on if it does.
+    /// Returns up to `most` keys, possibly none, and the position to continue from unless the scan is complete.
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)>;
 }
 
-/// One change of a row.
+/// A put or delete of one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edit {
-    /// Of the row.
+    /// The row's key.
     pub key: Bytes,
-    /// None deletes it.
+    /// The new value, or `None` to delete the row.
     pub value: Option<Bytes>,
-    /// In milliseconds since 1970.
+    /// The expiry time, as Unix time in milliseconds.
     pub expires: Option<u64>,
 }
 
@@ -108,22 +109,22 @@ impl Edit {
     }
 }
 
-/// Edits that apply together, if rows are still as they were read.
+/// Edits that apply atomically if the rows that were read have not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The key of a row and its version; None if it must not exist.
+    /// Row keys with their expected versions. `None` requires the row to be absent.
     pub conditions: Vec<(Bytes, Option<u64>)>,
-    /// In order.
+    /// The edits, in order.
     pub edits: Vec<Edit>,
 }
 
 impl Batch {
-    /// Whether one request holds it.
+    /// Returns whether the batch fits one request.
     pub(crate) fn fits(&self) -> bool {
         self.fits_with(0)
     }
 
-    /// Whether one request holds it in an encrypted database too, where each value grows.
+    /// Returns whether the batch also fits one request after encryption, which enlarges each value.
     pub(crate) fn fits_encrypted(&self) -> bool {
         self.fits_with(self.edits.len() * kv_proto::limits::ENTRY_OVERHEAD_BYTES)
     }

@@ -1,6 +1,6 @@
-//! What is known of a command without running it: how many arguments it takes, which are keys, what it does to them.
+//! Static metadata of Redis commands (arity, key positions, effect and flags), and lookup by name.
 //!
-//! Not here: the commands (commands; those about a connection or a node are kv-redis's).
+//! Not here: the implementations (`commands`, and kv-redis for connection and server commands).
 
 use std::collections::HashMap;
 
@@ -9,22 +9,22 @@ use bytes::Bytes;
 use crate::args::{integer, quoted, wrong_number};
 use crate::fault::Result;
 
-/// One command, or one subcommand.
+/// The metadata of one command or subcommand.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// In small letters; of a subcommand as in `xinfo|stream`.
+    /// The lower-case name. A subcommand is written as in `xinfo|stream`.
     pub name: &'static str,
-    /// Its words, with the name; if negative, at least so many.
+    /// The number of words, including the name. A negative arity `-n` means at least `n`.
     pub arity: i32,
-    /// What it does.
+    /// How the command accesses keys.
     pub effect: Effect,
     /// Properties that do not follow from the effect.
     pub flags: &'static [Flag],
-    /// Where its keys stand.
+    /// The positions of the key arguments.
     pub keys: Keys,
-    /// Its arguments as a manual shows them: `key value [NX|XX] [EX seconds]`, `key [key ...]`; `<A|B>` where one is needed.
+    /// The argument syntax, such as `key value [NX|XX] [EX seconds]`. `<A|B>` is a required choice.
     pub syntax: &'static str,
-    /// One sentence, for `help` in redis-cli.
+    /// A short description, for COMMAND DOCS and `docs/redis-commands.md`.
     pub summary: &'static str,
 }
 
@@ -43,7 +43,7 @@ pub enum Effect {
     None,
     /// Reads keys.
     Reads,
-    /// Reads all of a database, so other commands had better not wait behind it.
+    /// May read the whole database, so other commands should not queue behind it.
     Scans,
     /// May change keys.
     Writes,
@@ -56,46 +56,46 @@ pub enum Effect {
 }
 
 impl Effect {
-    /// Whether it is known to be for changing keys.
+    /// Returns whether this is a write command. Scripts do not count.
     #[must_use]
     pub fn writes(self) -> bool {
         matches!(self, Self::Writes | Self::BlocksToWrite)
     }
 
-    /// Whether it may wait.
+    /// Returns whether the command may block.
     #[must_use]
     pub fn blocks(self) -> bool {
         matches!(self, Self::BlocksToRead | Self::BlocksToWrite)
     }
 }
 
-/// Where keys stand among the words of a command, whose name is word 0.
+/// The positions of a command's keys. The command name is word 0.
 #[derive(Clone, Copy, Debug)]
 pub enum Keys {
-    /// It names none.
+    /// The command has no keys.
     None,
-    /// The first, the last (-1 is the last word) and the step.
+    /// The first position, the last position (-1 is the last word) and the step.
     Range(usize, i32, usize),
-    /// One word says how many follow it.
+    /// A `numkeys` argument gives the number of keys that follow it.
     Counted {
-        /// Keys right after the name.
+        /// The number of additional keys directly after the name.
         before: usize,
-        /// The word with the count.
+        /// The position of `numkeys`.
         at: usize,
     },
-    /// Only the words tell.
+    /// A function finds the keys by parsing the arguments.
     Found(fn(&[Bytes]) -> Vec<&Bytes>),
 }
 
 impl Keys {
-    /// The word after the name.
+    /// The first argument.
     pub const FIRST: Self = Self::Range(1, 1, 1);
-    /// The two after the name.
+    /// The first two arguments.
     pub const TWO: Self = Self::Range(1, 2, 1);
-    /// All after the name.
+    /// All arguments.
     pub const ALL: Self = Self::Range(1, -1, 1);
 
-    /// The keys, as far as the words make sense.
+    /// Returns the keys among `words`, on a best-effort basis if the arguments are malformed.
     #[must_use]
     pub fn of(self, words: &[Bytes]) -> Vec<&Bytes> {
         match self {
@@ -112,7 +112,7 @@ impl Keys {
         }
     }
 
-    /// The first of them.
+    /// Returns the first key among `words`.
     #[must_use]
     pub fn first(self, words: &[Bytes]) -> Option<&Bytes> {
         if let Self::Range(first, ..) = self { words.get(first) } else { self.of(words).first().copied() }
@@ -120,19 +120,19 @@ impl Keys {
 }
 
 impl Spec {
-    /// How many words its name takes.
+    /// Returns the number of words in the name: 2 for a subcommand, otherwise 1.
     #[must_use]
     pub fn name_words(&self) -> usize {
         1 + usize::from(self.name.contains('|'))
     }
 }
 
-/// No command has a longer name, with its subcommand.
+/// An upper bound on the length of a name, including its subcommand.
 const NAME_BYTES_MAX: usize = 48;
 
-/// Finds commands by their words.
+/// A case-insensitive command lookup table.
 pub struct Table<T> {
-    /// None under the name of a command that has subcommands.
+    /// A container command, such as XINFO, maps to `None`.
     by_name: HashMap<&'static [u8], Option<(Spec, T)>, foldhash::fast::RandomState>,
 }
 
@@ -150,7 +150,7 @@ impl<T> FromIterator<(Spec, T)> for Table<T> {
 }
 
 impl<T> Table<T> {
-    /// The command that these words are, if their number is right; else the error that Redis gives.
+    /// Looks up a command and checks its arity. Errors match those of Redis.
     pub fn find(&self, words: &[Bytes]) -> Result<&(Spec, T)> {
         let (name, rest) = words.split_first().map_or((&[][..], &[][..]), |(name, rest)| (name, rest));
         let found = match (self.get(&[name]), rest.first()) {

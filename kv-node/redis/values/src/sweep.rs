@@ -1,11 +1,15 @@
-//! Deletes pages that no head leads to any more. A command that ends a large value only says so, in a row of garbage; one that was
-//! overwritten without a look, or has expired, is found by its owner row, which names the key that it belongs to.
+//! Garbage collection for large Redis values: deletes the pages (tree rows) that no key's head row references.
 //!
-//! Invariants: nothing that a head leads to is deleted; it may be cut short anywhere, and run by two nodes at once.
+//! A command that deletes a large value only writes a garbage row for it. A value that expired or was overwritten by a
+//! blind write is found through its owner row, which names the key that it belonged to.
 //!
-//! A client that copies rows one by one can bring a deleted value back under its old id, in any order of rows. So a garbage row applies
-//! only while no head uses its pages, and only to rows that were written before it. All these rows lie in one slot, so their versions
-//! are comparable.
+//! Invariants:
+//! - A page that a head references is never deleted.
+//! - A sweep may be interrupted at any point, and may run on two nodes at once.
+//!
+//! A client that copies rows one by one can bring a deleted value back under its old ID, in any row order. A garbage
+//! row therefore applies only while no head uses its pages, and only to rows written before it. All these rows are in
+//! one slot, so their versions are comparable.
 
 use std::rc::Rc;
 
@@ -18,18 +22,18 @@ use crate::rows::{Batch, Edit, Row, Rows, Sort, ValueId, below, head_key};
 use crate::value::Value;
 use crate::value::pages::Source;
 
-/// Rows that one batch deletes: others wait for it.
+/// The most rows deleted per batch, because other writes wait behind it.
 const ROWS_AT_ONCE: usize = 512;
 
-/// A head may come so much later than its pages, if a command or a restore writes them first. A restore goes by slots, and a value that
-/// was renamed has its head in another one.
+/// How long pages may exist before their head, which a command or a restore writes last. A renamed value gets longer: a
+/// restore proceeds by slot, and its head is in a different slot.
 const GRACE_MS: u64 = 3600 * 1000;
 const RENAMED_GRACE_MS: u64 = 24 * GRACE_MS;
 
 /// Applies a batch, if its conditions hold.
 pub type Commit<'c> = &'c dyn Fn(Batch) -> Result<()>;
 
-/// Deletes what commands have left as garbage.
+/// Deletes the pages that garbage rows refer to.
 pub fn garbage(rows: &Rc<dyn Rows>, commit: Commit<'_>) -> Result<()> {
     each(rows, Sort::Garbage.prefix(), &mut |keys| keys.into_iter().try_for_each(|key| collect(rows, key, commit)))
 }
@@ -115,7 +119,7 @@ fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
     Batch { conditions: rows.into_iter().map(|(key, version)| (key, Some(version))).collect(), edits }
 }
 
-/// Makes garbage of values whose keys hold them no more.
+/// Writes a garbage row for each value that its key no longer references.
 pub fn orphans(rows: &Rc<dyn Rows>, now: u64, commit: Commit<'_>) -> Result<()> {
     each(rows, Sort::Owner.prefix(), &mut |keys| {
         keys.into_iter().try_for_each(|key| {
@@ -129,7 +133,7 @@ pub fn orphans(rows: &Rc<dyn Rows>, now: u64, commit: Commit<'_>) -> Result<()> 
             let conditions = vec![(key, Some(owner.version)), (head_key, head.as_ref().map(|head| head.version))];
             match head.map(|head| Value::decode(head.value, &Source::new(Rc::clone(rows)))) {
                 Some(Ok(Value::Collection(held))) if held.id() == id => Ok(()),
-                // A later build may know what it is.
+                // Keep the pages of an undecodable head, which a newer version may have written.
                 Some(Err(_)) => Ok(()),
                 Some(Ok(_)) | None if has_recent_page(rows, id, now)? => Ok(()),
                 Some(Ok(_)) | None => {

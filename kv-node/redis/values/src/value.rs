@@ -1,6 +1,7 @@
-//! What a key holds, and its head as bytes.
+//! Redis values, and their encoding in a key's main row (its head).
 //!
-//! Invariants: a value that is not a string begins with [`TYPED`], and so does a string that would be taken for one.
+//! Invariants: the head of every collection starts with [`TYPED`]. A string is stored verbatim, unless it starts with
+//! that marker itself and must be escaped.
 
 pub mod table;
 pub mod tree;
@@ -21,32 +22,32 @@ use self::tree::Tree;
 use crate::fault::{Result, damaged};
 use crate::rows::{Edit, Sort, ValueId, new_value_id};
 
-/// A batch deletes so many pages of a value by itself; more are left to the sweep.
+/// The most freed pages of one value that a batch deletes directly. More are left to the sweep.
 const DELETES_MAX: usize = 128;
-/// Pages that one row of garbage names.
+/// The most pages listed in one garbage row.
 const GARBAGE_PAGES: usize = 4096;
 
-/// The types. Their numbers are stored.
+/// A Redis data type. The discriminants are part of the storage format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Also bits and HyperLogLog.
+    /// A string, bitmap or HyperLogLog.
     String = 0,
-    /// Fields with values.
+    /// A map from fields to values.
     Hash = 1,
-    /// Elements by position.
+    /// A sequence of elements.
     List = 2,
-    /// Members.
+    /// A set of unique members.
     Set = 3,
-    /// Members by score; also places.
+    /// A sorted set or geospatial index.
     SortedSet = 4,
-    /// Entries by id, and groups that read them.
+    /// A stream with its consumer groups.
     Stream = 5,
 }
 
 impl Kind {
     const ALL: [Self; 6] = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
 
-    /// As TYPE tells it.
+    /// Returns the name that TYPE reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -60,35 +61,35 @@ impl Kind {
     }
 }
 
-/// What a key holds.
+/// The value of a Redis key.
 pub enum Value {
-    /// Its bytes.
+    /// A string.
     String(Bytes),
-    /// Anything else.
+    /// A hash, list, set, sorted set or stream.
     Collection(Box<Collection>),
 }
 
-/// A value of elements. What the trees and the summary mean is for the commands of its kind to say.
+/// A value with elements. The commands of each type define the meaning of the trees and the summary.
 pub struct Collection {
-    /// Its elements: without any the key ends, unless it is a stream.
+    /// The elements. The key is deleted when this becomes empty, unless it is a stream.
     pub main: Tree,
-    /// Whatever else its kind keeps in order.
+    /// A secondary tree: the score index of a sorted set, or the consumer groups of a stream.
     pub index: Tree,
     kind: Kind,
     summary: Bytes,
     is_summary_changed: bool,
     pages: Rc<Pages>,
-    /// Pages that were ever written, and how often it was.
+    /// The number of pages ever allocated, and the number of times that the value has been written.
     written: (u64, u64),
 }
 
-/// What the head of a string has more than the string.
+/// Returns the number of bytes that escaping adds to a string.
 pub(crate) fn marking_bytes(string: &[u8]) -> usize {
     if string.starts_with(TYPED) { TYPED.len() + 1 } else { 0 }
 }
 
 impl Value {
-    /// Its type.
+    /// Returns the value's type.
     #[must_use]
     pub fn kind(&self) -> Kind {
         match self {
@@ -122,7 +123,7 @@ impl Value {
         })))
     }
 
-    /// Its head; pages that changed go to `edits`.
+    /// Returns the encoded head, and appends the changed pages to `edits`.
     pub(crate) fn encode(self, edits: &mut Vec<Edit>) -> Bytes {
         match self {
             Self::String(string) if string.starts_with(TYPED) => {
@@ -141,24 +142,24 @@ impl Collection {
         Self { main, index, kind, summary: Bytes::new(), is_summary_changed: false, pages, written: (0, 0) }
     }
 
-    /// Its elements as fields with values.
+    /// Returns a view of the elements as a map from fields to values.
     pub fn table(&mut self) -> Table<'_> {
         Table::of(&mut self.main)
     }
 
-    /// A few bytes about all of it; empty at first.
+    /// Returns the type-specific metadata in the head, which is initially empty.
     #[must_use]
     pub fn summary(&self) -> &Bytes {
         &self.summary
     }
 
-    /// Replaces them.
+    /// Replaces the type-specific metadata.
     pub fn set_summary(&mut self, summary: Bytes) {
         self.is_summary_changed |= summary != self.summary;
         self.summary = summary;
     }
 
-    /// Another one that holds the same, for this key.
+    /// Returns a deep copy for `key`.
     pub(crate) fn copy(&mut self, key: &[u8], source: &Rc<Source>) -> Result<Self> {
         self.check_owner()?;
         let mut copy = Self::new(self.kind, key, source);
@@ -173,7 +174,7 @@ impl Collection {
         self.main.is_empty() && self.kind != Kind::Stream
     }
 
-    /// Whether it was changed since this was last asked.
+    /// Returns whether the collection has changed since the last call.
     pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.is_summary_changed) | self.main.take_changed() | self.index.take_changed()
     }
@@ -182,27 +183,28 @@ impl Collection {
         self.pages.id.get()
     }
 
-    /// Before its first pages are written. They may go ahead of its head, and must not be those of another attempt.
+    /// Assigns a fresh ID before the first pages are written. They may be written ahead of the head, and must not
+    /// collide with those of another attempt.
     pub(crate) fn name_anew(&self, key: &[u8]) {
         self.pages.id.set(new_value_id(key));
     }
 
-    /// Records the head that it was read from, and looks up whether its pages belong to that key.
+    /// Records the head that the value was read from, and looks up whether its pages belong to that key.
     pub(crate) fn set_origin(&self, key: &Bytes, version: u64) -> Result<()> {
         if self.has_pages() { self.pages.set_origin(key, version) } else { Ok(()) }
     }
 
-    /// Fails unless its owner row names the key that it was read from. Only then may its elements be used.
+    /// Fails unless the owner row names the key that the value was read from. Only then may the elements be used.
     pub(crate) fn check_owner(&self) -> Result<()> {
         self.pages.check_owner()
     }
 
-    /// Whether it has pages that are to be deleted with it: they do not belong to another key.
+    /// Returns whether deleting the value frees pages: it has some, and they do not belong to another key.
     pub(crate) fn leaves_garbage(&self) -> bool {
         self.has_pages() && !self.pages.is_foreign()
     }
 
-    /// Whether rows beside its head were ever written.
+    /// Returns whether any page has ever been written.
     pub(crate) fn has_pages(&self) -> bool {
         self.written.0 > 0
     }

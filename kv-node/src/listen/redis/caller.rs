@@ -1,6 +1,7 @@
-//! Who is at the other end of a Redis connection: by its certificate, or by what it shows with AUTH.
+//! Authenticates a Redis connection by its client certificate or by AUTH.
 //!
-//! Invariants: a login lasts as long as its connection, but its user's rights, password and keys are looked at for every command.
+//! Invariants: a login lasts as long as its connection, but every command rechecks the user's permissions, password and
+//! API keys.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use crate::time::now_ms;
 
 pub(super) struct Connected {
     redis: Arc<Redis>,
-    /// The node's gRPC services, where passwords are checked at a bounded pace and logins are recorded.
+    /// The node's gRPC services, which rate-limit password checks and audit logins.
     routes: Router,
     peer: Peer,
     caller: Caller,
@@ -52,7 +53,8 @@ impl Connected {
     }
 
     fn shown(&self, token: &str) -> Result<Caller, ServiceError> {
-        let header = format!("Bearer {token}").parse().map_err(|_| unknown("this is no token or key"))?;
+        let header =
+            format!("Bearer {token}").parse().map_err(|_| unknown("the credential is not a valid token or API key"))?;
         gate::shown(
             self.redis.shared(),
             &HeaderMap::from_iter([(AUTHORIZATION, header)]),
@@ -65,7 +67,7 @@ impl Connected {
         let given = AccessServiceClient::new(self.routes.clone()).login(request).await;
         let mut caller = self.shown(&given.map_err(|status| ServiceError::from_status(&status))?.into_inner().token)?;
         if let Caller::User(Shown::Token(claims)) = &mut caller {
-            // No client of Redis logs in again on a connection.
+            // The login must not expire, because Redis clients never reauthenticate a connection.
             claims.expires_ms = u64::MAX;
         }
         Ok(caller)
@@ -115,7 +117,7 @@ impl node::Caller for Connected {
     }
 
     async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError> {
-        self.standing_now()?.may(Verb::Manage, "change settings: it takes the right to manage")?;
+        self.standing_now()?.may(Verb::Manage, "change settings: the manage permission is required")?;
         let set = vec![Setting { name: NOTIFICATIONS.to_owned(), value: flags.to_owned() }];
         let request = self.request(UpdateSettingsRequest { set, reset: Vec::new() });
         let changed = AdminApi::new(Arc::clone(self.redis.shared())).update_settings(request).await;

@@ -1,4 +1,4 @@
-//! What doctor finds, and since when.
+//! The console's Alerts page: the findings of `kvctl doctor`, and when each was first seen.
 
 use kv_view::doctor::{Finding, Severity};
 use kv_view::human;
@@ -23,15 +23,15 @@ pub(super) fn page(visit: &Visit) -> Shown {
         human::count(summary.facts.shards.len(), "shard")
     );
     Ok(html! {
-        @if summary.findings.is_empty() { section.card { (empty(state(Tone::Good, format!("Nothing is wrong with {seen}.")))) } }
+        @if summary.findings.is_empty() { section.card { (empty(state(Tone::Good, format!("No problems found in {seen}.")))) } }
         @for one in summary.findings.iter().take(FINDINGS_MAX) { (finding(one, summary, HELP_MAX)) }
         @if summary.findings.len() > FINDINGS_MAX {
-            p.dim { (summary.findings.len() - FINDINGS_MAX) " more, none of them worse: " code { "kvctl doctor" } " lists all." }
+            p.dim { (summary.findings.len() - FINDINGS_MAX) " more of equal or lower severity: " code { "kvctl doctor" } " lists all." }
         }
     })
 }
 
-/// With so many of the commands that help.
+/// Renders a finding with at most `commands` suggested commands.
 pub(super) fn finding(finding: &Finding, summary: &Summary, commands: usize) -> Markup {
     let tone = match finding.severity {
         Severity::Critical => Tone::Bad,
@@ -43,7 +43,7 @@ pub(super) fn finding(finding: &Finding, summary: &Summary, commands: usize) -> 
             header {
                 (state(tone, finding.severity.name()))
                 h2 { (shorten(&finding.subject, 60)) }
-                span.beside.dim { span { (finding.problem) " · noticed " (known(summary.since_ms(finding).map(ago))) } }
+                span.beside.dim { span { (finding.problem) " · first seen " (known(summary.since_ms(finding).map(ago))) } }
             }
             p { (shorten(&finding.what, WHAT_CHARS_MAX)) }
             @for help in finding.help.iter().filter(|help| help.command.len() <= WHAT_CHARS_MAX).take(commands) {

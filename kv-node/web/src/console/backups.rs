@@ -1,4 +1,4 @@
-//! Backups that the cluster makes by itself.
+//! The console's Backups page: backup schedules, their status, and restore commands.
 
 use kv_proto::pb::access::v1::Verb;
 use kv_view::human;
@@ -14,11 +14,11 @@ use crate::url;
 
 const DAY: u64 = 86_400;
 
-fn account(schedule: &ScheduleView) -> Markup {
+fn status(schedule: &ScheduleView) -> Markup {
     match [&schedule.failure, &schedule.archive_failure].into_iter().find(|why| !why.is_empty()) {
-        Some(why) => html! { (state(Tone::Bad, "fails")) p { (why) } },
+        Some(why) => html! { (state(Tone::Bad, "failing")) p { (why) } },
         None if schedule.last_backup_ms == 0 => state(Tone::Calm, "none yet"),
-        None => state(Tone::Good, "good"),
+        None => state(Tone::Good, "healthy"),
     }
 }
 
@@ -26,9 +26,9 @@ pub(super) fn page(visit: &Visit) -> Shown {
     let (all, may, now_ms) = (&visit.summary()?.facts.schedules, visit.may(Verb::Manage), human::now_ms());
     let table = Table::new("schedules", all.iter().map(ScheduleView::of))
         .prose("Name and target", |one| html! { (one.name) p.dim { code { (one.target) } } })
-        .prose("State", account)
+        .prose("State", status)
         .right("Every", |one| seconds(one.every_seconds))
-        .right("Kept for", |one| seconds(one.keep_seconds))
+        .right("Retention", |one| seconds(one.keep_seconds))
         .right("Last", |one| ago(one.last_backup_ms))
         .right("Next", |one| {
             if one.next_backup_ms > now_ms {
@@ -38,32 +38,32 @@ pub(super) fn page(visit: &Visit) -> Shown {
             }
         })
         .right("Archived", |one| ago(one.archived_ms))
-        .buttons(may, |one| button("End", "schedule/delete", &one.name));
+        .buttons(may, |one| button("Delete", "schedule/delete", &one.name));
     let target =
         all.first().map_or_else(|| "TARGET".to_owned(), |one| format!("'{}'", one.target.replace('\'', r"'\''")));
     let restore = html! { div.padded {
-        p.dim { "kvctl reads backups from their target, so that this works when the cluster is gone." }
+        p.dim { "kvctl reads backups directly from their target, so these commands work even if this cluster is lost." }
         @for verb in ["list", "restore"] { (command(&format!("kvctl backup {verb} {target}"))) }
     } };
     let new = html! { @if may { (button("New schedule", "schedule/new", "")) } };
     Ok(
-        html! { (card("Schedules", new, table.render(visit, "The cluster makes no backups by itself."))) (card("Restore", html! {}, restore)) },
+        html! { (card("Schedules", new, table.render(visit, "No backups are scheduled."))) (card("Restore", html! {}, restore)) },
     )
 }
 
 pub(super) fn form(verb: &str, visit: &Visit) -> Option<Form> {
     let name = visit.text("id");
-    let says = html! { "All keyspaces are copied to " (chosen("target")) " now, and then every " (chosen("every_seconds")) "." };
+    let says = html! { "All keyspaces will be backed up to " (chosen("target")) " now, and then every " (chosen("every_seconds")) "." };
     let form = match verb {
         "new" => Form::new("New schedule", "POST /v1/backup-schedules", says)
             .needed("Name", "name")
-            .needed("Target: s3://BUCKET/PREFIX, or a folder below backup_folder", "target")
+            .needed("Target: s3://BUCKET/PREFIX, or a directory under backup_folder", "target")
             .choice("Every", "every_seconds", [(DAY, "day"), (3600, "hour"), (7 * DAY, "week")])
             .choice("Keep", "keep_seconds", [(0, "all backups"), (7 * DAY, "a week"), (30 * DAY, "30 days")]),
         "delete" => Form::new(
-            format!("End schedule {name}"),
+            format!("Delete schedule {name}"),
             format!("DELETE /v1/backup-schedules/{}", url::encode(name)),
-            "It makes no more backups. Those that it made stay.",
+            "No further backups will be taken. Existing backups are kept.",
         ),
         _ => return None,
     };

@@ -1,4 +1,4 @@
-//! Charts as SVG, which stretches to any width; their labels stand beside it as text.
+//! Renders the console's charts as SVG that stretches to any width. Labels are HTML text outside the SVG.
 
 use std::fmt::Write as _;
 
@@ -6,10 +6,10 @@ use kv_view::activity::ActivityView;
 use kv_view::human;
 use maud::{Markup, html};
 
-/// Of a heat map, beside none.
+/// The number of shades in a heat map, excluding the empty cell.
 const SHADES: u64 = 5;
 
-/// The next of 2, 4, 6, 8, 10, 20 and so on, so that half of it is round as well.
+/// Rounds the axis maximum up to 2, 4, 6, 8, 10, 20 and so on, so that its midpoint is also a round number.
 fn ceiling(highest: f64) -> f64 {
     let step = 2.0 * 10_f64.powf(highest.max(1.0).log10().floor());
     (highest / step).ceil().max(1.0) * step
@@ -22,7 +22,7 @@ fn times(activity: &ActivityView) -> Markup {
     html! { div.x { span { (ago(minutes)) } span { (ago(minutes / 2)) } span { "now" } } }
 }
 
-/// One line, or a second one that is dashed.
+/// Renders a line chart with one or two series. The second is dashed.
 pub(super) fn lines(
     title: &str,
     activity: &ActivityView,
@@ -57,7 +57,7 @@ pub(super) fn lines(
     }
 }
 
-/// A row for each part, darker where more was asked.
+/// Renders a heat map with one row per part of the keyspace. Darker cells had more requests.
 pub(super) fn heat(activity: &ActivityView) -> Markup {
     let counts = || activity.heat.iter().flat_map(|row| &row.requests);
     let (highest, all) =
@@ -81,6 +81,6 @@ pub(super) fn heat(activity: &ActivityView) -> Markup {
             }
             (times(activity))
         }
-        footer { "The strongest cell is about " (human::rate(highest as f64 / f64::from(activity.step_seconds))) " requests a second." }
+        footer { "The hottest cell represents about " (human::rate(highest as f64 / f64::from(activity.step_seconds))) " requests per second." }
     }
 }

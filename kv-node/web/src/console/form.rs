@@ -1,20 +1,22 @@
-//! A change as a form. The script makes a REST request of its fields, previews that, and sends it when it is confirmed.
+//! Builds the console's forms. `console.js` turns the fields into a REST request, shows a preview with the old and new
+//! value of each changed field, and sends the request after confirmation.
 //!
-//! The name of a field is its path in the JSON body, as in `operations.0.value`, or several by blanks. An empty field is left
-//! out, unless it is marked `data-before`: that one is always sent. While a field with `data-kept` is as it was shown, that number is
-//! sent in its place, under the name in `data-kept-as`. Each field that was changed is previewed beside what it held.
+//! Conventions shared with the script:
+//! - A field's name is its path in the JSON body, such as `operations.0.value`, or several paths separated by spaces.
+//! - An empty field is omitted, unless it has the attribute `data-before`.
+//! - If a field with `data-kept` is unedited, that number is sent instead, under the name in `data-kept-as`.
 
 use maud::{Markup, Render, html};
 use serde_json::Value;
 
 use crate::url;
 
-/// Opens the form NOUN/VERB for one thing.
+/// Renders a button that opens the form `NOUN/VERB` for the item `id`.
 pub(super) fn button(label: &str, form: &str, id: impl ToString) -> Markup {
     html! { button data-form={ (form) "?id=" (url::encode(id.to_string())) } { (label) } }
 }
 
-/// In what a form says: the value of one of its fields.
+/// Renders a placeholder in a form's description, which the script fills with the value of the field `name`.
 pub(super) fn chosen(name: &str) -> Markup {
     html! { b data-of=(name) {} }
 }
@@ -33,27 +35,27 @@ pub(super) struct Form {
 }
 
 impl Form {
-    /// `says` what will happen.
+    /// Creates a form. `description` explains the effect of the change.
     pub(super) fn new(title: impl Into<String>, request: impl Into<String>, says: impl Render) -> Self {
         Self { title: title.into(), request: request.into(), says: says.render(), ..Self::default() }
     }
 
-    /// The cluster is asked for the preview.
+    /// Makes the preview validate the request with a dry run.
     pub(super) fn dry_run(self) -> Self {
         Self { has_dry_run: true, ..self }
     }
 
-    /// It cannot be taken back.
+    /// Warns that the change cannot be undone.
     pub(super) fn for_good(self) -> Self {
         Self { is_final: true, ..self }
     }
 
-    /// What it means that a condition does not hold.
+    /// Sets the message to show if the request's condition fails.
     pub(super) fn on_conflict(self, says: &'static str) -> Self {
         Self { conflict: Some(says), ..self }
     }
 
-    /// The same change by kvctl, which can switch off a check that refuses it.
+    /// Sets the equivalent kvctl command, which is suggested with `--force` if a safety check refuses the change.
     pub(super) fn forced_by(self, command: String) -> Self {
         Self { command: Some(command), ..self }
     }
@@ -76,7 +78,7 @@ impl Form {
         self.field(label, html! { input name=(name) placeholder=(hint); })
     }
 
-    /// With the value that it has now.
+    /// Adds a text field that is prefilled with the current value.
     pub(super) fn edited(self, label: &str, name: &str, before: &str) -> Self {
         self.field(label, html! { input name=(name) value=(before) data-before; })
     }
@@ -88,10 +90,10 @@ impl Form {
         )
     }
 
-    /// One item on each line.
+    /// Adds a text area that takes one item per line.
     pub(super) fn list(self, label: &str, name: &str, hint: &str) -> Self {
         self.field(
-            &format!("{label}, one on each line"),
+            &format!("{label}, one per line"),
             html! { textarea name=(name) rows="2" data-type="lines" placeholder=(hint) {} },
         )
     }
@@ -113,9 +115,9 @@ impl Form {
                 h2 #change { (self.title) }
                 fieldset { @for field in &self.fields { (field) } }
                 div.preview hidden aria-live="polite" {
-                    p { (self.says) @if self.is_final { " " strong { "This cannot be taken back." } } }
+                    p { (self.says) @if self.is_final { " " strong { "This cannot be undone." } } }
                     div.diff {}
-                    @if self.has_dry_run { p.state.good { "The cluster would accept this. Nothing has changed yet." } }
+                    @if self.has_dry_run { p.state.good { "The dry run succeeded. Nothing has changed yet." } }
                     code.request {}
                 }
                 p.notice role="alert" hidden {}

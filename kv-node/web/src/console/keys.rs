@@ -1,7 +1,9 @@
-//! Finding, reading and changing keys.
+//! The console's Keys page: search, view, edit and watch keys.
 //!
-//! Invariants: nothing is scanned before somebody asks; a key is changed only if it still is as it was shown; a value that a browser
-//! would alter is edited in base64.
+//! Invariants:
+//! - Keys are scanned only when the user submits a search.
+//! - Edits and deletes are conditional on the version that the form showed.
+//! - A value that a browser would alter is edited in base64.
 
 use std::time::Duration;
 
@@ -27,20 +29,20 @@ use crate::rest::keys;
 use crate::url;
 
 const PAGE_KEYS: u8 = 100;
-/// Of a key or a value in the table.
+/// Keys and values in the table are truncated to this length.
 const CHARS_SHOWN: usize = 56;
 
-/// Whether it is a database of Redis.
+/// Returns whether the keyspace holds a Redis database.
 fn is_redis(keyspace: &str) -> bool {
     database(keyspace).is_some()
 }
 
-/// The type of a collection of Redis. Its row is the head of a tree, which only the commands of Redis read and write.
+/// Returns the type of a Redis collection. Its row is the root of a tree that only Redis commands can read and write.
 fn collection(keyspace: &str, entry: &KeyValue) -> Option<&'static str> {
     collection_type(&entry.value).filter(|_| is_redis(keyspace))
 }
 
-/// What a value looks like; the cluster knows only bytes.
+/// Guesses a value's format for display. The cluster stores only bytes.
 fn kind(value: &[u8]) -> &'static str {
     let is_json = || serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok();
     match value.trim_ascii().first() {
@@ -72,7 +74,7 @@ pub(super) async fn page(visit: &Visit) -> Shown {
     Ok(html! {
         form.bar role="search" {
             (keyspace_choice(visit))
-            input type="search" name="prefix" value=(visit.text("prefix")) placeholder="Keys that begin with" aria-label="Prefix";
+            input type="search" name="prefix" value=(visit.text("prefix")) placeholder="Key prefix" aria-label="Prefix";
             button.primary { "Find" }
         }
         (content)
@@ -104,7 +106,7 @@ async fn content(visit: &Visit) -> Shown {
         return Ok(card(
             keyspace,
             new,
-            empty("Enter the beginning of a key, or nothing for all keys, and press Find."),
+            empty("Enter a key prefix, or leave it empty to list all keys, and press Find."),
         ));
     };
     let scan =
@@ -124,14 +126,18 @@ async fn content(visit: &Visit) -> Shown {
         .buttons(may_write, buttons)
         .render(
             visit,
-            if cursor.is_some() { "None among those that were looked at so far." } else { "No key begins so." },
+            if cursor.is_some() {
+                "No matches so far. Continue on the next page."
+            } else {
+                "No keys have this prefix."
+            },
         );
     let more =
         html! { @if let Some(cursor) = cursor { a href=(visit.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
     Ok(html! { (watch(keyspace, "prefix", prefix)) (card(title, more, table)) })
 }
 
-/// The value, unless it is a collection.
+/// Returns the value, unless it is a Redis collection.
 fn bytes<'e>(keyspace: &str, entry: &'e KeyValue) -> Option<&'e [u8]> {
     collection(keyspace, entry).is_none().then_some(&entry.value)
 }
@@ -152,12 +158,12 @@ fn one(keyspace: &str, entry: &KeyValue) -> Markup {
         @if let Some(value) = bytes(keyspace, entry) {
             pre.value { "\n" (plain(value).unwrap_or_else(|| show(value))) }
         } @else {
-            (empty("A client of Redis reads and changes its elements."))
+            (empty("Use a Redis client to read or change this value."))
         }
     }
 }
 
-/// The value, if it comes back from a browser as it is.
+/// Returns the value as text if it survives a round trip through a browser unchanged.
 fn plain(value: &[u8]) -> Option<String> {
     utf8(value).filter(|text| !text.contains(['\r', '\0']))
 }
@@ -171,31 +177,35 @@ fn watch(keyspace: &str, by: &str, bytes: &[u8]) -> Markup {
 }
 
 pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
-    // A batch names its key in the body, where a browser takes ".." for no folder.
+    // A batch carries its key in the body. In a URL, the browser would resolve a key such as ".." as a path segment.
     let request = format!("POST /v1/keyspaces/{}/batch", url::encode(visit.keyspace()));
     let Some(key) = visit.bytes("key") else {
-        let says = html! { (chosen("operations.0.key conditions.0.key")) " is written, unless it exists." };
+        let says =
+            html! { (chosen("operations.0.key conditions.0.key")) " will be created, unless it already exists." };
         let form = Form::new("New key", request, says)
-            .on_conflict("This key exists already.")
+            .on_conflict("This key already exists.")
             .needed("Key", "operations.0.key conditions.0.key")
             .fixed("conditions.0.exists", false);
-        return Ok(Some(value(form, b"").optional("Expires in", "operations.0.ttl", "never, or as in 30m")));
+        return Ok(Some(value(form, b"").optional("Expires in", "operations.0.ttl", "never, or a TTL such as 30m")));
     };
     let entry = keys::entry(&visit.call, visit.keyspace(), &Bytes::copy_from_slice(key), None).await?;
     let form = |title, done| {
-        let says = html! { b { (brief(key)) } " is " (done) ", unless somebody else has changed it meanwhile." };
+        let says = html! { b { (brief(key)) } " will be " (done) ", unless another client changes it first." };
         Form::new(format!("{title} {}", brief(key)), &request, says)
-            .on_conflict("Somebody else has changed or deleted this key meanwhile: close this, and look at it again.")
+            .on_conflict("Another client has changed or deleted this key. Close this dialog and reload the key.")
             .fixed("operations.0.key_base64 conditions.0.key_base64", STANDARD.encode(key))
             .fixed("conditions.0.version", entry.commit_timestamp.to_string())
     };
     Ok(match verb {
         "delete" => Some(form("Delete", "deleted").fixed("operations.0.op", "del").for_good()),
         "edit" if LeaseId::of_key(key).is_some() => {
-            return Err(invalid("key", "is a lease, which only its holder writes: delete it to end it"));
+            return Err(invalid(
+                "key",
+                "is a lease, which only its holder can write: delete the key to revoke the lease",
+            ));
         }
         "edit" if collection(visit.keyspace(), &entry).is_some() => {
-            return Err(invalid("key", "is a collection of Redis, which only its commands change"));
+            return Err(invalid("key", "is a Redis collection: change it with a Redis client"));
         }
         "edit" if entry.lease_id != 0 => Some(
             value(form("Edit", "written"), &entry.value)
@@ -205,7 +215,7 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
             let left =
                 entry.ttl_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms.div_ceil(1000))).to_string());
             let ttl = html! {
-                input name="operations.0.ttl" value=[left] placeholder="never, or as in 30m" data-empty="never"
+                input name="operations.0.ttl" value=[left] placeholder="never, or a TTL such as 30m" data-empty="never"
                     data-kept=[(entry.expires_ms != 0).then_some(entry.expires_ms)] data-kept-as="operations.0.expires_ms";
             };
             Some(value(form("Edit", "written"), &entry.value).field("Expires in", ttl))

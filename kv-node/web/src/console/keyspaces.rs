@@ -1,4 +1,4 @@
-//! Keyspaces.
+//! The console's Keyspaces page: list, create and delete keyspaces.
 
 use std::collections::BTreeMap;
 
@@ -40,27 +40,29 @@ pub(super) fn page(visit: &Visit) -> Shown {
             .right("Retention", |one| seconds(one.retention_seconds))
             .buttons(may, |one| button("Delete", "keyspace/delete", &one.name));
     let new = html! { @if may { (button("New keyspace", "keyspace/new", "")) } };
-    Ok(card(human::count(visit.keyspaces().count(), "keyspace"), new, table.render(visit, "There is none yet.")))
+    Ok(card(human::count(visit.keyspaces().count(), "keyspace"), new, table.render(visit, "No keyspaces yet.")))
 }
 
 pub(super) fn form(verb: &str, visit: &Visit) -> Option<Form> {
     let name = visit.text("id");
     let form = match verb {
-        "new" => Form::new("New keyspace", "POST /v1/keyspaces", html! { "Keyspace " (chosen("name")) " is created." })
-            .needed("Name", "name")
-            .choice("Kind", "kind", [("hash", "hash: spread evenly"), ("range", "range: kept in order")])
-            .number("Replicas", "replicas", "the cluster's default")
-            .choice(
-                "Keep overwritten versions",
-                "retention_seconds",
-                [(0, "not at all"), (3600, "an hour"), (86_400, "a day")],
-            ),
+        "new" => {
+            Form::new("New keyspace", "POST /v1/keyspaces", html! { "Keyspace " (chosen("name")) " will be created." })
+                .needed("Name", "name")
+                .choice("Kind", "kind", [("hash", "hash: spread evenly"), ("range", "range: kept in order")])
+                .number("Replicas", "replicas", "the cluster's default")
+                .choice(
+                    "Keep overwritten versions",
+                    "retention_seconds",
+                    [(0, "off"), (3600, "an hour"), (86_400, "a day")],
+                )
+        }
         "delete" => Form::new(
             format!("Delete keyspace {name}"),
             format!("DELETE /v1/keyspaces/{}", url::encode(name)),
-            "All its keys are deleted.",
+            "All keys in this keyspace will be deleted.",
         )
-        .needed("Its name, to confirm", "confirm")
+        .needed("Keyspace name, to confirm", "confirm")
         .for_good(),
         _ => return None,
     };

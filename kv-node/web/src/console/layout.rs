@@ -1,4 +1,5 @@
-//! What stands around every page, and the login in place of one.
+//! The frame around every console page (navigation and health badge), and the login form that replaces it for
+//! unauthenticated users.
 
 use axum::http::StatusCode;
 use kv_view::doctor::Severity;
@@ -26,7 +27,7 @@ pub(super) fn page(name: &str, visit: &Visit, shown: Shown) -> Markup {
         .find(|(own, _)| *own == name)
         .map_or("Not found", |(_, title)| title);
     let status = shown.as_ref().err().map(|problem| problem.status());
-    // Keys are read when somebody asks for them, never by a timer.
+    // The Keys page never refreshes automatically, because that would scan keys on a timer.
     let is_live = !matches!(name, "keys" | "api") && status.is_none_or(|status| status.is_server_error());
     html! {
         (DOCTYPE)
@@ -42,7 +43,7 @@ pub(super) fn page(name: &str, visit: &Visit, shown: Shown) -> Markup {
             body {
                 div #page data-live[is_live] {
                     @if status == Some(StatusCode::UNAUTHORIZED) { (login(visit)) } @else {
-                        a.skip href="#main" { "Skip to the content" }
+                        a.skip href="#main" { "Skip to content" }
                         (navigation(name, visit))
                         main #main tabindex="-1" {
                             header { h1 { (title) } @if let (Ok(summary), true) = (visit.summary(), is_live) { (health(summary, visit)) } }
@@ -79,7 +80,7 @@ fn navigation(name: &str, visit: &Visit) -> Markup {
                 @if let Some(user) = visit.caller().ok().filter(|caller| caller.kind == "user") {
                     button.quiet data-logout { "Log out " (user.name) }
                 }
-                button.quiet data-theme { "Light or dark" }
+                button.quiet data-theme { "Toggle theme" }
             }
         }
     }
@@ -102,7 +103,7 @@ fn login(visit: &Visit) -> Markup {
             h1 { "Log in" }
             label { span { "User" } input name="user" autocomplete="username" autofocus; }
             label { span { "Password" } input name="password" type="password" autocomplete="current-password" required; }
-            p.dim { "With a key or a token, leave the user empty and enter it as the password." }
+            p.dim { "To use an API key or a token, enter it as the password and leave the user empty." }
             p.notice role="alert" hidden {}
             button.primary { "Log in" }
         } }

@@ -1,4 +1,5 @@
-//! Who holds and leads what: a square for each replica of a small cluster, a tile for each node of a large one.
+//! The console's Map page, which shows replica and leader placement: one square per replica in a small cluster, one
+//! tile per node in a large one.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::parts::{Tone, card, empty, state};
 use super::visit::Visit;
 use crate::summary::Summary;
 
-/// As many columns, and rows of squares, as can be taken in at a glance.
+/// With more nodes or replicas than these limits, squares are hard to read and the map shows tiles.
 const COLUMNS_MAX: usize = 12;
 const SQUARES_MAX: usize = 500;
 
@@ -38,7 +39,7 @@ fn column(row: &Row<'_>, summary: &Summary) -> Markup {
         }
     }
     let content = html! {
-        @if held.is_empty() { (empty("It holds no replica.")) }
+        @if held.is_empty() { (empty("No replicas.")) }
         div.held { @for (keyspace, shards) in held {
             h3 { (keyspace) }
             div { @for (id, role) in shards { a.square.(role) href={ "shards?shard=" (id) } title={ "Shard " (id) ": " (role) } { (id) } } }
@@ -59,7 +60,7 @@ fn tiles(rows: &[Row<'_>]) -> Markup {
         }
     };
     html! {
-        p.legend { (state(Tone::Good, "well")) (state(Tone::Warn, "needs a look")) (state(Tone::Bad, "down or in trouble")) }
+        p.legend { (state(Tone::Good, "healthy")) (state(Tone::Warn, "needs attention")) (state(Tone::Bad, "down or critical")) }
         @for zone in rows.chunk_by(|one, other| one.node.zone == other.node.zone) {
             @let name = zone.first().map(|row| row.node.zone.as_str()).filter(|name| !name.is_empty()).unwrap_or("No zone");
             (card(name, html! { span.dim { (human::count(zone.len(), "node")) } }, html! { div.tiles { @for row in zone { (tile(row)) } } }))

@@ -1,4 +1,4 @@
-//! Nodes, those in trouble first; one node; draining and removing them.
+//! The console's Nodes page: the node list, node details, and forms to drain, remove and edit a node.
 
 use kv_proto::pb::access::v1::{SecurityMode, Verb};
 use kv_proto::pb::admin::v1::{Node, NodeState, NodeStatus, ShardListing};
@@ -29,7 +29,7 @@ fn findings(summary: &Summary, node: u64) -> impl Iterator<Item = &Finding> {
     summary.findings.iter().filter(move |finding| finding.nodes.contains(&node) || finding.subject == name)
 }
 
-/// The worst first.
+/// Returns one row per member, least healthy first.
 pub(super) fn rows(summary: &Summary) -> Vec<Row<'_>> {
     let all = summary.members().filter_map(|listing| {
         let (node, status) = (listing.node.as_ref()?, listing.status.as_ref());
@@ -55,13 +55,13 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = Row<'a>>) -> Table<'a, Row<'a
         .number("Leaders", human::grouped, |row| Some(leaders(&row.status?.replicas) as u64))
         .number("Replicas", human::grouped, |row| Some(row.status?.replicas.len() as u64))
         .number(
-            "Processor",
+            "CPU",
             |percent| share(percent as f64 / 100.0),
             |row| row.status.map(|status| human::whole(100.0 * status.cores_used / f64::from(status.cores.max(1)))),
         )
         .number("Memory", human::size, |row| Some(row.status?.resident_bytes))
         .number("Disk free", human::size, |row| Some(row.status?.disk_free_bytes))
-        .number("Up", seconds, |row| Some(row.status?.uptime_seconds))
+        .number("Uptime", seconds, |row| Some(row.status?.uptime_seconds))
 }
 
 fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
@@ -83,10 +83,11 @@ pub(super) fn page(visit: &Visit) -> Shown {
         rows.iter().filter(|row| row.status.is_some()).take(3).map(|row| row.node.address.as_str()).collect();
     let secret = if visit.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };
     let join = format!(
-        "kv-node --data-dir EMPTY-FOLDER --listen HOST:7001 --http-listen HOST:7101{secret} --join {}",
+        "kv-node --data-dir EMPTY-DIRECTORY --listen HOST:7001 --http-listen HOST:7101{secret} --join {}",
         seeds.join(",")
     );
-    let join = html! { div.padded { p.dim { "It takes its share of the replicas by itself." } (command(&join)) } };
+    let join =
+        html! { div.padded { p.dim { "Replicas are rebalanced onto the new node automatically." } (command(&join)) } };
     let title = human::count(rows.len(), "node");
     let found = rows.into_iter().filter(|Row { node, word: state, .. }| {
         word.parse().map_or_else(
@@ -95,29 +96,27 @@ pub(super) fn page(visit: &Visit) -> Shown {
         )
     });
     let table = table(found).buttons(visit.may(Verb::Operate), buttons).render(visit, "No node matches.");
-    Ok(
-        html! { (card(title, filter(visit, "Number, address, zone or state"), table)) (card("Add a node", html! {}, join)) },
-    )
+    Ok(html! { (card(title, filter(visit, "ID, address, zone or state"), table)) (card("Add a node", html! {}, join)) })
 }
 
 fn one(row: &Row<'_>, summary: &Summary, visit: &Visit) -> Markup {
-    let (node, told) = (row.node, |text: fn(&NodeStatus) -> String| known(row.status.map(text)));
+    let (node, from_status) = (row.node, |text: fn(&NodeStatus) -> String| known(row.status.map(text)));
     let about = facts(&[
         ("State", state(row.tone, row.word)),
         ("Address", html! { (node.address) }),
         ("Zone", known(Some(&node.zone).filter(|zone| !zone.is_empty()))),
         ("Version", html! { (node.version) }),
-        ("Up", known(row.status.map(|status| seconds(status.uptime_seconds)))),
-        ("Processor", told(|status| format!("{:.1} of {} cores", status.cores_used, status.cores))),
-        ("Memory", told(|status| human::size(status.resident_bytes))),
+        ("Uptime", known(row.status.map(|status| seconds(status.uptime_seconds)))),
+        ("CPU", from_status(|status| format!("{:.1} of {} cores", status.cores_used, status.cores))),
+        ("Memory", from_status(|status| human::size(status.resident_bytes))),
         (
             "Disk free",
-            told(|status| {
+            from_status(|status| {
                 format!("{} of {}", human::size(status.disk_free_bytes), human::size(status.disk_total_bytes))
             }),
         ),
-        ("Disk forecast", told(forecast)),
-        ("Clock", told(|status| format!("{} ms from its peers", status.clock_offset_ms.unsigned_abs()))),
+        ("Disk forecast", from_status(forecast)),
+        ("Clock", from_status(|status| format!("{} ms from its peers", status.clock_offset_ms.unsigned_abs()))),
     ]);
     let replicas = Table::new("replicas", row.status.into_iter().flat_map(|status| &status.replicas))
         .text("Shard", |replica| shard_link(replica.shard_id))
@@ -130,14 +129,14 @@ fn one(row: &Row<'_>, summary: &Summary, visit: &Visit) -> Markup {
         (card(format!("Node {}", node.node_id), html! { @if visit.may(Verb::Operate) { (buttons(row)) } }, about))
         @for finding in findings(summary, node.node_id).take(3) { (alerts::finding(finding, summary, 2)) }
         @if row.status.is_some() {
-            (card("Replicas", html! {}, replicas.render(visit, "It tells of none.")))
+            (card("Replicas", html! {}, replicas.render(visit, "The node reports no replicas.")))
         } @else {
-            (card("Replicas, by the catalog", html! {}, placed(node.node_id, summary).render(visit, "It holds none.")))
+            (card("Replicas assigned in the catalog", html! {}, placed(node.node_id, summary).render(visit, "No replicas.")))
         }
     }
 }
 
-/// The shards that have a replica on a node.
+/// Builds a table of the shards that the catalog assigns to a node.
 fn placed(node: u64, summary: &Summary) -> Table<'_, (u64, &ShardListing)> {
     let held = summary.facts.shards.iter().filter_map(|listing| {
         let shard = listing.shard.as_ref()?;
@@ -146,7 +145,7 @@ fn placed(node: u64, summary: &Summary) -> Table<'_, (u64, &ShardListing)> {
     Table::new("replicas", held)
         .text("Shard", |(shard, _)| shard_link(*shard))
         .text("Keyspace", |(_, listing)| listing.keyspace.clone())
-        .text("State of the shard", |(_, listing)| state(condition(listing).0, condition(listing).1))
+        .text("Shard state", |(_, listing)| state(condition(listing).0, condition(listing).1))
 }
 
 pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
@@ -163,28 +162,32 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
         "drain" => Form::new(
             format!("Drain node {id}"),
             format!("POST /v1/nodes/{id}/drain"),
-            format!("Other nodes take over {held}."),
+            format!("Other nodes will take over {held}."),
         )
         .forced_by(format!("kvctl node drain {id}")),
-        "undrain" => {
-            Form::new(format!("Undrain node {id}"), format!("POST /v1/nodes/{id}/undrain"), "It takes replicas again.")
-        }
-        "remove" if row.node.state() == NodeState::Drained => {
-            Form::new(format!("Remove node {id}"), format!("DELETE /v1/nodes/{id}"), "Its number is never used again.")
-                .forced_by(format!("kvctl node remove {id}"))
-                .for_good()
-        }
+        "undrain" => Form::new(
+            format!("Undrain node {id}"),
+            format!("POST /v1/nodes/{id}/undrain"),
+            "The node will accept replicas again.",
+        ),
+        "remove" if row.node.state() == NodeState::Drained => Form::new(
+            format!("Remove node {id}"),
+            format!("DELETE /v1/nodes/{id}"),
+            "The node's ID will never be reused.",
+        )
+        .forced_by(format!("kvctl node remove {id}"))
+        .for_good(),
         "remove" => Form::new(
-            format!("Give up node {id}"),
+            format!("Force-remove node {id}"),
             format!("DELETE /v1/nodes/{id}?force=not-drained"),
-            format!("It is not let in again with its data. Other nodes rebuild {held}."),
+            format!("The node cannot rejoin with its current data. Other nodes will rebuild {held}."),
         )
         .forced_by(format!("kvctl node remove {id} --force not-drained"))
         .for_good(),
         "edit" => Form::new(
             format!("Edit node {id}"),
             format!("PATCH /v1/nodes/{id}"),
-            "Replicas may move to fit its zone and weight.",
+            "Replicas may be rebalanced to match the new zone and weight.",
         )
         .edited("Zone", "zone", &row.node.zone)
         .number("Weight", "weight", &NodeRecordView::of(row.node).weight.to_string()),

@@ -1,4 +1,4 @@
-//! The first page: the worst finding, then requests over time, and the nodes that need a look most.
+//! The console's Overview page: the most severe finding, cluster totals, request charts and the least healthy nodes.
 
 use kv_proto::pb::admin::v1::GetActivityRequest;
 use kv_view::activity::{ActivityView, PointView};
@@ -41,10 +41,10 @@ fn totals(summary: &Summary) -> Markup {
         |some: usize, all: usize| html! { (human::grouped(some as u64)) small { " of " (human::grouped(all as u64)) } };
     let fullest = answering().min_by_key(|status| status.disk_free_bytes);
     html! { section.card.totals { (facts(&[
-        ("Nodes that answer", of(answering().count(), summary.members().count())),
-        ("Shards that serve", of(serving, all.len())),
+        ("Reachable nodes", of(answering().count(), summary.members().count())),
+        ("Available shards", of(serving, all.len())),
         ("Data on disk, one copy", html! { (human::size(data)) }),
-        ("Least free disk", known(fullest.map(|node| html! { (human::size(node.disk_free_bytes)) small { " on node " (node.node_id) } }))),
+        ("Lowest free disk space", known(fullest.map(|node| html! { (human::size(node.disk_free_bytes)) small { " on node " (node.node_id) } }))),
     ])) } }
 }
 
@@ -54,8 +54,8 @@ fn charts(activity: &ActivityView) -> Markup {
     let served = [("reads", rate(|point| point.reads)), ("writes", rate(|point| point.writes))];
     let p99 = [("slowest node", activity.points.iter().map(|point| point.p99_us as f64 / 1000.0).collect())];
     html! { div.charts {
-        (chart::lines("Served a second", activity, &served, human::rate))
+        (chart::lines("Requests per second", activity, &served, human::rate))
         (chart::lines("Latency, 99th percentile", activity, &p99, |millis| human::micros(human::whole(millis * 1000.0))))
-        (chart::lines("Failed a second", activity, &[("attempts", rate(|point| point.failures))], human::rate))
+        (chart::lines("Failures per second", activity, &[("attempts", rate(|point| point.failures))], human::rate))
     } }
 }

@@ -1,4 +1,4 @@
-//! Small parts that many pages have.
+//! Small HTML components shared by the console's pages.
 
 use kv_view::human;
 use maud::{Markup, Render, html};
@@ -6,7 +6,7 @@ use maud::{Markup, Render, html};
 use super::visit::Visit;
 use crate::problem::Problem;
 
-/// What a state means, worst first. Each has its colour and its shape.
+/// The severity of a status badge, worst first. Each has its own colour and shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tone {
     Bad,
@@ -34,12 +34,12 @@ pub(super) fn card(title: impl Render, beside: Markup, content: Markup) -> Marku
     html! { section.card { header { h2 { (title) } div.beside { (beside) } } (content) } }
 }
 
-/// Where there is nothing to show yet.
+/// Renders the message of an empty state.
 pub(super) fn empty(text: impl Render) -> Markup {
     html! { p.empty { (text) } }
 }
 
-/// A dash for what is not known.
+/// Renders the text, or a dash if it is missing.
 pub(super) fn known(text: Option<impl Render>) -> Markup {
     html! { @if let Some(text) = text { (text) } @else { span.dim { "–" } } }
 }
@@ -54,7 +54,7 @@ pub(super) fn ago(then_ms: u64) -> Markup {
     known((then_ms > 0).then(|| html! { time title=(human::moment(then_ms)) { (words) } }))
 }
 
-/// A part of 1, as a bar and as a number.
+/// Renders a fraction as a bar and a percentage.
 pub(super) fn share(part: f64) -> Markup {
     let part = if part.is_finite() { part } else { 0.0 };
     html! { span.share { progress value=(format!("{part:.2}")) aria-hidden="true" {} (human::percent(part)) } }
@@ -80,12 +80,12 @@ pub(super) fn refusal(problem: &Problem) -> Markup {
     html! { p.notice role="alert" { (state(Tone::Bad, problem.0.title)) " " (problem.0.detail) } }
 }
 
-/// Narrows a table to rows that hold a word.
+/// Renders a search box that filters a table's rows.
 pub(super) fn filter(visit: &Visit, hint: &str) -> Markup {
     html! { form role="search" { input type="search" name="q" value=(visit.text("q")) placeholder=(hint) aria-label=(hint); } }
 }
 
-/// A list of those that can be seen, or a field for who may see none, or where there are very many.
+/// Renders a drop-down list of the visible keyspaces, or a text field if there are none or too many.
 pub(super) fn keyspace_choice(visit: &Visit) -> Markup {
     html! {
         @if (1..=200).contains(&visit.keyspaces().count()) {

@@ -1,4 +1,4 @@
-//! `/openapi.json` for people.
+//! The console's REST API page, which renders the OpenAPI document as HTML.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -36,7 +36,7 @@ pub(super) fn page(visit: &Visit) -> Markup {
         (fields(at(&DOCUMENT, "/components/schemas/Problem")))
     } };
     html! {
-        p.dim { (text(&DOCUMENT, "/info/description")) " For programs: " a href=(visit.link("openapi.json")) { "openapi.json" } "." }
+        p.dim { (text(&DOCUMENT, "/info/description")) " OpenAPI document: " a href=(visit.link("openapi.json")) { "openapi.json" } "." }
         @for tag in items(&DOCUMENT, "/tags").iter().map(|tag| text(tag, "/name")) {
             (card(tag, html! {}, html! {
                 @for (method, path, one) in all().filter(|(.., one)| text(one, "/tags/0") == tag) { (operation(method, path, one)) }
@@ -56,7 +56,7 @@ fn operation(method: &str, path: &str, one: &Value) -> Markup {
                 i { (kind(at(parameter, "/schema"))) " in " (text(parameter, "/in")) }
                 (text(parameter, "/description"))
             } } }
-            @for (title, pointer) in [("Body", "/requestBody/content"), ("Answer", "/responses/200/content")] {
+            @for (title, pointer) in [("Body", "/requestBody/content"), ("Response", "/responses/200/content")] {
                 @for (kind, content) in entries(one, pointer) {
                     h3 { (title) ": " (kind) }
                     (fields(content.get("x-data").unwrap_or(at(content, "/schema"))))
@@ -66,7 +66,7 @@ fn operation(method: &str, path: &str, one: &Value) -> Markup {
     } }
 }
 
-/// What a schema stands for, behind references and "or null".
+/// Returns the underlying schema after unwrapping a nullable type and following `$ref`.
 fn resolved(schema: &Value) -> &Value {
     let schema = schema.pointer("/anyOf/0").unwrap_or(schema);
     text(schema, "/$ref").strip_prefix('#').map_or(schema, |pointer| at(&DOCUMENT, pointer))

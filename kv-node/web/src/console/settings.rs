@@ -1,4 +1,4 @@
-//! Settings: their values, who set them, and changing those that can change while nodes run.
+//! The console's Settings page: each setting's value and origin, and forms for the settings that can change at runtime.
 
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::ListSettingsRequest;
@@ -33,8 +33,8 @@ pub(super) async fn page(visit: &Visit) -> Shown {
         }
     });
     Ok(html! {
-        (card("For the whole cluster", html! { span.dim { "They change while nodes run." } }, live.render(visit, "")))
-        (card(format!("Of node {}", listed.node_id), html! { span.dim { "They take a restart." } }, table("own", others).render(visit, "")))
+        (card("Cluster-wide settings", html! { span.dim { "Changes apply without a restart." } }, live.render(visit, "")))
+        (card(format!("Settings of node {}", listed.node_id), html! { span.dim { "Changes require a restart." } }, table("own", others).render(visit, "")))
     })
 }
 
@@ -42,8 +42,8 @@ pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Prob
     let (listed, name) = (visit.call.ask(ListSettingsRequest {}).await?, visit.text("id"));
     let form = |title, says| Form::new(format!("{title} {name}"), "PATCH /v1/settings", says).dry_run();
     Ok(listed.settings.iter().find(|one| one.name == name).map(|one| match verb {
-        "reset" => form("Reset", "Each node goes by what it was started with again.").fixed("reset.0", name),
-        _ => form("Change", "It holds on every node at once, and after restarts.").edited(
+        "reset" => form("Reset", "Each node will revert to the value that it was started with.").fixed("reset.0", name),
+        _ => form("Change", "The value applies to all nodes immediately, and persists across restarts.").edited(
             "Value",
             &format!("set.{name}"),
             &one.value,

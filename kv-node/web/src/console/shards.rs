@@ -1,4 +1,5 @@
-//! Shards, those in trouble first; one shard; moving and cutting them.
+//! The console's Shards page: the shard list with unhealthy shards first, shard details, and forms to move a replica,
+//! split a shard and transfer leadership.
 
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::access::v1::Verb;
@@ -57,14 +58,14 @@ pub(super) fn page(visit: &Visit) -> Shown {
     rows.retain(|(listing, shard)| {
         listing.keyspace.contains(word) || condition(listing).1.contains(word) || word.parse() == Ok(shard.shard_id)
     });
-    // A shard that falls asleep keeps its row.
+    // Hibernated shards sort like healthy ones, so that a row does not move when its shard hibernates.
     rows.sort_by_cached_key(|(listing, shard)| (condition(listing).0.min(Tone::Good), &shard.start));
     let table = Table::new("shards", rows)
         .text("Shard", |(_, shard)| shard_link(shard.shard_id))
         .text("State", |(listing, _)| state(condition(listing).0, condition(listing).1))
         .text("Keyspace", |(listing, _)| listing.keyspace.clone())
         .text("Range", |(_, shard)| range(shard, &summary.kinds))
-        .text("Nodes, leader filled", |(listing, shard)| replicas(listing, shard))
+        .text("Nodes (leader highlighted)", |(listing, shard)| replicas(listing, shard))
         .number("Requests/s", human::grouped, |(listing, _)| {
             Some(leader_of(listing)?.load.map_or(0, |load| human::whole(load.reads + load.writes)))
         })
@@ -72,7 +73,7 @@ pub(super) fn page(visit: &Visit) -> Shown {
         .number("Size", human::size, |(listing, _)| Some(leader_of(listing)?.data_bytes))
         .buttons(visit.may(Verb::Operate), |(_, shard)| buttons(shard));
     Ok(html! {
-        (card(title, filter(visit, "Number, keyspace or state"), table.render(visit, "No shard matches.")))
+        (card(title, filter(visit, "ID, keyspace or state"), table.render(visit, "No shard matches.")))
         (actions(summary.facts.actions.iter().collect(), visit))
     })
 }
@@ -122,13 +123,13 @@ fn actions(mut actions: Vec<&Action>, visit: &Visit) -> Markup {
         .prose("Progress", |action| {
             known((action.state() != ActionState::Done).then(|| format!("{} %, {}", action.percent, action.progress)))
         })
-        .prose("Why it was begun", |action| action.reason.clone())
-        .right("Begun", |action| ago(action.started_ms))
+        .prose("Reason", |action| action.reason.clone())
+        .right("Started", |action| ago(action.started_ms))
         .buttons(
             visit.may(Verb::Operate),
             |action| html! { @if runs(action) { (button("Cancel", "shard/cancel", action.action_id)) } },
         );
-    card("Recent actions", html! {}, table.render(visit, "Nothing was moved or cut lately."))
+    card("Recent actions", html! {}, table.render(visit, "No recent actions."))
 }
 
 pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
@@ -138,7 +139,7 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             Form::new(
                 format!("Cancel action {id}"),
                 format!("POST /v1/actions/{id}/cancel"),
-                "It ends before its next step.",
+                "The action will stop before its next step.",
             )
             .dry_run(),
         ));
@@ -155,11 +156,11 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
                 nodes::rows(summary).into_iter().filter(|row| row.tone != Tone::Bad).map(|row| row.node.node_id);
             let others: Vec<_> = answering.filter(|node| holders().all(|holder| holder != *node)).map(named).collect();
             if others.is_empty() {
-                return refused("every node that answers holds this shard already: add a node first");
+                return refused("every healthy node already has a replica of this shard: add a node first");
             }
             let says = html! {
-                "The shard's " (human::size(size)) " on disk and its log are copied to " (chosen("to_node")) ". Once that has caught up it votes, and "
-                (chosen("from_node")) " drops its replica. The shard serves all the while."
+                "The shard's " (human::size(size)) " on disk and its log are copied to " (chosen("to_node")) ". Once caught up, the new replica becomes a voter and "
+                (chosen("from_node")) " drops its replica. The shard stays available throughout."
             };
             Form::new(format!("Move shard {id}"), format!("POST /v1/shards/{id}/move"), says)
                 .choice("From", "from_node", holders().map(named))
@@ -169,7 +170,7 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
         "split" => Form::new(
             format!("Split shard {id}"),
             format!("POST /v1/shards/{id}/split"),
-            "It is cut in two. No data moves.",
+            "The shard will be split in two. No data is moved.",
         )
         .optional("First key of the new shard", "at", "the middle")
         .dry_run(),
@@ -181,7 +182,8 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             if voters.clone().next().is_none() {
                 return refused("this shard has no other voter");
             }
-            let says = html! { "Leadership goes to " (chosen("to_node")) ". Writes wait until it is elected." };
+            let says =
+                html! { "Leadership will be transferred to " (chosen("to_node")) ". Writes wait until it is elected." };
             Form::new(
                 format!("Transfer the leadership of shard {id}"),
                 format!("POST /v1/shards/{id}/transfer-leader"),
@@ -191,6 +193,6 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
         }
         _ => return Ok(None),
     };
-    // What was previewed is done only to the shard as it was then.
+    // The epoch makes the request fail if the shard has changed since the form was opened.
     Ok(Some(form.fixed("epoch", shard.epoch)))
 }

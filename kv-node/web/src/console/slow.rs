@@ -1,4 +1,4 @@
-//! Slow requests and their explanations, hot keys, and the heat map.
+//! The console's Slow requests page: the slowest requests with their explanations, hot keys, and a heat map.
 
 use kv_proto::pb::admin::v1::{
     ExplainRequest, GetActivityRequest, ListLoadsRequest, ListRequestsRequest, RequestRecord, ShardLoad,
@@ -15,7 +15,7 @@ use super::table::Table;
 use super::visit::Visit;
 
 const ROWS: u32 = 8;
-/// Nodes sample one request in 64, and the shares of fewer than ten samples are chance.
+/// The fewest requests for which a heat map is shown. Nodes sample 1 in 64, and fewer than ten samples are noise.
 const HEAT_REQUESTS_MIN: u64 = 640;
 
 pub(super) async fn page(visit: &Visit) -> Shown {
@@ -41,7 +41,7 @@ fn columns(table: Table<'_, RequestRecord>) -> Table<'_, RequestRecord> {
         .text("Keyspace", |one| one.keyspace.clone())
         .right("Shard", |one| known((one.shard_id != 0).then(|| shard_link(one.shard_id))))
         .right("Node", |one| node_link(one.node_id))
-        .right("Took", |one| human::micros(one.took_us))
+        .right("Duration", |one| human::micros(one.took_us))
 }
 
 async fn lists(visit: &Visit) -> Shown {
@@ -56,13 +56,13 @@ async fn lists(visit: &Visit) -> Shown {
     let slowest = columns(slowest).right("When", |one| ago(one.began_us / 1000));
     let activity = ActivityView::of(&activity);
     let heat = if activity.heat.iter().flat_map(|row| &row.requests).sum::<u64>() < HEAT_REQUESTS_MIN {
-        empty("This keyspace had too few requests in the last ten minutes to tell where they go.")
+        empty("This keyspace had too few requests in the last ten minutes for a heat map.")
     } else {
         chart::heat(&activity)
     };
     Ok(html! {
-        (card("Slowest of the last hour", html! {}, slowest.render(visit, "None took as long as the setting slow_request says.")))
-        (card("Busy shards and hot keys", html! {}, busiest(loads.shards).render(visit, "Nothing was read or written lately.")))
+        (card("Slowest of the last hour", html! {}, slowest.render(visit, "No request exceeded the slow_request threshold.")))
+        (card("Busy shards and hot keys", html! {}, busiest(loads.shards).render(visit, "No recent reads or writes.")))
         (card("Heat map", html! { form { (keyspace_choice(visit)) } }, heat))
     })
 }
@@ -84,21 +84,21 @@ fn busiest(shards: Vec<ShardLoad>) -> Table<'static, ShardLoad> {
 }
 
 async fn explanation(id: &str, visit: &Visit) -> Shown {
-    let told = visit.call.ask(ExplainRequest { id: id.to_owned() }).await?;
+    let response = visit.call.ask(ExplainRequest { id: id.to_owned() }).await?;
     let said = html! { div.padded {
-        p { (told.summary) }
-        @for cause in &told.causes { p { (state(Tone::Warn, &cause.what)) } }
-        @if !told.unreached_node_ids.is_empty() { p.dim { "What " (human::nodes(&told.unreached_node_ids)) " saw is missing." } }
+        p { (response.summary) }
+        @for cause in &response.causes { p { (state(Tone::Warn, &cause.what)) } }
+        @if !response.unreached_node_ids.is_empty() { p.dim { "Incomplete: " (human::nodes(&response.unreached_node_ids)) " did not respond." } }
     } };
-    let first = told.requests.first().map_or(0, |one| one.began_us);
-    let attempts =
-        Table::new("attempts", told.requests).text("After", |one| human::micros(one.began_us.saturating_sub(first)));
+    let first = response.requests.first().map_or(0, |one| one.began_us);
+    let attempts = Table::new("attempts", response.requests)
+        .text("After", |one| human::micros(one.began_us.saturating_sub(first)));
     let attempts = columns(attempts).prose("Stages", |one| {
         html! {
             @for stage in &one.stages { span.pair { (stage.name) " " b { (human::micros(stage.took_us)) } } " " }
         }
     });
     Ok(
-        html! { (card("Explanation", html! {}, said)) (card("Attempts", html! {}, attempts.render(visit, "None is known."))) },
+        html! { (card("Explanation", html! {}, said)) (card("Attempts", html! {}, attempts.render(visit, "No attempts were recorded."))) },
     )
 }

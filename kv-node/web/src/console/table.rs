@@ -1,4 +1,4 @@
-//! Tables that the node sorts and cuts into pages.
+//! The console's table component, with server-side sorting and pagination.
 
 use kv_view::human::grouped;
 use maud::{Markup, Render, html};
@@ -16,7 +16,7 @@ struct Column<'a, T> {
 }
 
 pub(super) struct Table<'a, T> {
-    /// Tells it from others of its page.
+    /// Identifies the table within its page, as the HTML ID and in query parameters.
     name: &'static str,
     rows: Vec<T>,
     rows_max: usize,
@@ -46,7 +46,7 @@ impl<'a, T> Table<'a, T> {
         self.column(name, None, cell)
     }
 
-    /// May take several lines.
+    /// Adds a column whose text may wrap.
     pub(super) fn prose<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
         self.column(name, Some("prose"), cell)
     }
@@ -55,7 +55,7 @@ impl<'a, T> Table<'a, T> {
         self.column(name, Some("n"), cell)
     }
 
-    /// One that the table can be sorted by.
+    /// Adds a sortable numeric column.
     pub(super) fn number<R: Render + 'a>(
         self,
         name: &'static str,
@@ -73,7 +73,7 @@ impl<'a, T> Table<'a, T> {
         if may { self.column("Actions", Some("act"), cell) } else { self }
     }
 
-    /// `none` stands in its place without rows.
+    /// Renders the table, or the message `none` if it has no rows.
     pub(super) fn render(mut self, visit: &Visit, none: &str) -> Markup {
         let Some(last) = self.rows.len().checked_sub(1) else { return empty(none) };
         let (by, at) = (format!("{}_by", self.name), format!("{}_page", self.name));

@@ -1,4 +1,4 @@
-//! Users, roles and tenants.
+//! The console's page for managing users, roles and tenants.
 
 use kv_proto::pb::access::v1::{ListRolesRequest, ListTenantsRequest, ListUsersRequest, SecurityMode};
 use kv_view::access::{Names, QuotaView, TenantView, UserView, describe};
@@ -36,11 +36,11 @@ pub(super) async fn page(visit: &Visit) -> Shown {
         .text("Name", |user| user.name.clone())
         .prose("Roles", |user| user.roles.join(", "))
         .text("Password", |user| known(user.has_password.then_some("set")))
-        .right("Keys of programs", |user| user.keys)
+        .right("API keys", |user| user.keys)
         .buttons(true, |user| buttons("user", &user.name));
     let roles = Table::new("roles", roles.roles)
         .text("Name", |role| role.name.clone())
-        .prose("Allows", |role| html! { @for grant in &role.grants { p { (describe(grant, &names)) } } })
+        .prose("Permissions", |role| html! { @for grant in &role.grants { p { (describe(grant, &names)) } } })
         .buttons(true, |role| html! { @if role.name != ADMIN { (buttons("role", &role.name)) } });
     let tenants = Table::new("tenants", tenants.tenants.iter().map(TenantView::of))
         .text("Name", |tenant| tenant.name.clone())
@@ -49,9 +49,9 @@ pub(super) async fn page(visit: &Visit) -> Shown {
             if tenant.erased {
                 "erased"
             } else if tenant.sealed {
-                "sealed"
+                "encrypted"
             } else {
-                "plain"
+                "unencrypted"
             }
         })
         .right("Operations/s", |tenant| quota(&tenant.operations_per_second, human::grouped))
@@ -60,11 +60,11 @@ pub(super) async fn page(visit: &Visit) -> Shown {
         .buttons(true, |tenant| buttons("tenant", &tenant.name));
     Ok(html! {
         @if visit.caller()?.mode() != SecurityMode::Required {
-            p.notice.warn { (state(Tone::Warn, "Open")) " Whoever reaches this cluster may do everything; see " code { "kvctl security" } "." }
+            p.notice.warn { (state(Tone::Warn, "Insecure")) " Any client that can connect has full access. See " code { "kvctl security" } "." }
         }
         (card("Users", button("New user", "user/new", ""), users.render(visit, "There are no users.")))
-        (card("Roles", button("New role", "role/new", ""), roles.render(visit, "There is only admin, which allows everything.")))
-        (card("Tenants", button("New tenant", "tenant/new", ""), tenants.render(visit, "There is none. A tenant is a group of keyspaces with limits.")))
+        (card("Roles", button("New role", "role/new", ""), roles.render(visit, "Only the built-in admin role exists. It has all permissions.")))
+        (card("Tenants", button("New tenant", "tenant/new", ""), tenants.render(visit, "No tenants. A tenant is a group of keyspaces with shared quotas.")))
     })
 }
 
@@ -75,39 +75,45 @@ pub(super) fn form(noun: &str, verb: &str, visit: &Visit) -> Option<Form> {
         Form::new(
             format!("New {noun}"),
             format!("POST /v1/{noun}s"),
-            html! { "The " (noun) " " (chosen("name")) " is created." },
+            html! { "The " (noun) " " (chosen("name")) " will be created." },
         )
         .needed("Name", "name")
     };
     let edit = || {
-        Form::new(format!("Edit {noun} {name}"), format!("PATCH {path}"), "It holds at once, also on open connections.")
+        Form::new(
+            format!("Edit {noun} {name}"),
+            format!("PATCH {path}"),
+            "The change applies immediately, including to open connections.",
+        )
     };
     let delete = |says| Form::new(format!("Delete {noun} {name}"), format!("DELETE {path}"), says).for_good();
     let password =
         |hint| html! { input type="password" name="password" autocomplete="new-password" placeholder=(hint); };
     let limits = |form: Form, hint| {
-        form.number("Operations a second", "operations_per_second", hint).number("Bytes", "bytes", hint).number(
+        form.number("Operations per second", "operations_per_second", hint).number("Bytes", "bytes", hint).number(
             "Connections",
             "connections",
             hint,
         )
     };
     Some(match (noun, verb) {
-        ("user", "new") => new().field("Password", password("none, for a program")).list("Roles", "roles", ""),
-        ("user", "edit") => edit().field("Password", password("as it is")).list("Add roles", "add_roles", "").list(
+        ("user", "new") => new().field("Password", password("none, for a service account")).list("Roles", "roles", ""),
+        ("user", "edit") => edit().field("Password", password("unchanged")).list("Add roles", "add_roles", "").list(
             "Remove roles",
             "remove_roles",
             "",
         ),
-        ("user", "delete") => delete("Its logins and the keys of its programs end."),
+        ("user", "delete") => delete("The user's login tokens and API keys will be revoked."),
         ("role", "new") => new().list("Grants", "grants", GRANT),
         ("role", "edit") => edit().list("Grant", "grant", GRANT).list("Revoke", "revoke", ""),
-        ("role", "delete") => delete("All who have it lose what it allows."),
-        ("tenant", "new") => {
-            limits(new(), "no limit").choice("Values", "sealed", [(false, "plain"), (true, "sealed, for good")])
-        }
-        ("tenant", "edit") => limits(edit(), "as it is; 0 for no limit"),
-        ("tenant", "delete") => delete("It ends, if it has no keyspaces."),
+        ("role", "delete") => delete("All users with this role will lose its permissions."),
+        ("tenant", "new") => limits(new(), "no limit").choice(
+            "Values",
+            "sealed",
+            [(false, "unencrypted"), (true, "encrypted at rest (permanent)")],
+        ),
+        ("tenant", "edit") => limits(edit(), "unchanged; 0 for no limit"),
+        ("tenant", "delete") => delete("The tenant will be deleted. It must have no keyspaces."),
         _ => return None,
     })
 }

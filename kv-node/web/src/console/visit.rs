@@ -1,4 +1,4 @@
-//! Who looks at a page, what its address asks for, and the cluster as it is.
+//! The context for rendering one console page: the user, the URL's query parameters and the cluster summary.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Visit {
     pub(super) async fn new(call: Call, summaries: &Cache) -> Self {
         let (query, caller) = (url::query(&call.head.uri).into_iter().collect(), call.ask(GetCallerRequest {}).await);
         let mut visit = Self { call, query, caller, summary: None };
-        // Asking without the right would put a refusal into the audit log with every page.
+        // Without this check, every page view by a user who lacks the permission would add a denial to the audit log.
         if visit.may(Verb::Observe) {
             let began = tokio::time::Instant::now();
             visit.summary = Some(summaries.get(&visit.call).await);
@@ -36,20 +36,22 @@ impl Visit {
 
     pub(super) fn summary(&self) -> Result<&Summary, Problem> {
         let Some(summary) = &self.summary else {
-            let (who, what) =
-                (format!("user {:?}", self.caller()?.name), "see this: it takes the right to observe".to_owned());
+            let (who, what) = (
+                format!("user {:?}", self.caller()?.name),
+                "view this page: the observe permission is required".to_owned(),
+            );
             return Err(kv_proto::errors::ServiceError::PermissionDenied { who, what }.into());
         };
         summary.as_deref().map_err(Clone::clone)
     }
 
-    /// Those that allow this in a keyspace. They decide only which buttons are shown.
+    /// Returns the user's grants that allow `verb` in a keyspace. They only decide which buttons are shown.
     pub(super) fn grants(&self, verb: Verb, keyspace: u32) -> impl Iterator<Item = &Grant> {
         let all = self.caller.iter().flat_map(|caller| &caller.grants);
         all.filter(move |grant| grant.verbs.contains(&verb.into()) && [0, keyspace].contains(&grant.keyspace_id))
     }
 
-    /// To the cluster as a whole.
+    /// Returns whether the user has a cluster-wide grant for `verb`.
     pub(super) fn may(&self, verb: Verb) -> bool {
         self.grants(verb, 0).any(|grant| grant.prefix.is_empty())
     }
@@ -58,7 +60,7 @@ impl Visit {
         self.query.get(name).map(Vec::as_slice)
     }
 
-    /// Empty if it is not there.
+    /// Returns a query parameter, or an empty string if it is missing.
     pub(super) fn text(&self, name: &str) -> &str {
         self.bytes(name).and_then(|bytes| std::str::from_utf8(bytes).ok()).unwrap_or_default()
     }
@@ -67,14 +69,14 @@ impl Visit {
         self.text(name).parse().ok()
     }
 
-    /// The names of the keyspaces with data, as far as they may be seen.
+    /// Returns the names of the data keyspaces that the user may see.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = &str> {
         let all = self.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
         all.filter(|keyspace| keyspace.keyspace_id != kv_proto::ids::SYSTEM_KEYSPACE.0)
             .map(|keyspace| keyspace.name.as_str())
     }
 
-    /// The one that is meant.
+    /// Returns the selected keyspace, falling back to the first visible one and then to `default`.
     pub(super) fn keyspace(&self) -> &str {
         Some(self.text("keyspace"))
             .filter(|name| !name.is_empty())

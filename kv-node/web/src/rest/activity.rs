@@ -1,4 +1,4 @@
-//! What the cluster was asked: slow requests, busy shards and keys, and the audit log.
+//! REST routes for observing traffic: slow requests, busy shards, hot keys and the audit log.
 
 use std::sync::Arc;
 
@@ -16,32 +16,32 @@ use crate::call::Call;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route("GET /v1/requests", list_requests, "ListRequests", "List the slowest requests of the last hour"),
-        route("GET /v1/requests/{id}", explain, "Explain", "Say why a request took as long as it did"),
+        route("GET /v1/requests/{id}", explain, "Explain", "Explain a request's latency"),
         route("GET /v1/activity", get_activity, "GetActivity", "Show requests over time, and a heat map"),
         route("GET /v1/loads", list_loads, "ListLoads", "List the busiest shards with their hot keys"),
-        route("GET /v1/audit", query_audit, "QueryAudit", "Show who did what"),
-        route("POST /v1/audit/verify", verify_audit, "VerifyAudit", "Check that the audit logs are as written"),
+        route("GET /v1/audit", query_audit, "QueryAudit", "Search the audit log"),
+        route("POST /v1/audit/verify", verify_audit, "VerifyAudit", "Verify the integrity of the audit logs"),
     ]
 }
 
 inputs! {
     struct Slowest {
-        /// 0 is 20; at most 1,000.
+        /// The maximum number of requests to return. Defaults to 20 if 0; at most 1,000.
         #[serde(default)]
         limit: u32,
-        /// The latest instead, however fast.
+        /// List the most recent requests instead of the slowest.
         #[serde(default)]
         recent: bool,
     }
     struct Which {
-        /// As the header X-Request-Id or the list has it.
+        /// The request ID, from the X-Request-Id header or from GET /v1/requests.
         id: String,
     }
     struct Window {
-        /// 0 is ten minutes; at most a day.
+        /// The time span to report. Defaults to ten minutes if 0; at most one day.
         #[serde(default)]
         window_seconds: u32,
-        /// Whose heat map is asked for.
+        /// The keyspace for which to return a heat map.
         #[serde(default)]
         keyspace: String,
     }
@@ -56,7 +56,7 @@ inputs! {
         since_ms: u64,
         #[serde(default)]
         until_ms: u64,
-        /// Part of who it was, of the call, or of what it was about.
+        /// Return only events whose user, call or subject contains this text.
         #[serde(default)]
         text: String,
         #[serde(default)]

@@ -1,4 +1,4 @@
-//! Many keys at once: batches, transactions, snapshots.
+//! REST routes for multiple keys: batches, transactions and snapshots.
 
 use std::sync::Arc;
 
@@ -22,22 +22,17 @@ pub(super) fn routes() -> Vec<Route> {
             "POST /v1/keyspaces/{keyspace}/batch",
             batch_write,
             "BatchWrite",
-            "Write keys of any shards at one moment, if all conditions hold",
+            "Write keys atomically across shards if all conditions hold",
         )
         .is(Kind::Write),
-        route(
-            "POST /v1/keyspaces/{keyspace}/txn",
-            transact,
-            "Transact",
-            "Do one thing if all conditions hold, and another if not",
-        )
-        .is(Kind::Write),
+        route("POST /v1/keyspaces/{keyspace}/txn", transact, "Transact", "Run an if/then/else transaction")
+            .is(Kind::Write),
         route("POST /v1/keyspaces/{keyspace}/batch-get", batch_get, "BatchGet", "Read several keys").is(Kind::Read),
         route(
             "POST /v1/keyspaces/{keyspace}/snapshots",
             take_snapshot,
             "TakeSnapshot",
-            "Keep one moment of all shards readable",
+            "Pin a snapshot for consistent reads across shards",
         )
         .is(Kind::Write),
     ]
@@ -61,29 +56,29 @@ inputs! {
     struct Condition {
         key: Option<String>,
         key_base64: Option<String>,
-        /// The key holds this value.
+        /// Require the key to have this value. Set exactly one of value, version and exists.
         value: Option<String>,
         value_base64: Option<String>,
-        /// Or it has this version.
+        /// Require the key to have this version.
         version: Option<String>,
-        /// Or it exists, or does not.
+        /// Require the key to exist (true) or to be absent (false).
         exists: Option<bool>,
     }
     struct Operation {
-        /// put unless named; expire changes only when a key ends.
+        /// Defaults to put. The expire operation changes only the key's expiry.
         op: Option<Op>,
         key: Option<String>,
         key_base64: Option<String>,
         value: Option<String>,
         value_base64: Option<String>,
-        /// The key ends after this time, as in 30m.
+        /// The key's TTL, such as 30m.
         ttl: Option<String>,
         ttl_ms: Option<u64>,
-        /// The key ends at this moment since 1970.
+        /// The key's expiry time, as Unix time in milliseconds.
         expires_ms: Option<u64>,
-        /// The key ends with this lease.
+        /// Attach the key to this lease, so that it is deleted when the lease ends.
         lease: Option<String>,
-        /// The key is a lease: it ends unless an expire with this field renews it in time.
+        /// Make the key a lease with this TTL. Renew it with an expire operation that sets this field.
         lease_ms: Option<u64>,
     }
     enum Op { Put, #[serde(alias = "delete")] Del, Expire }
@@ -98,7 +93,7 @@ inputs! {
     }
     struct Keep {
         keyspace: String,
-        /// 10m unless named, at most 1h.
+        /// How long the snapshot stays readable. Defaults to 10m; at most 1h.
         keep: Option<String>,
     }
 }
@@ -106,7 +101,7 @@ inputs! {
 outputs! {
     struct Applied {
         applied: usize,
-        /// Deletes that found a key.
+        /// The number of deletes that removed an existing key.
         deleted: u32,
         atomic: bool,
         version: String,
@@ -115,20 +110,20 @@ outputs! {
         /// Whether all conditions held.
         succeeded: bool,
         deleted: u32,
-        /// Null if there was nothing to do.
+        /// The commit version, or null if there was nothing to apply.
         version: Option<String>,
     }
     struct Entries {
-        /// Those that exist, in the order asked. Keys of several shards are of one moment only at a snapshot.
+        /// The keys that exist, in request order. A read across shards is atomic only with snapshot consistency.
         entries: Vec<EntryView>,
     }
     struct Snapshot {
-        /// For consistency=snapshot:VERSION.
+        /// The version to pass as consistency=snapshot:VERSION.
         snapshot: String,
     }
 }
 
-/// Keys of several shards that are read at once; each may have a mebibyte.
+/// The number of concurrent reads when keys span shards. Each may return 1 MiB.
 const READS_AT_ONCE: usize = 16;
 
 fn conditions(given: Vec<Condition>) -> Answered<Vec<pb::Condition>> {
@@ -139,7 +134,7 @@ fn conditions(given: Vec<Condition>) -> Answered<Vec<pb::Condition>> {
                 (Some(value), None, None) => Expected::Value(value),
                 (None, Some(version), None) => Expected::CommitTimestamp(fields::version(&name(".version"), &version)?),
                 (None, None, Some(exists)) => Expected::Exists(exists),
-                _ => return Err(invalid(name(""), "takes one of value, version and exists")),
+                _ => return Err(invalid(name(""), "must have exactly one of value, version and exists")),
             };
         Ok(pb::Condition { key: fields::needed(&name(".key"), given.key, given.key_base64)?, expected: Some(expected) })
     };
@@ -158,8 +153,10 @@ fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> Answered<Vec
             (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry }),
             (Op::Expire, None) => Does::Expire(pb::ExpireOperation { key, expiry }),
             (Op::Del, None) if expiry.is_none() => Does::Delete(pb::DeleteOperation { key }),
-            (Op::Put, None) => return Err(invalid(name("value"), "is needed")),
-            (Op::Del | Op::Expire, _) => return Err(invalid(name("op"), "del takes only a key, and expire no value")),
+            (Op::Put, None) => return Err(invalid(name("value"), "is required")),
+            (Op::Del | Op::Expire, _) => {
+                return Err(invalid(name("op"), "del accepts only a key, and expire accepts no value"));
+            }
         };
         Ok(pb::WriteOperation { operation: Some(does) })
     };
@@ -225,7 +222,7 @@ async fn one_by_one(
         if bytes > BATCH_GET_BYTES_MAX {
             return Err(invalid(
                 "keys",
-                format!("hold more than the {BATCH_GET_BYTES_MAX} bytes of one answer: ask for fewer"),
+                format!("exceed the response limit of {BATCH_GET_BYTES_MAX} bytes: request fewer keys"),
             ));
         }
     }

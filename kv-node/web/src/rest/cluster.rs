@@ -1,4 +1,4 @@
-//! The cluster as a whole: health, settings, balance, backups, upgrades.
+//! REST routes for the whole cluster: health, settings, balancing, backup schedules and upgrades.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,60 +18,60 @@ use crate::summary::Summary;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route("GET /v1/cluster", get_cluster, "GetCatalog", "Show the cluster's id and feature level"),
-        route("GET /v1/doctor", diagnose, "ListNodes ListShards", "Say what is wrong, and what helps"),
-        route("GET /v1/settings", list_settings, "ListSettings", "List the settings of the node that is asked"),
+        route("GET /v1/doctor", diagnose, "ListNodes ListShards", "Diagnose problems and suggest fixes"),
+        route("GET /v1/settings", list_settings, "ListSettings", "List this node's settings"),
         route("PATCH /v1/settings", update_settings, "UpdateSettings", "Change settings on all nodes")
             .is(Kind::Previewed),
-        route("GET /v1/balance", get_balance, "GetBalance", "Show how the load is spread, and what comes next"),
+        route("GET /v1/balance", get_balance, "GetBalance", "Show the load distribution and planned moves"),
         route("PATCH /v1/balance", set_balance, "SetBalance", "Pause or resume balancing").is(Kind::Previewed),
-        route("GET /v1/backup-schedules", list_schedules, "ListBackupSchedules", "List schedules of backups"),
-        route("POST /v1/backup-schedules", create_schedule, "CreateBackupSchedule", "Have the cluster make backups")
+        route("GET /v1/backup-schedules", list_schedules, "ListBackupSchedules", "List backup schedules"),
+        route("POST /v1/backup-schedules", create_schedule, "CreateBackupSchedule", "Create a backup schedule")
             .is(Kind::Previewed),
         route(
             "DELETE /v1/backup-schedules/{name}",
             delete_schedule,
             "DeleteBackupSchedule",
-            "End a schedule; its backups stay",
+            "Delete a backup schedule, keeping its backups",
         )
         .is(Kind::Previewed),
-        route("POST /v1/upgrade/finish", finish_upgrade, "FinishUpgrade", "Raise the feature level, for good")
+        route("POST /v1/upgrade/finish", finish_upgrade, "FinishUpgrade", "Raise the feature level (irreversible)")
             .is(Kind::Previewed),
     ]
 }
 
 inputs! {
     struct Update {
-        /// Values by name, as in {"slow_request": "20ms"}.
+        /// New values by setting name, such as {"slow_request": "20ms"}.
         #[serde(default)]
         set: BTreeMap<String, String>,
-        /// Names: each node goes by what it was started with again.
+        /// Settings to reset. Each node reverts to the value that it was started with.
         #[serde(default)]
         reset: Vec<String>,
     }
     struct Pause { paused: bool }
     struct Schedule {
         name: String,
-        /// A folder below the setting backup_folder, or s3://BUCKET/PREFIX.
+        /// A directory under the setting backup_folder, or s3://BUCKET/PREFIX.
         target: String,
         every_seconds: u64,
-        /// None: all.
+        /// The keyspaces to back up. Defaults to all.
         #[serde(default)]
         keyspaces: Vec<String>,
-        /// 0: now.
+        /// The time of the first backup, as Unix time in milliseconds. 0 means now.
         #[serde(default)]
         first_ms: u64,
-        /// Backups in between hold what changed; 0: each holds everything.
+        /// The interval between full backups; the others are incremental. 0 makes every backup a full one.
         #[serde(default)]
         full_every_seconds: u64,
-        /// 0: nothing is deleted.
+        /// How long backups are retained. 0 keeps all of them.
         #[serde(default)]
         keep_seconds: u64,
         #[serde(default)]
         bytes_per_second: u64,
-        /// Also copy changes as they come.
+        /// Also archive changes continuously, for point-in-time recovery.
         #[serde(default)]
         archive: bool,
-        /// Also users, roles and tenants.
+        /// Also back up users, roles and tenants.
         #[serde(default)]
         users: bool,
     }

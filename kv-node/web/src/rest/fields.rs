@@ -1,4 +1,4 @@
-//! Fields that many routes have: bytes, versions, durations, expiry, consistency. Pure.
+//! Parses request fields that many REST routes share: bytes, versions, durations, expiry and consistency. Does no I/O.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use kv_proto::pb::v1::{Consistency, Expiry, ReadOptions};
 
 use crate::problem::{Problem, invalid};
 
-/// Given as text under a name, or under that name with `_base64`.
+/// Parses an optional byte string, given either as text in `name` or encoded in `name_base64`.
 pub(super) fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Option<Bytes>, Problem> {
     match (text, encoded) {
-        (Some(_), Some(_)) => Err(invalid(name, "is given as text and in base64: choose one")),
+        (Some(_), Some(_)) => Err(invalid(name, "is set both as text and in base64: use only one")),
         (None, Some(encoded)) => base64(&format!("{name}_base64"), encoded).map(Some),
         (text, None) => Ok(text.map(Bytes::from)),
     }
 }
 
-/// The same of a field that must be there.
+/// Parses a required byte string, given either as text or in base64.
 pub(super) fn needed(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Problem> {
-    bytes(name, text, encoded)?.ok_or_else(|| invalid(name, "is needed"))
+    bytes(name, text, encoded)?.ok_or_else(|| invalid(name, "is required"))
 }
 
-/// The program `base64` breaks its lines.
+/// Decodes base64, ignoring the line breaks that the `base64` program inserts.
 pub(super) fn base64(name: &str, mut encoded: String) -> Result<Bytes, Problem> {
     encoded.retain(|letter| !matches!(letter, '\r' | '\n'));
     STANDARD.decode(encoded).map(Bytes::from).map_err(|error| invalid(name, format!("is not base64: {error}")))
@@ -38,7 +38,7 @@ pub(super) fn version(name: &str, text: &str) -> Result<u64, Problem> {
         .unwrap_or(text)
         .trim_matches('"')
         .parse()
-        .map_err(|_| invalid(name, "is not one version: send the ETag of a read"))
+        .map_err(|_| invalid(name, "is not a single version: send the ETag from a read"))
 }
 
 pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Problem> {
@@ -52,7 +52,7 @@ pub(super) fn millis(name: &str, text: &str) -> Result<u64, Problem> {
     Ok(u64::try_from(duration(name, text)?.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// When a key ends; `at` is what the names of these fields begin with.
+/// Parses a key's expiry. `at` is the prefix for field names in errors.
 pub(super) fn expiry(
     at: &str,
     (ttl, ttl_ms): (Option<String>, Option<u64>),
@@ -78,7 +78,7 @@ pub(super) fn expiry(
     let mut given = given.into_iter().flatten();
     match (given.next(), given.next()) {
         (when, None) => Ok(when.map(|when| Expiry { when: Some(when) })),
-        _ => Err(invalid(format!("{at}ttl"), "a key ends in one way: by ttl, ttl_ms, expires_ms or a lease")),
+        _ => Err(invalid(format!("{at}ttl"), "set only one of ttl, ttl_ms, expires_ms and lease")),
     }
 }
 
@@ -88,13 +88,13 @@ pub(super) fn consistency(text: Option<String>) -> Result<Option<ReadOptions>, P
         None if text == "linearizable" => (Consistency::Linearizable, 0, 0),
         None if text == "lease" => (Consistency::Lease, 0, 0),
         None if text == "stale" => (Consistency::Stale, 0, 0),
-        // To the node 0 means however old.
+        // Round up to 1 ms, because 0 means unbounded staleness in gRPC.
         Some(("stale", age)) => (Consistency::Stale, millis("consistency", age)?.max(1), 0),
         Some(("snapshot", at)) => (Consistency::Snapshot, 0, version("consistency", at)?),
         _ => {
             return Err(invalid(
                 "consistency",
-                "is one of linearizable, lease, stale, stale:MAX_AGE, snapshot:VERSION",
+                "must be one of linearizable, lease, stale, stale:MAX_AGE, snapshot:VERSION",
             ));
         }
     };

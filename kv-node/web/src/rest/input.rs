@@ -1,6 +1,6 @@
-//! The fields of a request, from its path, its query and its body, as one JSON object.
+//! Merges the path, query and body of a REST request into one JSON object of fields.
 //!
-//! Invariants: nothing that a request says is passed over: a misspelt `dry_run` must not make the change.
+//! Invariants: no field is silently ignored. For example, a misspelt `dry_run` must fail rather than apply the change.
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use crate::call::Call;
 use crate::problem::{Reason, invalid};
 use crate::url;
 
-/// A largest body at 2 Mbit/s. The time of a request counts from its end.
+/// Long enough to upload the largest body at 2 Mbit/s. The request's own timeout starts after the upload.
 const BODY_WITHIN: Duration = Duration::from_secs(40);
-/// Of JSON, where each takes more memory than its text: a largest transaction has fewer.
+/// Limits the number of JSON values, which take more memory parsed than as text. The largest transaction has fewer.
 const ITEMS_MAX: usize = 24 * BATCH_OPERATIONS_MAX;
-/// They make a change safe, so a route that cannot heed one must not make the change.
+/// Headers that make a write safe. A route that does not support one must refuse the request.
 const SAFEGUARDS: [&str; 3] = ["If-Match", "If-None-Match", "Idempotency-Key"];
 
-/// The fields, and what the body holds of the budget.
+/// Returns the request's fields, and the body's reservation in the memory budget.
 pub(super) async fn gather(
     call: &mut Call,
     route: &Route,
@@ -35,7 +35,7 @@ pub(super) async fn gather(
     body: Body,
 ) -> Answered<(Value, Option<OwnedSemaphorePermit>)> {
     let began = Instant::now();
-    let late = |_| Reason::BodyLate.with(format!("the body did not come within {BODY_WITHIN:?}"));
+    let late = |_| Reason::BodyLate.with(format!("the request body was not received within {BODY_WITHIN:?}"));
     let (body, held) = timeout(BODY_WITHIN, read(call, body)).await.map_err(late)??;
     call.deadline += began.elapsed();
     check_safeguards(call, route)?;
@@ -53,9 +53,9 @@ pub(super) async fn gather(
     call.is_dry = fields
         .remove("dry_run")
         .map_or(Some(false), |given| given.as_bool())
-        .ok_or_else(|| invalid("dry_run", "is true or false"))?;
+        .ok_or_else(|| invalid("dry_run", "must be true or false"))?;
     if call.is_dry && route.kind != Kind::Previewed {
-        return Err(invalid("dry_run", "is not known to this route, which did nothing now: ask without it"));
+        return Err(invalid("dry_run", "is not supported by this route, so nothing was done: retry without it"));
     }
     Ok((fields.into(), held))
 }
@@ -67,7 +67,7 @@ fn check_safeguards(call: &Call, route: &Route) -> Answered<()> {
         match call.head.headers.get_all(name).iter().count() {
             0 => {}
             1 if is_heeded => {}
-            1 => return Err(invalid(name, "is not heeded by this route, which did nothing now: ask without it")),
+            1 => return Err(invalid(name, "is not supported by this route, so nothing was done: retry without it")),
             _ => return Err(invalid(name, "is given twice")),
         }
     }
@@ -76,21 +76,22 @@ fn check_safeguards(call: &Call, route: &Route) -> Answered<()> {
 
 async fn read(call: &Call, body: Body) -> Answered<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
     let too_large = || {
-        Reason::TooLarge
-            .with(format!("the body has more than {MESSAGE_BYTES_MAX} bytes; a value has 1 MiB at most, a batch 4 MiB"))
+        Reason::TooLarge.with(format!(
+            "the body exceeds {MESSAGE_BYTES_MAX} bytes; the limit is 1 MiB per value and 4 MiB per batch"
+        ))
     };
     if body.size_hint().lower() > MESSAGE_BYTES_MAX as u64 {
         return Err(too_large());
     }
     let (mut chunks, mut bytes, mut held) = (body.into_data_stream(), Vec::new(), None::<OwnedSemaphorePermit>);
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|error| invalid("body", format!("broke off: {error}")))?;
+        let chunk = chunk.map_err(|error| invalid("body", format!("could not be read completely: {error}")))?;
         bytes.extend_from_slice(&chunk);
         match &mut held {
             _ if bytes.len() > MESSAGE_BYTES_MAX => return Err(too_large()),
             Some(held) => held.merge(call.shared.bodies.take(chunk.len())?),
             None if bytes.len() > SMALL_BYTES => {
-                // Strangers get none of the budget.
+                // Authenticate first, so that anonymous clients cannot use up the budget.
                 call.ask(GetCallerRequest {}).await?;
                 held = Some(call.shared.bodies.take(bytes.len())?);
             }
@@ -100,10 +101,13 @@ async fn read(call: &Call, body: Body) -> Answered<(Vec<u8>, Option<OwnedSemapho
     Ok((bytes, held))
 }
 
-/// Forms and plain text are refused: any page can have a browser send them unasked.
+/// Parses the body. Form and plain-text bodies are refused, because any web page can make a browser send them without a
+/// CORS preflight.
 fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> Answered<Map<String, Value>> {
     if call.header("content-encoding").is_some_and(|coding| !coding.eq_ignore_ascii_case("identity")) {
-        return Err(Reason::MediaType.with("bodies are not unpacked: send it without Content-Encoding"));
+        return Err(
+            Reason::MediaType.with("compressed bodies are not supported: send the request without Content-Encoding")
+        );
     }
     let kind =
         call.header("content-type").and_then(|text| text.split(';').next()).map(|kind| kind.trim().to_lowercase());
@@ -115,7 +119,7 @@ fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> Answered<Map<String
         Some("application/json") | None if body.is_empty() => {}
         _ if body.is_empty() && !route.has_body() => {}
         other => {
-            let bare = if route.takes_bare { ", or application/octet-stream for the bare value" } else { "" };
+            let bare = if route.takes_bare { ", or application/octet-stream for the raw value" } else { "" };
             let given = shorten(other.unwrap_or("missing"), 80);
             return Err(
                 Reason::MediaType.with(format!("Content-Type is {given}: send application/json (curl --json){bare}"))
@@ -129,19 +133,18 @@ fn object(body: &[u8]) -> Answered<Map<String, Value>> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
         return Err(invalid("body", "is UTF-16: save it as UTF-8"));
     }
-    let text = std::str::from_utf8(body).map_err(|error| {
-        invalid("body", format!("is not UTF-8 from byte {} on: save it as UTF-8", error.valid_up_to()))
-    })?;
+    let text = std::str::from_utf8(body)
+        .map_err(|error| invalid("body", format!("is not UTF-8 at byte {}: save it as UTF-8", error.valid_up_to())))?;
     if body.len() > ITEMS_MAX && items(body) > ITEMS_MAX {
         return Err(Reason::TooLarge.with(format!(
-            "the body has more than {ITEMS_MAX} items; a batch has {BATCH_OPERATIONS_MAX} operations at most"
+            "the body has more than {ITEMS_MAX} items; a batch is limited to {BATCH_OPERATIONS_MAX} operations"
         )));
     }
     serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|error| invalid("body", format!("is no JSON object: {}", shorten(&error.to_string(), 200))))
+        .map_err(|error| invalid("body", format!("is not a JSON object: {}", shorten(&error.to_string(), 200))))
 }
 
-/// About how many values JSON holds.
+/// Estimates the number of values in a JSON document without parsing it.
 fn items(json: &[u8]) -> usize {
     let (mut bytes, mut is_string, mut items) = (json.iter(), false, 0);
     while let Some(byte) = bytes.next() {
@@ -155,7 +158,8 @@ fn items(json: &[u8]) -> usize {
     items
 }
 
-/// Adds a part of the URL as what the route's schema says it is. What does not fit stays text, and is refused as such.
+/// Adds a path or query parameter, converted to its type in the route's schema. A value that cannot be converted stays
+/// a string, which deserialization then refuses.
 fn add(fields: &mut Map<String, Value>, route: &Route, mut name: String, bytes: &[u8]) -> Answered<()> {
     let schema = |name: &str| route.input.get("properties")?.get(name);
     let kind = schema(&name).and_then(|field| field.get("type")).and_then(|kind| kind.get(0).unwrap_or(kind).as_str());

@@ -1,4 +1,4 @@
-//! One key, and pages of keys.
+//! REST routes that get, put and delete one key, and scan keys page by page.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         route("GET /v1/keyspaces/{keyspace}/keys/{key}", get_key, "Get", "Read a key")
             .is(Kind::Read)
-            .heeds(&[("If-None-Match", "A version: 304 while the key has it.")]),
+            .heeds(&[("If-None-Match", "Return 304 if the key still has this version.")]),
         Route {
             takes_bare: true,
             ..route("PUT /v1/keyspaces/{keyspace}/keys/{key}", put_key, "Put CompareAndSet", "Write a key")
@@ -47,7 +47,7 @@ inputs! {
         key_base64: Option<String>,
         /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
         consistency: Option<String>,
-        /// The bare value, as with Accept: application/octet-stream.
+        /// Return the raw value instead of JSON, like Accept: application/octet-stream.
         #[serde(default)]
         raw: bool,
     }
@@ -57,12 +57,12 @@ inputs! {
         key_base64: Option<String>,
         value: Option<String>,
         value_base64: Option<String>,
-        /// The key ends after this time, as in 30m.
+        /// The key's TTL, such as 30m.
         ttl: Option<String>,
         ttl_ms: Option<u64>,
-        /// The key ends at this moment since 1970.
+        /// The key's expiry time, as Unix time in milliseconds.
         expires_ms: Option<u64>,
-        /// The key ends with this lease.
+        /// Attach the key to this lease, so that it is deleted when the lease ends.
         lease: Option<String>,
     }
     struct Delete { keyspace: String, key: Option<String>, key_base64: Option<String> }
@@ -70,18 +70,18 @@ inputs! {
         keyspace: String,
         prefix: Option<String>,
         prefix_base64: Option<String>,
-        /// The first key.
+        /// The start of the key range (inclusive).
         start: Option<String>,
         start_base64: Option<String>,
-        /// The key after the last.
+        /// The end of the key range (exclusive).
         end: Option<String>,
         end_base64: Option<String>,
-        /// Only keys that match, as in user:*:name.
+        /// Return only keys that match this glob pattern, such as user:*:name.
         #[serde(default)]
         pattern: String,
-        /// 100 unless named, at most 10,000.
+        /// The maximum number of keys per page. Defaults to 100; at most 10,000.
         limit: Option<u32>,
-        /// Of the page before.
+        /// The cursor from the previous page.
         #[serde(default)]
         cursor: String,
         #[serde(default)]
@@ -106,20 +106,21 @@ outputs! {
     }
     struct Page {
         entries: Vec<EntryView>,
-        /// Null at the end. A page may be short, or empty, and go on.
+        /// The cursor for the next page, or null at the end. A short or empty page does not mean that the scan is
+        /// complete.
         cursor: Option<String>,
     }
 }
 
 const BARE: &str = "application/octet-stream";
 const CONDITIONS: &[(&str, &str)] = &[
-    ("If-Match", "Only if the key has this version; * if it exists."),
-    ("If-None-Match", "*: only if the key does not exist."),
+    ("If-Match", "Apply only if the key has this version or, with *, if it exists."),
+    ("If-None-Match", "With *, apply only if the key does not exist."),
 ];
-/// A call reads a bounded part of one shard. So many make a page at most, however few keys they find.
+/// The most Scan calls per page, however few keys they find. Each call reads a bounded part of one shard.
 const SCANS_MAX: usize = 16;
 
-/// An answer with the version of its key as ETag.
+/// A response that carries the key's version as its ETag.
 struct Tagged<T>(u64, T);
 
 impl<T: Answer> Answer for Tagged<T> {
@@ -145,7 +146,7 @@ enum Found {
 impl Answer for Found {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
         let content = json!({ "application/json": { "schema": schemas.subschema_for::<EntryView>() }, BARE: {} });
-        json!({ "200": { "description": "The key.", "content": content }, "304": { "description": "It has that version." } })
+        json!({ "200": { "description": "The key.", "content": content }, "304": { "description": "The key has not changed." } })
     }
 
     fn respond(self, call: &Call) -> Answered<Response> {
@@ -157,7 +158,7 @@ impl Answer for Found {
     }
 }
 
-/// A key that must exist.
+/// Reads a key, and fails with `KEY_NOT_FOUND` if it does not exist.
 pub(crate) async fn entry(
     call: &Call,
     keyspace: &str,
@@ -190,19 +191,21 @@ fn condition(call: &Call, key: &Bytes) -> Answered<Option<pb::Condition>> {
         (Some("*"), None) => Expected::Exists(true),
         (Some(tag), None) => Expected::CommitTimestamp(fields::version("If-Match", tag)?),
         (None, Some("*")) => Expected::Exists(false),
-        (_, Some(_)) => return Err(invalid("If-None-Match", "of a write is *, and stands without If-Match")),
+        (_, Some(_)) => {
+            return Err(invalid("If-None-Match", "must be * in a write, and cannot be combined with If-Match"));
+        }
     };
     Ok(Some(pb::Condition { key: key.clone(), expected: Some(expected) }))
 }
 
-/// The answer to a write whose condition at this position does not hold.
+/// Returns the error for a write whose condition at index `position` failed.
 pub(super) fn refused(position: u32, key: &[u8], current: Option<pb::KeyValue>) -> Problem {
     let now = current
         .as_ref()
         .map_or_else(|| "does not exist".to_owned(), |entry| format!("has version {}", entry.commit_timestamp));
-    let mut problem = Reason::ConditionFailed.with(format!("key {} is not as expected: it {now}", show(key)));
+    let mut problem = Reason::ConditionFailed.with(format!("condition failed: key {} {now}", show(key)));
     problem.0.failed_condition = Some(position);
-    // Errors are sent whatever the budget says, so they stay small.
+    // Errors bypass the memory budget, so a large value is omitted.
     problem.0.current =
         Some(current.map(|entry| EntryView::of(&entry, entry.value.len() <= crate::budget::SMALL_BYTES)));
     problem
@@ -228,10 +231,13 @@ async fn swap(
 async fn put_key(call: Arc<Call>, input: Put) -> Answered<Tagged<Written>> {
     let key = fields::needed("key", input.key, input.key_base64)?;
     let value = fields::bytes("value", input.value, input.value_base64)?.xor(call.bare.clone());
-    let value = value
-        .ok_or_else(|| invalid("value", format!("is needed, once: as a field of JSON, or as a body of type {BARE}")))?;
+    let value = value.ok_or_else(|| {
+        invalid("value", format!("is required exactly once: as a JSON field, or as a body of type {BARE}"))
+    })?;
     if value.len() > VALUE_BYTES_MAX {
-        return Err(Reason::TooLarge.with(format!("the value is {} bytes; at most {VALUE_BYTES_MAX}", value.len())));
+        return Err(
+            Reason::TooLarge.with(format!("the value is {} bytes; the limit is {VALUE_BYTES_MAX}", value.len()))
+        );
     }
     redis::check_write("key", &input.keyspace, &key, Some(&value))?;
     let expiry = fields::expiry("", (input.ttl, input.ttl_ms), input.expires_ms, input.lease, None)?;
@@ -261,7 +267,7 @@ async fn delete_key(call: Arc<Call>, input: Delete) -> Answered<Deletions> {
     Ok(Deletions { deleted: vec![Deletion { key: KeyView::of(&key), existed, version: version.to_string() }] })
 }
 
-/// The entries after a cursor, over the borders of shards, and the cursor after them.
+/// Returns the entries after `cursor`, continuing across shard boundaries, and the next cursor.
 pub(crate) async fn page(
     call: &Call,
     keyspace: &str,

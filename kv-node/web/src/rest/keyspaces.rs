@@ -1,4 +1,4 @@
-//! Keyspaces.
+//! REST routes that list, create, update and delete keyspaces.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub(super) fn routes() -> Vec<Route> {
         route("GET /v1/keyspaces", list_keyspaces, "ListKeyspaces", "List keyspaces"),
         route("POST /v1/keyspaces", create_keyspace, "CreateKeyspace", "Create a keyspace").is(Kind::Previewed),
         route("GET /v1/keyspaces/{name}", get_keyspace, "ListKeyspaces", "Show a keyspace"),
-        route("PATCH /v1/keyspaces/{name}", update_keyspace, "UpdateKeyspace", "Change a keyspace while it is used")
+        route("PATCH /v1/keyspaces/{name}", update_keyspace, "UpdateKeyspace", "Change a keyspace online")
             .is(Kind::Previewed),
         route("DELETE /v1/keyspaces/{name}", delete_keyspace, "DeleteKeyspace", "Delete a keyspace with all its data")
             .is(Kind::Previewed),
@@ -28,18 +28,18 @@ inputs! {
         name: String,
         /// hash, the default, spreads keys evenly; range keeps them in order.
         kind: Option<Layout>,
-        /// 1, 3, 5 or 7; 0 takes the cluster's default.
+        /// The replication factor: 1, 3, 5 or 7. 0 uses the cluster's default.
         #[serde(default)]
         replicas: u32,
         #[serde(default)]
         shards: u32,
-        /// Of a range keyspace: the first keys of the second and later shards.
+        /// For a range keyspace: the first key of each shard after the first.
         #[serde(default)]
         split_keys: Vec<String>,
         /// How long overwritten versions are kept.
         #[serde(default)]
         retention_seconds: u64,
-        /// Keys end so long after they were written; 0: never.
+        /// Keys expire this long after they were written. 0 disables the limit.
         #[serde(default)]
         max_age_seconds: u64,
         #[serde(default)]
@@ -57,7 +57,7 @@ inputs! {
     }
     struct Delete {
         name: String,
-        /// Its name again: this cannot be taken back.
+        /// The keyspace name again, as confirmation. Deletion cannot be undone.
         #[serde(default)]
         confirm: String,
     }
@@ -80,7 +80,7 @@ fn level(audit: Option<Audit>) -> AuditLevel {
     }
 }
 
-/// As far as the caller may see them; for answers that are whole without.
+/// Lists keyspaces to add optional detail to a response. Returns none on an error, such as a missing permission.
 pub(super) async fn known(call: &Call) -> Vec<pb::KeyspaceListing> {
     call.ask(pb::ListKeyspacesRequest {}).await.unwrap_or_default().keyspaces
 }
@@ -151,7 +151,7 @@ async fn delete_keyspace(call: Arc<Call>, Delete { name, confirm }: Delete) -> A
     if confirm != name {
         return Err(invalid(
             "confirm",
-            "must be the keyspace's name, as in ?confirm=NAME: all its data is deleted for good",
+            "must be the keyspace's name, as in ?confirm=NAME: all its data will be deleted permanently",
         ));
     }
     one(&call, call.change(pb::DeleteKeyspaceRequest { name }).await?.keyspace).await

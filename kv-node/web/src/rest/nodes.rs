@@ -1,4 +1,4 @@
-//! Nodes.
+//! REST routes that list, update, drain and remove nodes, and create join tokens.
 
 use std::sync::Arc;
 
@@ -13,17 +13,16 @@ use crate::problem::invalid;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route("GET /v1/node", get_own_node, "GetNodeStatus", "Show the node that is asked"),
+        route("GET /v1/node", get_own_node, "GetNodeStatus", "Show this node"),
         route("GET /v1/nodes", list_nodes, "ListNodes", "List nodes"),
         route("GET /v1/nodes/{node}", get_node, "ListNodes", "Show a node with its replicas"),
-        route("PATCH /v1/nodes/{node}", update_node, "UpdateNode", "Say where a node stands and how much it takes")
-            .is(Kind::Previewed),
+        route("PATCH /v1/nodes/{node}", update_node, "UpdateNode", "Set a node's zone and weight").is(Kind::Previewed),
         route("DELETE /v1/nodes/{node}", remove_node, "RemoveNode", "Remove a drained or dead node")
             .is(Kind::Previewed),
-        route("POST /v1/nodes/{node}/drain", drain_node, "DrainNode", "Begin to move everything off a node")
+        route("POST /v1/nodes/{node}/drain", drain_node, "DrainNode", "Start moving all replicas off a node")
             .is(Kind::Previewed),
-        route("POST /v1/nodes/{node}/undrain", undrain_node, "UndrainNode", "Take a drain back").is(Kind::Previewed),
-        route("POST /v1/node-tokens", create_node_token, "CreateNodeToken", "Make a token by which one new node joins"),
+        route("POST /v1/nodes/{node}/undrain", undrain_node, "UndrainNode", "Cancel a drain").is(Kind::Previewed),
+        route("POST /v1/node-tokens", create_node_token, "CreateNodeToken", "Create a join token for one new node"),
     ]
 }
 
@@ -31,18 +30,18 @@ inputs! {
     struct Which { node: u64 }
     struct Forced {
         node: u64,
-        /// Checks to switch off, as a refusal names them.
+        /// Safety checks to skip, as named in the error that refused the request.
         #[serde(default)]
         force: Vec<String>,
     }
     struct Update {
         node: u64,
         zone: Option<String>,
-        /// Beside a node of weight 1; between 0.01 and 100.
+        /// The node's capacity relative to a node of weight 1, from 0.01 to 100.
         weight: Option<f64>,
     }
     struct Validity {
-        /// 0: an hour.
+        /// How long the token is valid. Defaults to one hour if 0.
         #[serde(default)]
         valid_seconds: u64,
     }
@@ -60,9 +59,9 @@ fn one(node: Option<pb::Node>) -> OneNode {
 }
 
 async fn get_own_node(call: Arc<Call>, _: Nothing) -> Answered<OwnNode> {
-    let told = call.ask(pb::GetNodeStatusRequest::default()).await?;
-    let status = told.status.unwrap_or_default();
-    Ok(OwnNode { cluster_id: told.cluster_id, node: status.node_id, status: NodeStatusView::of(&status) })
+    let response = call.ask(pb::GetNodeStatusRequest::default()).await?;
+    let status = response.status.unwrap_or_default();
+    Ok(OwnNode { cluster_id: response.cluster_id, node: status.node_id, status: NodeStatusView::of(&status) })
 }
 
 async fn list_nodes(call: Arc<Call>, _: Nothing) -> Answered<Nodes> {

@@ -1,4 +1,4 @@
-//! OpenAPI 3.1, made from the routes themselves. Pure.
+//! Generates the OpenAPI 3.1 document from the REST route table. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,33 +11,34 @@ use super::ROUTES;
 use super::route::{Kind, Route};
 use crate::problem::Details;
 
-const ABOUT: &str = "Any node answers every route. Answers are the documents of kvctl -o json, with a field format that is 1. Keys and \
-    values are text; what is not UTF-8 stands in a field of the same name with _base64, and is percent-encoded in URLs. Versions are strings.";
+const ABOUT: &str = "Every node serves every route. Responses are the same documents as those of kvctl -o json, with the field \
+ format set to 1. Keys and values are text. Data that is not UTF-8 goes in a field with the suffix _base64, \
+ and is percent-encoded in URLs. Versions are strings.";
 
-/// What any route may answer.
+/// Errors that any route may return.
 const ERRORS: [(&str, &str); 12] = [
-    ("400", "A field is at fault."),
-    ("401", "The cluster asks who calls: send a token or a key as Authorization: Bearer."),
-    ("403", "The caller may not do this, or is another web page."),
-    ("404", "What is named does not exist."),
-    ("408", "The body did not come in time."),
-    ("409", "It cannot be done as things are."),
+    ("400", "A request field is invalid."),
+    ("401", "Authentication is required: send a token or an API key as Authorization: Bearer."),
+    ("403", "The caller lacks a permission, or the request is cross-origin."),
+    ("404", "The resource does not exist."),
+    ("408", "The request body was not received in time."),
+    ("409", "The request conflicts with the current state of the cluster."),
     ("413", "The body is too large."),
-    ("415", "The body has another Content-Type."),
-    ("429", "A limit is reached: wait as Retry-After says."),
-    ("500", "A fault of the node, whose log says more."),
-    ("503", "Not served in time, and nothing was changed: send it again."),
-    ("504", "It may or may not have been done: send a write again only under the same Idempotency-Key."),
+    ("415", "The Content-Type is not supported."),
+    ("429", "A rate limit or quota was exceeded: retry after the time in Retry-After."),
+    ("500", "Internal error: see the node's log."),
+    ("503", "The request could not be served in time and changed nothing: retry it."),
+    ("504", "The outcome is unknown: retry a write only with the same Idempotency-Key."),
 ];
 
-/// And those about keys.
+/// Additional errors of the routes that access keys.
 const ERRORS_OF_KEYS: [(&str, &str); 3] = [
-    ("410", "That snapshot or position is not kept."),
-    ("412", "A condition does not hold."),
+    ("410", "The snapshot or watch position has been compacted."),
+    ("412", "A condition failed."),
     ("507", "The disks are full."),
 ];
 
-/// Made when it is first asked for.
+/// The OpenAPI document, built on first use.
 pub(crate) static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
 
 fn document() -> Value {
@@ -87,7 +88,7 @@ fn operation(tag: &str, route: &Route, schemas: &mut SchemaGenerator) -> Value {
     always.into_iter().chain(body.map(|body| ("requestBody", body))).collect()
 }
 
-/// Those of the path and of the query, and the body with the rest.
+/// Returns a route's path and query parameters, and the request body that holds its other fields.
 fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
     let is_in_path = |name: &str| route.path.contains(&format!("{{{name}}}"));
     let is_needed = |name: &str| {
@@ -98,7 +99,7 @@ fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
         if is_in_path(name) {
             parameters.push(parameter(name, "path", true, schema));
         } else if name.strip_suffix("_base64").is_some_and(is_in_path) {
-            // A path holds any bytes.
+            // A path can percent-encode any bytes, so it needs no base64 variant.
         } else if !route.has_body() || (route.takes_bare && name == "ttl") {
             parameters.push(parameter(name, "query", is_needed(name), schema));
         } else {
@@ -117,8 +118,8 @@ fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
     )
 }
 
-/// A URL knows no null.
-fn parameter(name: &str, place: &str, is_needed: bool, schema: &Value) -> Value {
+/// Describes one parameter. Removes null from its schema, because a URL cannot express it.
+fn parameter(name: &str, location: &str, is_needed: bool, schema: &Value) -> Value {
     let mut schema = schema.as_object().cloned().unwrap_or_default();
     if let Some(kind) = schema.get("type").and_then(|kinds| kinds.get(0)).cloned() {
         schema.insert("type".to_owned(), kind);
@@ -127,18 +128,19 @@ fn parameter(name: &str, place: &str, is_needed: bool, schema: &Value) -> Value 
         words.retain(|word| !word.is_null());
     }
     let about = schema.remove("description").unwrap_or_else(|| "".into());
-    json!({ "name": name, "in": place, "required": is_needed, "description": about, "explode": false, "schema": schema })
+    json!({ "name": name, "in": location, "required": is_needed, "description": about, "explode": false, "schema": schema })
 }
 
 fn common(route: &Route) -> Vec<Value> {
-    let one = |name, place, kind, about| parameter(name, place, false, &json!({ "type": kind, "description": about }));
+    let one =
+        |name, location, kind, about| parameter(name, location, false, &json!({ "type": kind, "description": about }));
     let mut all: Vec<_> = route.headers.iter().map(|&(name, about)| one(name, "header", "string", about)).collect();
     if route.kind == Kind::Previewed {
         all.push(one(
             "dry_run",
             "query",
             "boolean",
-            "Answer what would be done, or why it is refused, and change nothing.",
+            "Validate the request and report its effect, without changing anything.",
         ));
     }
     if route.kind == Kind::Write {
@@ -146,13 +148,13 @@ fn common(route: &Route) -> Vec<Value> {
             "Idempotency-Key",
             "header",
             "string",
-            "CLIENT-SEQUENCE: the same request under the same key is applied once.",
+            "CLIENT-SEQUENCE. A request that is retried with the same key is applied only once.",
         ));
     }
     if matches!(route.kind, Kind::Read | Kind::Write) {
         all.push(one("traceparent", "header", "string", "W3C trace context; its trace id becomes X-Request-Id."));
     }
-    all.push(one("timeout", "query", "string", "5s unless named, at most 60s."));
+    all.push(one("timeout", "query", "string", "The request timeout. Defaults to 5s; at most 60s."));
     all
 }
 

@@ -1,4 +1,5 @@
-//! A route: a function from one struct to another, which are also its schemas.
+//! Defines a REST route: a handler from an input struct to an output struct. The OpenAPI schemas are derived from the
+//! same two types.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::call::Call;
 use crate::problem::{Problem, invalid};
 use crate::url;
 
-/// Declares what routes are given, by path, query and body together.
+/// Declares handler input types. One struct holds the fields of the path, the query and the body.
 macro_rules! inputs {
     ($($item:item)+) => {$(
         #[derive(serde::Deserialize, schemars::JsonSchema)]
@@ -25,7 +26,7 @@ macro_rules! inputs {
     )+};
 }
 
-/// Declares what they answer.
+/// Declares handler output types.
 macro_rules! outputs {
     ($($item:item)+) => {$(
         #[derive(serde::Serialize, schemars::JsonSchema)]
@@ -42,9 +43,9 @@ inputs! {
 
 pub(super) type Answered<T> = Result<T, Problem>;
 
-/// What a route answers if it succeeds.
+/// The successful result of a handler.
 pub(super) trait Answer {
-    /// The responses of OpenAPI.
+    /// Returns the OpenAPI responses object for this type.
     fn describe(schemas: &mut SchemaGenerator) -> Value;
 
     fn respond(self, call: &Call) -> Answered<Response>;
@@ -52,7 +53,7 @@ pub(super) trait Answer {
 
 impl<T: Serialize + JsonSchema> Answer for T {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
-        json!({ "200": { "description": "Done.", "content": { "application/json": { "schema": schemas.subschema_for::<T>() } } } })
+        json!({ "200": { "description": "Success.", "content": { "application/json": { "schema": schemas.subschema_for::<T>() } } } })
     }
 
     fn respond(self, call: &Call) -> Answered<Response> {
@@ -61,7 +62,7 @@ impl<T: Serialize + JsonSchema> Answer for T {
     }
 }
 
-/// On one line, as kvctl prints it.
+/// Serializes a response as one line of JSON, in the format of `kvctl -o json`.
 pub(super) fn document(fields: &impl Serialize, dry_run: bool) -> String {
     #[derive(Serialize)]
     struct Document<T> {
@@ -74,15 +75,15 @@ pub(super) fn document(fields: &impl Serialize, dry_run: bool) -> String {
     serde_json::to_string(&Document { format: FORMAT, dry_run, fields }).expect("documents are structs") + "\n"
 }
 
-/// What a route takes beside its fields.
+/// Determines which common parameters a route accepts besides its own fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Plain,
-    /// `dry_run`.
+    /// Accepts `dry_run`.
     Previewed,
-    /// `traceparent`.
+    /// Accepts `traceparent`.
     Read,
-    /// That, and `Idempotency-Key`.
+    /// Accepts `traceparent` and `Idempotency-Key`.
     Write,
 }
 
@@ -92,22 +93,22 @@ pub(super) struct Route {
     pub(super) method: &'static str,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
-    /// The gRPC calls that it stands for, by blanks.
+    /// The gRPC methods that the route exposes, separated by spaces.
     pub(super) rpcs: &'static str,
-    /// That of its function, with the module.
+    /// The handler's name, with its module path.
     pub(super) name: &'static str,
     pub(super) kind: Kind,
-    /// That it heeds beside those of its kind, with what they mean.
+    /// Names and descriptions of the headers that the route supports beyond those of its kind.
     pub(super) headers: &'static [(&'static str, &'static str)],
-    /// Whether its body may be a bare value.
+    /// Whether the body may be a raw value instead of JSON.
     pub(super) takes_bare: bool,
-    /// The schema of its fields.
+    /// The JSON schema of the input fields.
     pub(super) input: Value,
     pub(super) describe: fn(&mut SchemaGenerator) -> Value,
     pub(super) run: Box<Run>,
 }
 
-/// `line` is the method and the path.
+/// Creates a route. `line` is the method and the path, such as `GET /v1/nodes`.
 pub(super) fn route<I, O, F, H>(line: &'static str, handler: H, rpcs: &'static str, summary: &'static str) -> Route
 where
     I: DeserializeOwned + JsonSchema + Send,
@@ -143,21 +144,21 @@ where
     }
 }
 
-/// What serde says, without the names of Rust's types.
+/// Converts a serde error to a validation error that does not mention Rust types.
 fn misread(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
     let (path, why) = (error.path().to_string(), kv_view::text::shorten(&error.inner().to_string(), 400));
     if let Some(name) = why.strip_prefix("missing field `") {
-        return invalid(format!("{path}.{name}").trim_matches(['.', '`']), "is needed");
+        return invalid(format!("{path}.{name}").trim_matches(['.', '`']), "is required");
     }
     let is_document = ["map", "sequence"].iter().any(|kind| why.starts_with(&format!("invalid type: {kind}")));
     if is_document && path.rsplit('.').next() == Some("value") {
         let advice =
-            "is not a string: quote a JSON document, or PUT it as bare bytes (Content-Type: application/octet-stream)";
+            "is not a string: quote a JSON document, or PUT it as raw bytes (Content-Type: application/octet-stream)";
         return invalid(kv_view::text::shorten(&path, 80), advice);
     }
     let words = [
-        ("u64", "a whole number from 0"),
-        ("u32", "a whole number from 0 to 4294967295"),
+        ("u64", "a non-negative integer"),
+        ("u32", "an integer from 0 to 4294967295"),
         ("f64", "a number"),
         ("a sequence", "a list"),
     ];
@@ -180,7 +181,8 @@ impl Route {
         !matches!(self.method, "GET" | "DELETE")
     }
 
-    /// The fields that a path names, if it is this route's. A key is all that is left of it, with its slashes.
+    /// Returns the path parameters if `path` matches this route. `{key}` captures the rest of the path, including
+    /// slashes.
     pub(super) fn matches(&self, path: &str) -> Option<Vec<(String, Vec<u8>)>> {
         let most = if self.path.ends_with("{key}") { self.path.split('/').count() } else { usize::MAX };
         let (mut given, mut named) = (path.splitn(most, '/'), Vec::new());

@@ -1,4 +1,4 @@
-//! Shards, and the long actions that change them.
+//! REST routes for shards, and for the long-running actions that move, split and merge them.
 
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ pub(super) fn routes() -> Vec<Route> {
         route("GET /v1/shards/{shard}", get_shard, "ListShards", "Show a shard"),
         route("POST /v1/shards/{shard}/move", move_replica, "MoveReplica", "Move a replica to another node")
             .is(Kind::Previewed),
-        route("POST /v1/shards/{shard}/split", split_shard, "SplitShard", "Cut a shard in two").is(Kind::Previewed),
-        route("POST /v1/shards/{shard}/merge", merge_shards, "MergeShards", "Join a shard with the one after it")
+        route("POST /v1/shards/{shard}/split", split_shard, "SplitShard", "Split a shard in two").is(Kind::Previewed),
+        route("POST /v1/shards/{shard}/merge", merge_shards, "MergeShards", "Merge a shard with the next one")
             .is(Kind::Previewed),
         route(
             "POST /v1/shards/{shard}/transfer-leader",
             transfer_leader,
             "TransferLeader",
-            "Hand leadership to another replica",
+            "Transfer leadership to another replica",
         ),
         route("POST /v1/shards/{shard}/check", check_shard, "CheckShard", "Compare the content of all replicas"),
         route("POST /v1/shards/{shard}/add-learner", add_learner, "AddLearner", "Add a replica that does not vote")
@@ -42,10 +42,15 @@ pub(super) fn routes() -> Vec<Route> {
             "Remove the replica on a node",
         )
         .is(Kind::Previewed),
-        route("GET /v1/actions", list_actions, "ListActions", "List long actions, newest first"),
-        route("GET /v1/actions/{action}", get_action, "ListActions", "Show how far an action is"),
-        route("POST /v1/actions/{action}/cancel", cancel_action, "CancelAction", "End an action before its next step")
-            .is(Kind::Previewed),
+        route("GET /v1/actions", list_actions, "ListActions", "List long-running actions, newest first"),
+        route("GET /v1/actions/{action}", get_action, "ListActions", "Show an action's progress"),
+        route(
+            "POST /v1/actions/{action}/cancel",
+            cancel_action,
+            "CancelAction",
+            "Cancel an action before its next step",
+        )
+        .is(Kind::Previewed),
     ]
 }
 
@@ -59,13 +64,13 @@ inputs! {
         shard: u64,
         from_node: u64,
         to_node: u64,
-        /// Only if the shard is still at this epoch; 0 does not check.
+        /// Apply only if the shard is still at this epoch. 0 skips the check.
         #[serde(default)]
         epoch: u64,
     }
     struct Split {
         shard: u64,
-        /// The first key of the new shard; without it both halves are equally large.
+        /// The first key of the new shard. By default the shard is split into halves of equal size.
         at: Option<String>,
         at_base64: Option<String>,
         #[serde(default)]
@@ -78,7 +83,7 @@ inputs! {
     }
     struct Transfer {
         shard: u64,
-        /// 0: the replica that is most caught up.
+        /// The node of the new leader. 0 picks the most up-to-date replica.
         #[serde(default)]
         to_node: u64,
         #[serde(default)]
@@ -131,7 +136,7 @@ async fn begun(call: &Call, action: Option<pb::Action>) -> Answered<OneAction> {
 
 async fn listing(call: &Call, shard_id: u64) -> Answered<pb::ShardListing> {
     let found = call.ask(pb::ListShardsRequest { shard_id, ..Default::default() }).await?.shards.pop();
-    // To the node 0 means all.
+    // In gRPC, shard ID 0 lists all shards.
     Ok(found.filter(|_| shard_id != 0).ok_or(ServiceError::ShardNotFound { shard: ShardId(shard_id) })?)
 }
 

@@ -1,4 +1,4 @@
-//! Tenants: their limits and their keys.
+//! REST routes for tenants, their quotas and their encryption keys.
 
 use std::sync::Arc;
 
@@ -11,43 +11,48 @@ use crate::problem::invalid;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route("GET /v1/tenants", list_tenants, "ListTenants", "List tenants with what they use"),
+        route("GET /v1/tenants", list_tenants, "ListTenants", "List tenants and their quota usage"),
         route("POST /v1/tenants", create_tenant, "SaveTenant", "Create a tenant"),
-        route("PATCH /v1/tenants/{name}", update_tenant, "SaveTenant", "Change a tenant's limits"),
+        route("PATCH /v1/tenants/{name}", update_tenant, "SaveTenant", "Change a tenant's quotas"),
         route("DELETE /v1/tenants/{name}", delete_tenant, "DeleteTenant", "Delete a tenant without keyspaces"),
-        route("POST /v1/tenants/{name}/rotate", rotate_tenant_key, "RotateTenantKey", "Seal by a new key from now on"),
-        route("POST /v1/tenants/{name}/erase", erase_tenant, "EraseTenant", "Destroy the keys of a sealed tenant"),
+        route(
+            "POST /v1/tenants/{name}/rotate",
+            rotate_tenant_key,
+            "RotateTenantKey",
+            "Rotate a tenant's encryption key",
+        ),
+        route("POST /v1/tenants/{name}/erase", erase_tenant, "EraseTenant", "Destroy a tenant's encryption keys"),
         route(
             "POST /v1/tenants/{name}/export-keys",
             export_tenant_keys,
             "ExportTenantKeys",
-            "Get its keys under a passphrase",
+            "Export a tenant's encryption keys, protected by a passphrase",
         ),
-        route("POST /v1/tenant-keys", import_tenant_keys, "ImportTenantKeys", "Take keys that were exported"),
+        route("POST /v1/tenant-keys", import_tenant_keys, "ImportTenantKeys", "Import a tenant's encryption keys"),
     ]
 }
 
 inputs! {
     struct Create {
         name: String,
-        /// Its values are sealed by keys of its own, for good.
+        /// Encrypt the tenant's values at rest with its own keys. This cannot be changed later.
         #[serde(default)]
         sealed: bool,
-        /// Over all nodes, as the other limits; 0: none.
+        /// The rate limit. Like the other quotas, it is cluster-wide, and 0 means unlimited.
         operations_per_second: Option<u64>,
         bytes: Option<u64>,
         connections: Option<u64>,
     }
     struct Update {
         name: String,
-        /// Over all nodes, as the other limits; 0: none.
+        /// The rate limit. Like the other quotas, it is cluster-wide, and 0 means unlimited.
         operations_per_second: Option<u64>,
         bytes: Option<u64>,
         connections: Option<u64>,
     }
     struct Erase {
         name: String,
-        /// Its name again: nobody can read its values any more.
+        /// The tenant name again, as confirmation. The tenant's values become permanently unreadable.
         confirm: String,
     }
     struct Export { name: String, passphrase: String }

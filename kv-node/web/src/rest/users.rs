@@ -1,4 +1,4 @@
-//! Who may do what: logins, users, roles, keys of programs.
+//! REST routes for authentication and role-based access control: login, users, roles and API keys.
 
 use std::sync::Arc;
 
@@ -12,20 +12,20 @@ use crate::problem::invalid;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route("POST /v1/login", login, "Login", "Get a token for a password"),
-        route("GET /v1/whoami", whoami, "GetCaller", "Show who the caller is, and what it may do"),
+        route("POST /v1/login", login, "Login", "Log in with a password and get a token"),
+        route("GET /v1/whoami", whoami, "GetCaller", "Show the caller's identity and permissions"),
         route("GET /v1/users", list_users, "ListUsers", "List users"),
         route("POST /v1/users", create_user, "SaveUser", "Create a user"),
         route("PATCH /v1/users/{name}", update_user, "SaveUser", "Change a user"),
-        route("DELETE /v1/users/{name}", delete_user, "DeleteUser", "Delete a user with its keys"),
+        route("DELETE /v1/users/{name}", delete_user, "DeleteUser", "Delete a user and its API keys"),
         route("GET /v1/roles", list_roles, "ListRoles", "List roles"),
         route("POST /v1/roles", create_role, "SaveRole", "Create a role"),
-        route("PATCH /v1/roles/{name}", update_role, "SaveRole", "Allow more or less"),
+        route("PATCH /v1/roles/{name}", update_role, "SaveRole", "Grant or revoke permissions"),
         route("DELETE /v1/roles/{name}", delete_role, "DeleteRole", "Delete a role"),
-        route("GET /v1/api-keys", list_api_keys, "ListUsers", "List the keys of programs"),
-        route("POST /v1/api-keys", create_api_key, "CreateKey", "Make a key for a program; it is told once"),
-        route("DELETE /v1/api-keys/{id}", delete_api_key, "DeleteKey", "End a key"),
-        route("PUT /v1/security", set_security, "SetSecurity", "Say whether callers must say who they are"),
+        route("GET /v1/api-keys", list_api_keys, "ListUsers", "List API keys"),
+        route("POST /v1/api-keys", create_api_key, "CreateKey", "Create an API key, which is shown only once"),
+        route("DELETE /v1/api-keys/{id}", delete_api_key, "DeleteKey", "Revoke an API key"),
+        route("PUT /v1/security", set_security, "SetSecurity", "Set whether authentication is required"),
     ]
 }
 
@@ -51,7 +51,7 @@ inputs! {
     }
     struct NewRole {
         name: String,
-        /// Verbs, keyspace and prefix, as in read,write:orders:app/.
+        /// Permissions as VERBS:KEYSPACE:PREFIX, such as read,write:orders:app/.
         #[serde(default)]
         grants: Vec<String>,
     }
@@ -66,7 +66,7 @@ inputs! {
         user: String,
         #[serde(default)]
         note: String,
-        /// 0: until it is deleted.
+        /// How long the API key is valid. 0 means until it is deleted.
         #[serde(default)]
         valid_seconds: u64,
     }
@@ -84,7 +84,7 @@ outputs! {
     struct Users { users: Vec<UserView> }
     struct OneUser {
         user: UserView,
-        /// They may go on with the rights from before.
+        /// Nodes that did not confirm the change, and may still apply the old permissions.
         unreached_nodes: Vec<u64>,
     }
     struct DeletedUser { user: String, unreached_nodes: Vec<u64> }

@@ -1,6 +1,7 @@
-//! Changes of keys as server-sent events.
+//! The REST watch route, which streams key changes as server-sent events.
 //!
-//! Invariants: an event is one commit, whole; any node resumes from its position, or from its id, without a gap.
+//! Invariants: each event holds one complete commit. A client can resume on any node from an event's position or ID
+//! without missing a change.
 
 mod event_id;
 
@@ -17,7 +18,7 @@ use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::start_watch::Keys;
-use kv_proto::pb::v1::watch_response::Response as Told;
+use kv_proto::pb::v1::watch_response::Response as WatchMessage;
 use kv_proto::positions::Positions;
 use kv_proto::timestamp::Timestamp;
 use kv_view::entries::ChangeView;
@@ -38,8 +39,11 @@ use crate::problem::{Problem, invalid};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route("GET /v1/keyspaces/{keyspace}/watch", watch_keys, "Watch", "Follow changes, as server-sent events")
-            .heeds(&[("Last-Event-ID", "In place of from, as EventSource sends it.")]),
+        route("GET /v1/keyspaces/{keyspace}/watch", watch_keys, "Watch", "Watch for changes, as server-sent events")
+            .heeds(&[(
+                "Last-Event-ID",
+                "Resume after this event. EventSource sends it on reconnect, and it overrides from.",
+            )]),
     ]
 }
 
@@ -48,16 +52,16 @@ inputs! {
         keyspace: String,
         key: Option<String>,
         key_base64: Option<String>,
-        /// Without it and without a key: all keys.
+        /// Watch the keys with this prefix. Without key or prefix, the whole keyspace is watched.
         prefix: Option<String>,
         prefix_base64: Option<String>,
-        /// Go on after this position; without it begin now.
+        /// Resume after this position. By default the watch starts now.
         from: Option<String>,
-        /// End after the commit that makes so many changes.
+        /// Close the stream after the commit that reaches this number of changes.
         limit: Option<u64>,
         #[serde(default)]
         keys_only: bool,
-        /// Tell what each key held before; needs a keyspace with retention.
+        /// Include each key's previous value. Requires a keyspace with retention.
         #[serde(default)]
         previous: bool,
         only: Option<Only>,
@@ -67,18 +71,19 @@ inputs! {
 
 outputs! {
     struct Commit {
-        /// None in the first event, which says that the watch has begun.
+        /// The changes of one commit. Empty in the first event, which confirms that the watch has started.
         changes: Vec<ChangeView>,
         position: String,
     }
 }
 
-/// A quiet watch tells its position so often: that stays one to go on from, and no proxy takes the connection for dead.
+/// An idle watch sends its position at this interval. That keeps the client's position from being compacted, and
+/// proxies from closing the connection.
 const QUIET: Duration = Duration::from_secs(10);
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
-/// A watch that has begun.
+/// The event stream of a running watch.
 struct Events {
     call: Arc<Call>,
     barrier_scope: Scope,
@@ -87,12 +92,12 @@ struct Events {
     messages: Messages,
     positions: Positions,
     ids: EventIds,
-    /// Changes up to this place precede the first event, and are not sent.
+    /// Changes up to this timestamp precede the first event, and are not sent.
     begins_after: Timestamp,
-    /// Changes that were not told yet, and where they lead once all of them have come.
+    /// Changes that have not been sent yet. `reached` is the position after them, and is set once all have arrived.
     changes: VecDeque<pb::KeyChange>,
     reached: Option<(KeyRange, Timestamp)>,
-    /// What they take of the budget of answers.
+    /// The reservations for `changes` in the response memory budget.
     held: Vec<OwnedSemaphorePermit>,
     left: u64,
     keys_only: bool,
@@ -104,7 +109,7 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> Answered<Events> {
         fields::bytes("key", input.key, input.key_base64)?,
         fields::bytes("prefix", input.prefix, input.prefix_base64)?,
     ) {
-        (Some(_), Some(_)) => return Err(invalid("prefix", "cannot stand together with key")),
+        (Some(_), Some(_)) => return Err(invalid("prefix", "cannot be combined with key")),
         (key, prefix) => key.map(Keys::Key).or(prefix.map(Keys::Prefix)),
     };
     let Watch { keys_only, previous, .. } = input;
@@ -146,7 +151,7 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> Answered<Events> {
     })
 }
 
-/// An event id, or a position as kvctl prints it.
+/// Parses an event ID, or a position as kvctl prints it.
 fn position(text: &str) -> Answered<Vec<pb::WatchPosition>> {
     event_id::decode(text).ok_or_else(|| invalid("from", "is damaged: copy the id of the last event exactly"))
 }
@@ -155,14 +160,15 @@ fn position(text: &str) -> Answered<Vec<pb::WatchPosition>> {
 async fn begin(call: &Call, start: pb::StartWatch, deadline: Instant) -> Answered<(Messages, Positions)> {
     let mut messages =
         call.stream(pb::WatchRequest { watch_id: 1, request: Some(pb::watch_request::Request::Start(start)) }).await?;
-    let Some(Told::Started(started)) = timeout_at(deadline, next(&mut messages)).await.unwrap_or(Ok(None))? else {
+    let Some(WatchMessage::Started(started)) = timeout_at(deadline, next(&mut messages)).await.unwrap_or(Ok(None))?
+    else {
         return Err(ServiceError::DeadlineExceeded { stage: "read".to_owned(), outcome: Outcome::NotApplied }.into());
     };
     Ok((messages, Positions::from_pb(&started.positions).unwrap_or_default()))
 }
 
-/// Advances the shards of a watch to `target`, by starting a second watch of the same keys. Returns the lowest place that they
-/// have then: all later commits have higher ones.
+/// Advances the shards of a watch to `target` by starting a second watch on the same keys. Returns the lowest shard
+/// position afterwards; all later commits are above it.
 async fn run_barrier(call: &Call, mut start: pb::StartWatch, target: Timestamp) -> Answered<Timestamp> {
     start.header.get_or_insert_default().began = target.0;
     let begun = begin(call, start, call.deadline.max(Instant::now() + barrier::INTERVAL)).await;
@@ -172,12 +178,12 @@ async fn run_barrier(call: &Call, mut start: pb::StartWatch, target: Timestamp) 
     Ok(event_id::floor(&reached))
 }
 
-/// None if the node ended the stream: whoever asks again goes on.
-async fn next(messages: &mut Messages) -> Answered<Option<Told>> {
+/// Returns the next message, or `None` if the node closed the stream. The client can then reconnect and resume.
+async fn next(messages: &mut Messages) -> Answered<Option<WatchMessage>> {
     let Some(Ok(message)) = messages.next().await else { return Ok(None) };
     match decode::<pb::WatchResponse>(message)?.response {
-        Some(Told::Ended(failure)) => Err(Problem::of(Explained::from_failure(failure), Outcome::NotApplied)),
-        told => Ok(told),
+        Some(WatchMessage::Ended(failure)) => Err(Problem::of(Explained::from_failure(failure), Outcome::NotApplied)),
+        message => Ok(message),
     }
 }
 
@@ -198,7 +204,7 @@ impl Events {
         format!("id: {}\ndata: {}\n", self.id(), document(&commit, false))
     }
 
-    /// The next commit among what has come whole.
+    /// Returns the event for the next commit that has been received completely.
     fn commit(&mut self) -> Option<String> {
         let (range, end) = self.reached.take()?;
         let first = self.changes.front().map(|change| change.place);
@@ -213,7 +219,7 @@ impl Events {
         Some(self.event(changes))
     }
 
-    /// The next event; a problem is the last one.
+    /// Returns the next event. An error event ends the stream.
     async fn next(&mut self) -> Option<Bytes> {
         let event = self.await_event().await.transpose()?;
         Some(event.and_then(|event| self.call.shared.answers.hold(event.into())).unwrap_or_else(|problem| {
@@ -232,25 +238,25 @@ impl Events {
             if event.is_some() {
                 return Ok(event);
             }
-            let Ok(told) = timeout_at(until, next(&mut self.messages)).await else {
+            let Ok(message) = timeout_at(until, next(&mut self.messages)).await else {
                 return Ok(Some(format!("id: {}\n\n", self.id())));
             };
-            match told? {
-                Some(Told::Changes(told)) => self.gather(told)?,
-                Some(Told::Started(_) | Told::Ended(_)) => {}
+            match message? {
+                Some(WatchMessage::Changes(message)) => self.gather(message)?,
+                Some(WatchMessage::Started(_) | WatchMessage::Ended(_)) => {}
                 None => break,
             }
         }
         Ok(None)
     }
 
-    fn gather(&mut self, told: pb::WatchChanges) -> Answered<()> {
-        let bytes = told.encoded_len();
+    fn gather(&mut self, message: pb::WatchChanges) -> Answered<()> {
+        let bytes = message.encoded_len();
         if bytes > SMALL_BYTES {
             self.held.push(self.call.shared.answers.take(bytes)?);
         }
-        self.changes.extend(told.changes.into_iter().filter(|change| change.place > self.begins_after.0));
-        let reached = told.position.filter(|_| !told.goes_on);
+        self.changes.extend(message.changes.into_iter().filter(|change| change.place > self.begins_after.0));
+        let reached = message.position.filter(|_| !message.goes_on);
         self.reached =
             reached.and_then(|at| Some((KeyRange::new(at.start, at.end)?, Timestamp(at.place).max(self.begins_after))));
         Ok(())
@@ -259,7 +265,7 @@ impl Events {
 
 impl Answer for Events {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
-        let about = "An event for each commit. One of type error holds a problem, and is the last.";
+        let about = "One event per commit. An event of type error holds problem details and ends the stream.";
         let data = json!({ "x-data": schemas.subschema_for::<Commit>() });
         json!({ "200": { "description": about, "content": { "text/event-stream": data } } })
     }

@@ -1,4 +1,5 @@
-//! Strings as rows of bits. Bit 0 is the highest of the first byte, and all beyond the end are 0.
+//! The Redis bitmap commands, which operate on strings. Bit 0 is the most significant bit of the first byte, and bits
+//! beyond the end read as 0.
 
 mod fields;
 
@@ -14,23 +15,25 @@ use crate::fault::{Result, SYNTAX, TOO_LONG, error};
 use crate::spec::Keys;
 
 commands! {
-    "setbit" 4 Writes + DenyOom Keys::FIRST => set, "key offset value", "Sets or clears a bit, and tells what it was.";
-    "getbit" 3 Reads Keys::FIRST => get, "key offset", "Tells a bit.";
+    "setbit" 4 Writes + DenyOom Keys::FIRST => set,
+        "key offset value", "Sets or clears a bit, and returns its previous value.";
+    "getbit" 3 Reads Keys::FIRST => get, "key offset", "Returns the bit at an offset.";
     "bitcount" -2 Reads Keys::FIRST => count, "key [start end [BYTE|BIT]]", "Counts the bits that are set.";
-    "bitpos" -3 Reads Keys::FIRST => position, "key bit [start [end [BYTE|BIT]]]", "Finds the first bit that is 1, or 0.";
+    "bitpos" -3 Reads Keys::FIRST => position,
+        "key bit [start [end [BYTE|BIT]]]", "Returns the offset of the first bit with the given value.";
     "bitop" -4 Writes + DenyOom Keys::Range(2, -1, 1) => combine,
         "<AND|OR|XOR|NOT> destination key [key ...]", "Combines strings bit by bit, and stores the result.";
     "bitfield" -2 Writes + DenyOom Keys::FIRST => fields::run,
         "key [GET encoding offset|OVERFLOW <WRAP|SAT|FAIL>|SET encoding offset value|INCRBY encoding offset increment ...]",
-        "Reads, sets and adds to whole numbers of any width within a string.";
+        "Reads, sets or increments integer fields of up to 64 bits within a string.";
     "bitfield_ro" -2 Reads Keys::FIRST => fields::run,
-        "key [GET encoding offset ...]", "Reads whole numbers of any width within a string.";
+        "key [GET encoding offset ...]", "Reads integer fields of up to 64 bits within a string.";
 }
 
-/// Redis takes offsets below this. All can be read here, and those written that a string has room for.
+/// Redis accepts offsets below this. All of them can be read here, but writes are bounded by the string size limit.
 const OFFSETS: u64 = 1 << 32;
 
-/// A number of so many bits each.
+/// Parses an offset in units of `width` bits.
 fn offset(word: &[u8], width: i64) -> Result<u64> {
     let offset = integer(word).and_then(|index| u64::try_from(index.checked_mul(width)?).ok());
     offset.filter(|offset| *offset < OFFSETS).ok_or(error("ERR bit offset is not an integer or out of range"))
@@ -47,7 +50,7 @@ fn set_bit(string: &mut [u8], offset: u64, is_set: bool) {
     }
 }
 
-/// A copy that has at least so many bits.
+/// Returns a copy of the string, zero-padded to at least `bits` bits.
 fn grown(string: &[u8], bits: u64) -> Result<Vec<u8>> {
     let length = string.len().max(bits.div_ceil(8) as usize);
     if length > STRING_BYTES_MAX {
@@ -79,13 +82,14 @@ fn get(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(bit(&db.string(key)?.unwrap_or_default(), offset).into())
 }
 
-/// How many bits the positions of a range count by.
+/// Parses BYTE or BIT, and returns the number of bits per index.
 fn unit(args: &mut Args<'_>) -> Result<i64> {
     let unit = if !args.keyword("BYTE") && args.keyword("BIT") { 1 } else { 8 };
     args.end().map(|()| unit)
 }
 
-/// The bits from one position through another. Unlike in a list, a last one that lies before the start means the first.
+/// Converts inclusive indexes to a bit range. Unlike for lists, an end before the start of the string is clamped to
+/// index 0.
 fn span(string: &[u8], first: i64, last: i64, unit: i64) -> Range<u64> {
     let length = string.len() as i64 * 8 / unit;
     let from_start = |index: i64| (if index < 0 { length + index } else { index }).clamp(0, length);
@@ -93,7 +97,7 @@ fn span(string: &[u8], first: i64, last: i64, unit: i64) -> Range<u64> {
     (start * unit).unsigned_abs()..(end.max(start) * unit).unsigned_abs()
 }
 
-/// These bits as the whole bytes among them, and the single bits before and after those.
+/// Splits a bit range into leading bits, whole bytes and trailing bits.
 fn split(string: &[u8], Range { start, end }: Range<u64>) -> (Range<u64>, &[u8], Range<u64>) {
     let first = start.next_multiple_of(8).min(end);
     let last = (end / 8 * 8).max(first);
@@ -141,7 +145,7 @@ fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         return Err(error("ERR BITOP NOT must be called with a single source key."));
     }
     let sources = args.rest().iter().map(|key| Ok(db.string(key)?.unwrap_or_default())).collect::<Result<Vec<_>>>()?;
-    // One long string may be named very often.
+    // Bound the work, because one long string may be passed many times.
     db.hold(sources.iter().map(|source| source.len()).sum())?;
     let lengths = sources.iter().map(|source| source.len());
     let (shortest, longest) = (lengths.clone().min().unwrap_or(0), lengths.max().unwrap_or(0));

@@ -1,6 +1,6 @@
-//! When keys end.
+//! The Redis TTL commands: EXPIRE, TTL, PERSIST and their variants.
 //!
-//! Not here: the options of SET and GETEX (strings).
+//! Not here: the expiry options of SET and GETEX (`strings`).
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -12,18 +12,27 @@ use crate::fault::{Fault, NOT_INTEGER, Result, error};
 use crate::spec::Keys;
 
 commands! {
-    "expire" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::SECONDS), "key seconds [NX|XX|GT|LT]", "Has a key end in so many seconds.";
-    "pexpire" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::MS), "key milliseconds [NX|XX|GT|LT]", "Has a key end in so many milliseconds.";
-    "expireat" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::AT_SECONDS), "key unix-time-seconds [NX|XX|GT|LT]", "Has a key end at so many seconds since 1970.";
-    "pexpireat" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::AT_MS), "key unix-time-milliseconds [NX|XX|GT|LT]", "Has a key end at so many milliseconds since 1970.";
-    "ttl" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::SECONDS), "key", "Tells in how many seconds a key ends.";
-    "pttl" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::MS), "key", "Tells in how many milliseconds a key ends.";
-    "expiretime" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::AT_SECONDS), "key", "Tells when a key ends, in seconds since 1970.";
-    "pexpiretime" 2 Reads Keys::FIRST => |db, args| tell(db, args, Unit::AT_MS), "key", "Tells when a key ends, in milliseconds since 1970.";
-    "persist" 2 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()), "key", "Has a key stay for good.";
+    "expire" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::SECONDS),
+        "key seconds [NX|XX|GT|LT]", "Sets a key's TTL in seconds.";
+    "pexpire" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::MS),
+        "key milliseconds [NX|XX|GT|LT]", "Sets a key's TTL in milliseconds.";
+    "expireat" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::AT_SECONDS),
+        "key unix-time-seconds [NX|XX|GT|LT]", "Sets a key's expiry time, as Unix time in seconds.";
+    "pexpireat" -3 Writes Keys::FIRST => |db, args| expire(db, args, Unit::AT_MS),
+        "key unix-time-milliseconds [NX|XX|GT|LT]", "Sets a key's expiry time, as Unix time in milliseconds.";
+    "ttl" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::SECONDS),
+        "key", "Returns a key's remaining TTL in seconds.";
+    "pttl" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::MS),
+        "key", "Returns a key's remaining TTL in milliseconds.";
+    "expiretime" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::AT_SECONDS),
+        "key", "Returns a key's expiry time, as Unix time in seconds.";
+    "pexpiretime" 2 Reads Keys::FIRST => |db, args| read_expiry(db, args, Unit::AT_MS),
+        "key", "Returns a key's expiry time, as Unix time in milliseconds.";
+    "persist" 2 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(persist(db, args.take()?)?.into()),
+        "key", "Removes a key's TTL.";
 }
 
-/// How a command counts time.
+/// The unit of a time argument, and whether it is relative or absolute.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Unit {
     ms: u16,
@@ -36,7 +45,7 @@ impl Unit {
     pub(super) const AT_SECONDS: Self = Self { ms: 1000, is_from_now: false };
     pub(super) const AT_MS: Self = Self { ms: 1, is_from_now: false };
 
-    /// In milliseconds since 1970, if 64 bits hold that.
+    /// Converts a time argument to Unix time in milliseconds. Returns `None` on overflow.
     pub(super) fn moment(self, time: i64, now: u64) -> Option<i64> {
         time.checked_mul(self.ms.into())?.checked_add_unsigned(self.origin(now))
     }
@@ -50,24 +59,24 @@ pub(super) fn invalid_time(command: &str) -> Fault {
     format!("ERR invalid expire time in '{command}' command").into()
 }
 
-/// Of a key that exists. A time that has passed deletes it.
+/// Sets the expiry time of an existing key. A time in the past deletes the key.
 pub(super) fn expire_at(db: &mut Db, key: &Bytes, at: u64) -> Result<()> {
     db.set_expiry(key, Some(at))?;
     db.notify('g', if at <= db.now() { "del" } else { "expire" }, key);
     Ok(())
 }
 
-/// Whether the key was to end.
+/// Removes a key's TTL, and returns whether it had one.
 pub(super) fn persist(db: &mut Db, key: &Bytes) -> Result<bool> {
-    let was_to_end = db.expiry(key)?.is_some();
-    if was_to_end {
+    let had_ttl = db.expiry(key)?.is_some();
+    if had_ttl {
         db.set_expiry(key, None)?;
         db.notify('g', "persist", key);
     }
-    Ok(was_to_end)
+    Ok(had_ttl)
 }
 
-/// Whether NX, XX, GT and LT are given.
+/// Parses the flags NX, XX, GT and LT, returned in that order.
 fn conditions(mut args: Args<'_>) -> Result<[bool; 4]> {
     let mut given = [false; 4];
     while let Some(next) = args.rest().first() {
@@ -98,7 +107,7 @@ fn expire(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
     Ok((!is_refused).into())
 }
 
-fn tell(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
+fn read_expiry(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
     let (key, ms) = (args.take()?, u64::from(unit.ms));
     Ok(match db.expiry(key)? {
         Some(at) => (at.saturating_sub(unit.origin(db.now())).saturating_add(ms / 2) / ms).into(),

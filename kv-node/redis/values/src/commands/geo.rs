@@ -1,4 +1,4 @@
-//! Places: members of a sorted set whose scores tell where on the earth they are.
+//! The Redis geospatial commands. A geospatial index is a sorted set whose scores encode coordinates as geohashes.
 
 mod search;
 mod earth;
@@ -18,38 +18,40 @@ use crate::spec::Keys;
 
 commands! {
     "geoadd" -5 Writes + DenyOom Keys::FIRST => add,
-        "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]", "Adds places, or moves them.";
-    "geopos" -2 Reads Keys::FIRST => positions, "key [member ...]", "Tells the longitudes and latitudes of places.";
-    "geohash" -2 Reads Keys::FIRST => hashes, "key [member ...]", "Tells the geohashes of places.";
-    "geodist" -4 Reads Keys::FIRST => distance, "key member1 member2 [M|KM|FT|MI]", "Tells how far apart two places are.";
+        "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
+        "Adds members with coordinates, or updates their coordinates.";
+    "geopos" -2 Reads Keys::FIRST => positions, "key [member ...]", "Returns the coordinates of members.";
+    "geohash" -2 Reads Keys::FIRST => hashes, "key [member ...]", "Returns the geohashes of members.";
+    "geodist" -4 Reads Keys::FIRST => distance,
+        "key member1 member2 [M|KM|FT|MI]", "Computes the distance from one member to another.";
     "geosearch" -7 Reads Keys::FIRST => |db, args| search::run(db, args, Form::Search),
         "key <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius <M|KM|FT|MI>|BYBOX width height \
          <M|KM|FT|MI>> [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
-        "Finds the places within a circle or a box.";
+        "Finds the members within a circle or a box.";
     "geosearchstore" -8 Writes + DenyOom Keys::TWO => |db, args| search::run(db, args, Form::SearchStore),
         "destination source <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius <M|KM|FT|MI>|BYBOX \
          width height <M|KM|FT|MI>> [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
-        "Stores the places within a circle or a box under another key.";
+        "Stores the members within a circle or a box under another key.";
     "georadius" -6 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
-        "Finds or stores the places around a point.";
+        "Finds or stores the members within a radius of a point.";
     "georadius_ro" -6 Reads Keys::FIRST => |db, args| search::run(db, args, Form::AroundPoint),
         "key longitude latitude radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]",
-        "Finds the places around a point.";
+        "Finds the members within a radius of a point.";
     "georadiusbymember" -5 Writes + DenyOom Keys::Found(keys) => |db, args| search::run(db, args, Form::AroundMember),
         "key member radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC] \
          [STORE key|STOREDIST key]",
-        "Finds or stores the places around another one.";
+        "Finds or stores the members within a radius of another member.";
     "georadiusbymember_ro" -5 Reads Keys::FIRST => |db, args| search::run(db, args, Form::AroundMember),
         "key member radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC|DESC]",
-        "Finds the places around another one.";
+        "Finds the members within a radius of another member.";
 }
 
-/// In metres.
+/// The distance units, in metres.
 const UNITS: [(&str, f64); 4] = [("M", 1.0), ("KM", 1000.0), ("FT", 0.3048), ("MI", 1609.34)];
 
-/// The source, and the last key that is to be stored to.
+/// Returns the source key, and the destination of the last STORE or STOREDIST option.
 fn keys(words: &[Bytes]) -> Vec<&Bytes> {
     let (mut options, mut destination) = (words.iter().skip(5), None);
     while let Some(word) = options.next() {

@@ -1,4 +1,4 @@
-//! Hashes: a table of fields with values.
+//! The Redis hash commands. A hash is stored as a table of fields and values (`value::table`).
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -14,22 +14,34 @@ use crate::value::Kind;
 use crate::value::tree::Entry;
 
 commands! {
-    "hset" -4 Writes + DenyOom Keys::FIRST => set, "key field value [field value ...]", "Gives fields values, and counts those that are new.";
-    "hmset" -4 Writes + DenyOom Keys::FIRST => |db, args| set(db, args).map(|_| Reply::OK), "key field value [field value ...]", "Gives fields values.";
-    "hsetnx" 4 Writes + DenyOom Keys::FIRST => set_new, "key field value", "Gives a field a value, unless it has one.";
-    "hget" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.into()), "key field", "Tells the value of a field.";
-    "hmget" -3 Reads Keys::FIRST => get_all, "key field [field ...]", "Tells the values of several fields.";
-    "hexists" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.is_some().into()), "key field", "Tells whether a hash has a field.";
-    "hstrlen" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.map_or(0, |value| value.len()).into()), "key field", "Counts the bytes in the value of a field.";
-    "hdel" -3 Writes Keys::FIRST => remove, "key field [field ...]", "Removes fields.";
+    "hset" -4 Writes + DenyOom Keys::FIRST => set,
+        "key field value [field value ...]", "Sets hash fields, and returns how many were new.";
+    "hmset" -4 Writes + DenyOom Keys::FIRST => |db, args| set(db, args).map(|_| Reply::OK),
+        "key field value [field value ...]", "Sets hash fields, and returns OK.";
+    "hsetnx" 4 Writes + DenyOom Keys::FIRST => set_new, "key field value", "Sets a hash field unless it exists.";
+    "hget" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.into()),
+        "key field", "Reads one hash field.";
+    "hmget" -3 Reads Keys::FIRST => get_all, "key field [field ...]", "Reads several hash fields.";
+    "hexists" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.is_some().into()),
+        "key field", "Checks whether a hash has a field.";
+    "hstrlen" 3 Reads Keys::FIRST => |db, mut args| Ok(get(db, args.take()?, args.take()?)?.map_or(0, |value| value.len()).into()),
+        "key field",
+        "Returns the size of a field's value in bytes.";
+    "hdel" -3 Writes Keys::FIRST => remove, "key field [field ...]", "Removes fields from a hash.";
     "hlen" 2 Reads Keys::FIRST => length, "key", "Counts the fields of a hash.";
-    "hgetall" 2 Reads Keys::FIRST => |db, args| Ok(Reply::Map(pairs(entries(db, args)?))), "key", "Tells all fields with their values.";
-    "hkeys" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(field, _)| field))), "key", "Tells all fields.";
-    "hvals" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(_, value)| value))), "key", "Tells all values.";
-    "hincrby" 4 Writes + DenyOom Keys::FIRST => add, "key field increment", "Adds to the whole number in a field.";
-    "hincrbyfloat" 4 Writes + DenyOom Keys::FIRST => add_float, "key field increment", "Adds to the number in a field, which may have a fraction.";
-    "hrandfield" -2 Reads Keys::FIRST => pick, "key [count [WITHVALUES]]", "Tells fields by chance; with a negative count one may come again.";
-    "hscan" -3 Reads Keys::FIRST => scan, "key cursor [MATCH pattern] [COUNT count]", "Tells some fields with their values, and the cursor to go on with.";
+    "hgetall" 2 Reads Keys::FIRST => |db, args| Ok(Reply::Map(pairs(entries(db, args)?))),
+        "key", "Returns every field of a hash with its value.";
+    "hkeys" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(field, _)| field))),
+        "key", "Lists the field names of a hash.";
+    "hvals" 2 Reads Keys::FIRST => |db, args| Ok(Reply::array(entries(db, args)?.into_iter().map(|(_, value)| value))),
+        "key", "Lists the values of a hash.";
+    "hincrby" 4 Writes + DenyOom Keys::FIRST => add, "key field increment", "Adds an integer to a hash field.";
+    "hincrbyfloat" 4 Writes + DenyOom Keys::FIRST => add_float,
+        "key field increment", "Adds a floating-point number to a hash field.";
+    "hrandfield" -2 Reads Keys::FIRST => pick,
+        "key [count [WITHVALUES]]", "Returns random fields. A negative count allows duplicates.";
+    "hscan" -3 Reads Keys::FIRST => scan,
+        "key cursor [MATCH pattern] [COUNT count]", "Returns a page of fields with their values, and the next cursor.";
 }
 
 fn get(db: &mut Db, key: &Bytes, field: &Bytes) -> Result<Option<Bytes>> {
@@ -63,7 +75,7 @@ fn set_new(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn get_all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let reply = Reply::array(args.rest().iter().map(|field| get(db, key, field)).collect::<Result<Vec<_>>>()?);
-    // A long value may be named again and again.
+    // Bound the reply, because a field with a long value may be requested many times.
     db.hold(reply.bytes()).map(|()| reply)
 }
 

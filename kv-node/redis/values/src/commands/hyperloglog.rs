@@ -1,6 +1,6 @@
-//! HyperLogLog: strings that tell about how many different elements they were given.
+//! The Redis HyperLogLog commands, which estimate the number of distinct elements from a sketch stored as a string.
 //!
-//! Counting is a read, so it does not leave its result in the string as it does in Redis.
+//! PFCOUNT is read-only here: unlike Redis, it does not cache its result in the string.
 
 mod estimate;
 mod sketch;
@@ -18,9 +18,12 @@ use crate::fault::Result;
 use crate::spec::Keys;
 
 commands! {
-    "pfadd" -2 Writes + DenyOom Keys::FIRST => add, "key [element ...]", "Has elements counted, and tells whether that changed anything.";
-    "pfcount" -2 Reads Keys::ALL => count, "key [key ...]", "Estimates how many different elements the keys were given.";
-    "pfmerge" -2 Writes + DenyOom Keys::ALL => merge, "destination [source ...]", "Has a key count the elements of others too.";
+    "pfadd" -2 Writes + DenyOom Keys::FIRST => add,
+        "key [element ...]", "Adds elements to a HyperLogLog, and reports whether it changed.";
+    "pfcount" -2 Reads Keys::ALL => count,
+        "key [key ...]", "Estimates the number of distinct elements across HyperLogLogs.";
+    "pfmerge" -2 Writes + DenyOom Keys::ALL => merge,
+        "destination [source ...]", "Merges HyperLogLogs into the destination.";
 }
 
 fn load(db: &mut Db, key: &Bytes) -> Result<Option<Sketch>> {
@@ -33,7 +36,7 @@ fn save(db: &mut Db, key: &Bytes, sketch: &Sketch) -> Result<()> {
     Ok(())
 }
 
-/// The highest value of each register, and whether one of the keys is dense.
+/// Returns the maximum of each register across the keys, and whether any key uses the dense encoding.
 fn union(db: &mut Db, keys: &[Bytes]) -> Result<(Vec<u8>, bool)> {
     let (mut registers, mut is_dense, mut seen) = (vec![0; REGISTERS], false, HashSet::new());
     for key in keys.iter().filter(|key| seen.insert(*key)) {

@@ -1,6 +1,6 @@
-//! Keys, whatever they hold: deleting, renaming and finding them.
+//! The Redis commands that apply to keys of any type, such as DEL, RENAME, COPY and SCAN.
 //!
-//! Not here: when they end (expiry).
+//! Not here: TTL commands (`expiry`).
 
 mod object;
 pub(crate) mod picking;
@@ -21,32 +21,45 @@ use crate::value::Kind;
 
 commands! {
     "del" -2 Writes Keys::ALL => delete, "key [key ...]", "Deletes keys.";
-    "unlink" -2 Writes Keys::ALL => delete, "key [key ...]", "Deletes keys, as DEL does: both leave large values to be cleared later.";
-    "exists" -2 Reads Keys::ALL => count, "key [key ...]", "Counts those of these keys that exist.";
-    "touch" -2 Reads Keys::ALL => count, "key [key ...]", "Counts those of these keys that exist, as EXISTS does.";
-    "type" 2 Reads Keys::FIRST => kind, "key", "Tells what a key holds.";
-    "rename" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK), "key newkey", "Gives a value another key, whatever that held.";
-    "renamenx" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, false).map(Reply::from), "key newkey", "Gives a value another key, unless that exists.";
-    "copy" -3 Writes + DenyOom Keys::TWO => copy, "source destination [DB destination-db] [REPLACE]", "Has another key of the database hold the same.";
-    "move" 3 Writes Keys::FIRST => |_, _| Err(OTHER_DATABASE), "key db", "Is refused: no transaction spans databases.";
-    "swapdb" 3 Writes Keys::None => |_, _| Err(OTHER_DATABASE), "index1 index2", "Is refused: no transaction spans databases.";
-    "keys" 2 Scans Keys::None => all, "pattern", "Tells all keys that fit a pattern.";
-    "scan" -2 Scans Keys::None => scan, "cursor [MATCH pattern] [COUNT count] [TYPE type]", "Tells some keys, and the cursor to go on with.";
-    "randomkey" 1 Scans Keys::None => any, "", "Tells a key by chance.";
-    "object|encoding" 3 Reads Keys::Range(2, 2, 1) => object::encoding, "key", "Tells how Redis would keep a value of this size.";
-    "object|refcount" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 1_i64).into()), "key", "Tells 1 of a key that exists: no value is shared.";
-    "object|idletime" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 0_i64).into()), "key", "Tells 0 of a key that exists: reads are not recorded.";
-    "object|freq" 3 Reads Keys::Range(2, 2, 1) => object::frequency, "key", "Is refused for a key that exists: reads are not counted.";
+    "unlink" -2 Writes Keys::ALL => delete,
+        "key [key ...]", "Deletes keys, like DEL. Both free large values in the background.";
+    "exists" -2 Reads Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist.";
+    "touch" -2 Reads Keys::ALL => count, "key [key ...]", "Counts how many of the given keys exist, like EXISTS.";
+    "type" 2 Reads Keys::FIRST => kind, "key", "Returns the data type of a key.";
+    "rename" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, true).map(|_| Reply::OK),
+        "key newkey", "Renames a key, replacing any key with the new name.";
+    "renamenx" 3 Writes + DenyOom Keys::TWO => |db, args| rename(db, args, false).map(Reply::from),
+        "key newkey", "Renames a key unless the new name is taken.";
+    "copy" -3 Writes + DenyOom Keys::TWO => copy,
+        "source destination [DB destination-db] [REPLACE]", "Copies a key within its database.";
+    "move" 3 Writes Keys::FIRST => |_, _| Err(OTHER_DATABASE),
+        "key db", "Not supported: a transaction cannot span databases.";
+    "swapdb" 3 Writes Keys::None => |_, _| Err(OTHER_DATABASE),
+        "index1 index2", "Not supported: a transaction cannot span databases.";
+    "keys" 2 Scans Keys::None => all, "pattern", "Lists every key that matches a glob pattern.";
+    "scan" -2 Scans Keys::None => scan,
+        "cursor [MATCH pattern] [COUNT count] [TYPE type]", "Returns a page of keys, and the next cursor.";
+    "randomkey" 1 Scans Keys::None => any, "", "Picks a key at random.";
+    "object|encoding" 3 Reads Keys::Range(2, 2, 1) => object::encoding,
+        "key", "Returns the encoding that Redis would use for a value of this size.";
+    "object|refcount" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 1_i64).into()),
+        "key", "Returns 1 for an existing key: values are never shared.";
+    "object|idletime" 3 Reads Keys::Range(2, 2, 1) => |db, mut args| Ok(db.kind(args.take()?)?.map(|_| 0_i64).into()),
+        "key", "Returns 0 for an existing key: access times are not recorded.";
+    "object|freq" 3 Reads Keys::Range(2, 2, 1) => object::frequency,
+        "key", "Fails for an existing key: access frequency is not tracked.";
     "object|help" 2 None Keys::None => help, "", "Lists the subcommands of OBJECT.";
-    "memory|usage" -3 Reads Keys::Range(2, 2, 1) => object::usage, "key [SAMPLES count]", "Estimates the bytes of a key and its value.";
+    "memory|usage" -3 Reads Keys::Range(2, 2, 1) => object::usage,
+        "key [SAMPLES count]", "Estimates the size of a key and its value in bytes.";
 }
 
 const OTHER_DATABASE: Fault =
-    error("ERR no transaction spans databases: read the key in one of them and write it in the other");
+    error("ERR a transaction cannot span databases: read the key from one database and write it to the other");
 
-/// A scan by type reads the head of each key, and one round must hold them if all are the longest strings.
+/// The page limit of SCAN with TYPE. It reads every key's head row, and all must fit one round's memory even if they
+/// are strings of the maximum size.
 const TYPED_KEYS_MAX: usize = 200;
-/// RANDOMKEY chooses among so many neighbours, so that a key after many empty slots is not favoured much.
+/// RANDOMKEY picks among this many consecutive keys, to reduce the bias towards a key that follows many empty slots.
 const CANDIDATES: usize = 16;
 
 fn delete(db: &mut Db, args: Args<'_>) -> Result<Reply> {
@@ -68,7 +81,7 @@ fn kind(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(Reply::Status(db.kind(args.take()?)?.map_or("none", Kind::name).into()))
 }
 
-/// Whether it was done.
+/// Renames a key, and returns whether it did.
 fn rename(db: &mut Db, mut args: Args<'_>, replaces: bool) -> Result<bool> {
     let (from, to) = (args.take()?, args.take()?);
     db.kind(from)?.ok_or(NO_KEY)?;
@@ -145,7 +158,7 @@ fn help(_: &mut Db, _: Args<'_>) -> Result<Reply> {
     let lines = known.flat_map(|(name, spec)| {
         [format!("{} {}", name.to_uppercase(), spec.syntax).trim_end().to_owned(), format!("    {}", spec.summary)]
     });
-    let lines = ["OBJECT takes one of these:".to_owned()].into_iter().chain(lines);
+    let lines = ["OBJECT takes these subcommands:".to_owned()].into_iter().chain(lines);
     Ok(Reply::array(lines.map(|line| Reply::Status(line.into()))))
 }
 

@@ -1,4 +1,5 @@
-//! Lists: the entries of `main` by position, each with an empty key and its element as the value.
+//! The Redis list commands. A list is a B+ tree accessed by position, whose entries have an empty key and the element
+//! as their value.
 
 mod ends;
 
@@ -18,38 +19,61 @@ use crate::value::Kind;
 use crate::value::tree::Tree;
 
 commands! {
-    "lpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, one after the other.";
-    "rpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list.";
-    "lpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Left), "key element [element ...]", "Adds elements to the head of a list, if that exists.";
-    "rpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Right), "key element [element ...]", "Adds elements to the tail of a list, if that exists.";
-    "lpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Left), "key [count]", "Takes elements from the head of a list.";
-    "rpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Right), "key [count]", "Takes elements from the tail of a list.";
-    "blpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Left), "key [key ...] timeout", "Takes the head of the first list that exists, or waits for one.";
-    "brpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Right), "key [key ...] timeout", "Takes the tail of the first list that exists, or waits for one.";
-    "lmpop" -4 Writes Keys::Counted { before: 0, at: 1 } => |db, args| ends::pop_many(db, args, None), "numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Takes elements from the first list that exists.";
-    "blmpop" -5 BlocksToWrite Keys::Counted { before: 0, at: 2 } => ends::pop_many_or_wait, "timeout numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Takes elements from the first list that exists, or waits for one.";
-    "lmove" 5 Writes + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT>", "Moves an element from an end of one list to an end of another.";
-    "blmove" 6 BlocksToWrite + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None), "source destination <LEFT|RIGHT> <LEFT|RIGHT> timeout", "Moves an element from one list to another, or waits for one.";
-    "rpoplpush" 3 Writes Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))), "source destination", "Moves the tail of one list to the head of another.";
-    "brpoplpush" 4 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))), "source destination timeout", "Moves the tail of one list to the head of another, or waits for one.";
-    "llen" 2 Reads Keys::FIRST => |db, mut args| Ok(list(db, args.take()?)?.map_or(0, |list| list.len()).into()), "key", "Counts the elements of a list.";
-    "lindex" 3 Reads Keys::FIRST => get, "key index", "Tells the element at a position.";
-    "lset" 4 Writes + DenyOom Keys::FIRST => set, "key index element", "Replaces the element at a position.";
-    "lrange" 4 Reads Keys::FIRST => range, "key start stop", "Tells the elements from one position through another.";
-    "ltrim" 4 Writes Keys::FIRST => trim, "key start stop", "Keeps only the elements from one position through another.";
-    "linsert" 5 Writes + DenyOom Keys::FIRST => insert, "key <BEFORE|AFTER> pivot element", "Adds an element beside the first one that equals another.";
-    "lrem" 4 Writes Keys::FIRST => remove, "key count element", "Removes so many equal elements: from the tail if negative, all if 0.";
-    "lpos" -3 Reads Keys::FIRST => find, "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", "Tells where an element stands in a list.";
+    "lpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Left),
+        "key element [element ...]", "Pushes elements onto the head of a list, one at a time.";
+    "rpush" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push(db, args, Right),
+        "key element [element ...]", "Pushes elements onto the tail of a list.";
+    "lpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Left),
+        "key element [element ...]", "Pushes elements onto the head of an existing list.";
+    "rpushx" -3 Writes + DenyOom Keys::FIRST => |db, args| ends::push_if_there(db, args, Right),
+        "key element [element ...]", "Pushes elements onto the tail of an existing list.";
+    "lpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Left),
+        "key [count]", "Pops elements from the head of a list.";
+    "rpop" -2 Writes Keys::FIRST => |db, args| ends::pop(db, args, Right),
+        "key [count]", "Pops elements from the tail of a list.";
+    "blpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Left),
+        "key [key ...] timeout", "Pops the head of the first non-empty list, blocking while all are empty.";
+    "brpop" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| ends::pop_or_wait(db, args, Right),
+        "key [key ...] timeout", "Pops the tail of the first non-empty list, blocking while all are empty.";
+    "lmpop" -4 Writes Keys::Counted { before: 0, at: 1 } => |db, args| ends::pop_many(db, args, None),
+        "numkeys key [key ...] <LEFT|RIGHT> [COUNT count]", "Pops elements from the first non-empty list.";
+    "blmpop" -5 BlocksToWrite Keys::Counted { before: 0, at: 2 } => ends::pop_many_or_wait,
+        "timeout numkeys key [key ...] <LEFT|RIGHT> [COUNT count]",
+        "Pops elements from the first non-empty list, blocking while all are empty.";
+    "lmove" 5 Writes + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None),
+        "source destination <LEFT|RIGHT> <LEFT|RIGHT>",
+        "Moves an element from an end of one list to an end of another.";
+    "blmove" 6 BlocksToWrite + DenyOom Keys::TWO => |db, args| ends::transfer(db, args, None),
+        "source destination <LEFT|RIGHT> <LEFT|RIGHT> timeout",
+        "Moves an element between lists, blocking while the source is empty.";
+    "rpoplpush" 3 Writes Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))),
+        "source destination", "Moves the tail of one list to the head of another.";
+    "brpoplpush" 4 BlocksToWrite Keys::TWO => |db, args| ends::transfer(db, args, Some((Right, Left))),
+        "source destination timeout",
+        "Moves the tail of one list to the head of another, blocking while the source is empty.";
+    "llen" 2 Reads Keys::FIRST => |db, mut args| Ok(list(db, args.take()?)?.map_or(0, |list| list.len()).into()),
+        "key", "Counts the elements of a list.";
+    "lindex" 3 Reads Keys::FIRST => get, "key index", "Returns the element at an index.";
+    "lset" 4 Writes + DenyOom Keys::FIRST => set, "key index element", "Replaces the element at an index.";
+    "lrange" 4 Reads Keys::FIRST => range, "key start stop", "Returns the elements in an index range.";
+    "ltrim" 4 Writes Keys::FIRST => trim, "key start stop", "Removes all elements outside an index range.";
+    "linsert" 5 Writes + DenyOom Keys::FIRST => insert,
+        "key <BEFORE|AFTER> pivot element", "Inserts an element next to the first occurrence of the pivot.";
+    "lrem" 4 Writes Keys::FIRST => remove,
+        "key count element",
+        "Removes count occurrences of an element: from the tail if count is negative, all if it is 0.";
+    "lpos" -3 Reads Keys::FIRST => find,
+        "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", "Finds the indexes at which an element occurs.";
 }
 
-/// A search reads so many elements at a time, so that it stops soon after what it seeks.
+/// A search reads elements in chunks of this size, so that it stops soon after a match.
 const CHUNK: u64 = 64;
 
 fn list<'d>(db: &'d mut Db, key: &Bytes) -> Result<Option<&'d mut Tree>> {
     Ok(db.collection(key, Kind::List)?.map(|list| &mut list.main))
 }
 
-/// -1 is the last one.
+/// Resolves an index, where -1 is the last element. Returns `None` if it is out of range.
 fn position(list: &Tree, index: i64) -> Option<u64> {
     u64::try_from(index).ok().or_else(|| list.len().checked_add_signed(index)).filter(|at| *at < list.len())
 }
@@ -85,21 +109,21 @@ fn trim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(Reply::OK)
 }
 
-/// Which equal elements are sought.
+/// A search for the occurrences of an element.
 #[derive(Clone, Copy)]
 struct Search {
     from: End,
-    /// So many are passed over.
+    /// The number of matches to skip.
     skipped: u64,
     most: u64,
-    /// No more elements are looked at.
+    /// The most elements to examine.
     reach: u64,
 }
 
 impl Search {
     const FIRST: Self = Self { from: Left, skipped: 0, most: 1, reach: u64::MAX };
 
-    /// Their positions, in the order in which they were met.
+    /// Returns the positions of the matches, in search order.
     fn run(mut self, list: &mut Tree, element: &Bytes) -> Result<Vec<u64>> {
         let (length, mut found) = (list.len(), Vec::new());
         let reach = self.reach.min(length);
@@ -126,7 +150,7 @@ impl Search {
     }
 }
 
-/// Where a command takes a bound, 0 is none.
+/// Converts a limit argument, where 0 means unlimited.
 fn bound(count: u64) -> u64 {
     if count == 0 { u64::MAX } else { count }
 }
@@ -150,7 +174,7 @@ fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let search = Search { from: End::of_sign(count), most: bound(count.unsigned_abs()), ..Search::FIRST };
     let mut found = search.run(list, args.take()?)?;
     found.sort_unstable();
-    // From the last on, so that the positions of the others stay.
+    // Remove from the back, so that earlier positions stay valid.
     for run in found.chunk_by(|one, next| one + 1 == *next).rev() {
         run.first().map_or(Ok(()), |first| list.remove_range(*first..first + run.len() as u64))?;
     }

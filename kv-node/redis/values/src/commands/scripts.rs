@@ -1,8 +1,9 @@
-//! Scripts in Lua 5.1: running them, and keeping their texts.
+//! EVAL and SCRIPT: running and storing Lua 5.1 scripts.
 //!
-//! A script is part of its job, so it is atomic, may touch keys that it did not name, and can be ended at any time without a trace.
+//! A script's writes are buffered until its job commits. The script is therefore atomic, may access keys that it did
+//! not declare, and can be aborted at any time without side effects.
 //!
-//! Not here: what keeps scripts apart and within bounds (sandbox); where texts lie (db).
+//! Not here: isolation and resource limits (`sandbox`); script storage (`db`).
 
 mod sandbox;
 mod redis;
@@ -28,29 +29,31 @@ use crate::spec::Keys;
 
 const KEYS: Keys = Keys::Counted { before: 0, at: 2 };
 const NO_SCRIPT: Fault = error("NOSCRIPT No matching script. Please use EVAL.");
-/// Of a SHA-1 in hexadecimal.
+/// The length of a SHA-1 in hexadecimal.
 const NAME_BYTES: usize = 40;
 
 commands! {
-    "eval" -3 Script + DenyOom KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a Lua script as one step.";
-    "evalsha" -3 Script + DenyOom KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a script that is stored.";
-    "eval_ro" -3 Script + DenyOom KEYS => eval, "script numkeys [key [key ...]] [arg [arg ...]]",
-        "Runs a Lua script that may only read.";
-    "evalsha_ro" -3 Script KEYS => eval, "sha1 numkeys [key [key ...]] [arg [arg ...]]",
-        "Runs a script that is stored, and may only read.";
-    "script|load" 3 Script + DenyOom Keys::None => load, "script", "Stores a script, and tells its SHA-1.";
-    "script|exists" -3 Script Keys::None => exists, "sha1 [sha1 ...]", "Tells which of these scripts are stored.";
+    "eval" -3 Script + DenyOom KEYS => eval,
+        "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a Lua script atomically.";
+    "evalsha" -3 Script + DenyOom KEYS => eval,
+        "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a stored script, identified by its SHA-1.";
+    "eval_ro" -3 Script + DenyOom KEYS => eval,
+        "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a read-only Lua script.";
+    "evalsha_ro" -3 Script KEYS => eval,
+        "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a stored read-only script, identified by its SHA-1.";
+    "script|load" 3 Script + DenyOom Keys::None => load, "script", "Stores a script, and returns its SHA-1.";
+    "script|exists" -3 Script Keys::None => exists, "sha1 [sha1 ...]", "Checks which of the given scripts are stored.";
     "script|flush" -2 Script Keys::None => flush, "[ASYNC|SYNC]", "Deletes all scripts of the database.";
-    "script|kill" 2 Script Keys::None => |_, _| Err(error("NOTBUSY No scripts in execution right now.")), "",
-        "Ends nothing: a script that runs for five seconds is ended anyway.";
-    "script|help" 2 Script Keys::None => |_, _| Ok(help(COMMANDS, "script|")), "", "Lists the subcommands.";
+    "script|kill" 2 Script Keys::None => |_, _| Err(error("NOTBUSY No scripts in execution right now.")),
+        "", "Always returns NOTBUSY: scripts are aborted automatically after five seconds.";
+    "script|help" 2 Script Keys::None => |_, _| Ok(help(COMMANDS, "script|")), "", "Lists the subcommands of SCRIPT.";
 }
 
 fn sha1(text: &[u8]) -> String {
     sha1_smol::Sha1::from(text).digest().to_string()
 }
 
-/// A script's name and text, if it is stored.
+/// Returns the normalized SHA-1 and the source of a stored script.
 fn stored(db: &mut Db, name: &[u8]) -> Result<Option<(String, Bytes)>> {
     let Some(name) = str::from_utf8(name).ok().filter(|name| name.len() == NAME_BYTES) else { return Ok(None) };
     let name = name.to_ascii_lowercase();

@@ -1,4 +1,5 @@
-//! What touches no key and may stand in a transaction or a script, and what is about all keys.
+//! Server commands that can be part of a job: keyless ones such as PING and PUBLISH, database-wide ones such as DBSIZE,
+//! and the read behind WATCH.
 
 use kv_proto::pb::redis::v1::Publication;
 use kv_proto::slot::SLOTS;
@@ -11,17 +12,20 @@ use crate::fault::{Fault, Result};
 use crate::spec::Keys;
 
 commands! {
-    "ping" -1 None Keys::None => ping, "[message]", "Answers PONG, or the message.";
-    "echo" 2 None Keys::None => |_, mut args| Ok(args.take()?.clone().into()), "message", "Answers the message.";
-    "time" 1 None Keys::None => time, "", "Tells the seconds since 1970, and the microseconds beyond them.";
-    "publish" 3 None Keys::None => publish, "channel message", "Sends a message to those who listen on a channel.";
-    "spublish" 3 None Keys::None => publish, "channel message", "Sends a message to those who listen on a shard channel.";
-    "watch" -2 Reads Keys::ALL => watch, "key [key ...]", "Has the next transaction run only if these keys stay as they are.";
-    "dbsize" 1 Scans Keys::None => count, "", "Counts the keys of the database; an estimate above 100,000.";
+    "ping" -1 None Keys::None => ping, "[message]", "Returns PONG, or the message.";
+    "echo" 2 None Keys::None => |_, mut args| Ok(args.take()?.clone().into()), "message", "Returns the message.";
+    "time" 1 None Keys::None => time, "", "Returns the current Unix time as seconds and microseconds.";
+    "publish" 3 None Keys::None => publish, "channel message", "Sends a message to the subscribers of a channel.";
+    "spublish" 3 None Keys::None => publish,
+        "channel message", "Sends a message to the subscribers of a shard channel.";
+    "watch" -2 Reads Keys::ALL => watch,
+        "key [key ...]", "Makes the next EXEC fail if any of these keys changes first.";
+    "dbsize" 1 Scans Keys::None => count,
+        "", "Counts the keys of the database. Above 100,000 keys the result is an estimate.";
     "flushdb" -1 Writes Keys::None => flush, "[ASYNC|SYNC]", "Deletes all keys of the database.";
 }
 
-/// So many keys are counted; the slots that they fill tell how many there are in all.
+/// DBSIZE counts up to this many keys, then extrapolates from the fraction of slots scanned.
 const COUNTED_MAX: usize = 100_000;
 
 fn ping(_: &mut Db, args: Args<'_>) -> Result<Reply> {
@@ -36,14 +40,14 @@ fn time(db: &mut Db, _: Args<'_>) -> Result<Reply> {
     Ok(Reply::array([db.now() / 1000, db.now() % 1000 * 1000].map(|part| part.to_string())))
 }
 
-/// Nobody has got it yet when this answers.
+/// Queues a message. The reply is 0, because delivery happens only after the commit.
 fn publish(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (channel, payload) = (args.take()?.clone(), args.take()?.clone());
     db.publish(Publication { channel, payload, is_sharded: args.name() == "spublish" })?;
     Ok(Reply::Integer(0))
 }
 
-/// The version of each key, as eight bytes, which its connection keeps for the transaction.
+/// Returns each key's version as eight bytes, which the connection keeps until EXEC.
 fn watch(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let version = |key| Ok(Reply::Bulk(db.version(key)?.ok_or(Fault::Defer)?.to_be_bytes().to_vec().into()));
     args.rest().iter().map(version).collect::<Result<_>>().map(Reply::Array)
@@ -54,7 +58,7 @@ fn count(db: &mut Db, _: Args<'_>) -> Result<Reply> {
     Ok((keys.len() * usize::from(SLOTS) / usize::from(if next == 0 { SLOTS } else { next })).into())
 }
 
-/// At one moment, so only of a small database: a connection deletes a large one page by page.
+/// Deletes all keys atomically, which works only for a small database. The frontend flushes a large one in chunks.
 fn flush(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let _ = args.keyword("ASYNC") || args.keyword("SYNC");
     args.end()?;

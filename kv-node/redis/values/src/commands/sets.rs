@@ -1,6 +1,7 @@
-//! Sets: a table whose fields are the members, with empty values.
+//! The Redis set commands. A set is a table whose fields are the members and whose values are empty.
 //!
-//! Redis keeps a small set of whole numbers sorted, and programs rely on that; here it is sorted when it is told.
+//! Redis keeps small sets of integers sorted, and applications rely on that. Here such sets are sorted when the reply
+//! is built.
 
 mod algebra;
 
@@ -18,29 +19,45 @@ use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 
 commands! {
-    "sadd" -3 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(add(db, args.take()?, args.rest(), "sadd")?.into()), "key member [member ...]", "Adds members, and counts those that are new.";
-    "srem" -3 Writes Keys::FIRST => |db, mut args| Ok(remove(db, args.take()?, args.rest(), "srem")?.into()), "key member [member ...]", "Removes members.";
-    "smove" 4 Writes + DenyOom Keys::TWO => transfer, "source destination member", "Moves a member from one set to another.";
-    "scard" 2 Reads Keys::FIRST => |db, mut args| Ok(algebra::length(db, args.take()?)?.into()), "key", "Counts the members of a set.";
-    "sismember" 3 Reads Keys::FIRST => |db, mut args| Ok(algebra::has(db, args.take()?, args.take()?)?.into()), "key member", "Tells whether a set has a member.";
-    "smismember" -3 Reads Keys::FIRST => has_each, "key member [member ...]", "Tells of each of these whether a set has it.";
-    "smembers" 2 Reads Keys::FIRST => |db, mut args| Ok(told(algebra::members(db, args.take()?)?)), "key", "Tells all members.";
-    "spop" -2 Writes Keys::FIRST => pop, "key [count]", "Takes members by chance.";
-    "srandmember" -2 Reads Keys::FIRST => pick, "key [count]", "Tells members by chance; with a negative count one may come again.";
-    "sscan" -3 Reads Keys::FIRST => scan, "key cursor [MATCH pattern] [COUNT count]", "Tells some members, and the cursor to go on with.";
-    "sinter" -2 Reads Keys::ALL => |db, args| Ok(told(intersection(db, args.rest())?)), "key [key ...]", "Tells the members that all of these sets have.";
-    "sunion" -2 Reads Keys::ALL => |db, args| Ok(told(union(db, args.rest())?)), "key [key ...]", "Tells the members that any of these sets has.";
-    "sdiff" -2 Reads Keys::ALL => |db, args| Ok(told(difference(db, args.rest())?)), "key [key ...]", "Tells the members that only the first of these sets has.";
-    "sinterstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, intersection), "destination key [key ...]", "Stores the members that all of these sets have.";
-    "sunionstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, union), "destination key [key ...]", "Stores the members that any of these sets has.";
-    "sdiffstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, difference), "destination key [key ...]", "Stores the members that only the first of these sets has.";
-    "sintercard" -3 Reads Keys::Counted { before: 0, at: 1 } => count_shared, "numkeys key [key ...] [LIMIT limit]", "Counts the members that all of these sets have.";
+    "sadd" -3 Writes + DenyOom Keys::FIRST => |db, mut args| Ok(add(db, args.take()?, args.rest(), "sadd")?.into()),
+        "key member [member ...]", "Adds members to a set, and returns how many were new.";
+    "srem" -3 Writes Keys::FIRST => |db, mut args| Ok(remove(db, args.take()?, args.rest(), "srem")?.into()),
+        "key member [member ...]", "Removes members from a set.";
+    "smove" 4 Writes + DenyOom Keys::TWO => transfer,
+        "source destination member", "Transfers a member between two sets.";
+    "scard" 2 Reads Keys::FIRST => |db, mut args| Ok(algebra::length(db, args.take()?)?.into()),
+        "key", "Counts the members of a set.";
+    "sismember" 3 Reads Keys::FIRST => |db, mut args| Ok(algebra::has(db, args.take()?, args.take()?)?.into()),
+        "key member", "Checks whether a set contains a member.";
+    "smismember" -3 Reads Keys::FIRST => has_each,
+        "key member [member ...]", "Checks for each given member whether a set contains it.";
+    "smembers" 2 Reads Keys::FIRST => |db, mut args| Ok(set_reply(algebra::members(db, args.take()?)?)),
+        "key", "Lists the members of a set.";
+    "spop" -2 Writes Keys::FIRST => pop, "key [count]", "Removes and returns random members.";
+    "srandmember" -2 Reads Keys::FIRST => pick,
+        "key [count]", "Returns random members. A negative count allows duplicates.";
+    "sscan" -3 Reads Keys::FIRST => scan,
+        "key cursor [MATCH pattern] [COUNT count]", "Returns a page of members, and the next cursor.";
+    "sinter" -2 Reads Keys::ALL => |db, args| Ok(set_reply(intersection(db, args.rest())?)),
+        "key [key ...]", "Computes the intersection of sets.";
+    "sunion" -2 Reads Keys::ALL => |db, args| Ok(set_reply(union(db, args.rest())?)),
+        "key [key ...]", "Computes the union of sets.";
+    "sdiff" -2 Reads Keys::ALL => |db, args| Ok(set_reply(difference(db, args.rest())?)),
+        "key [key ...]", "Computes the difference between the first set and the others.";
+    "sinterstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, intersection),
+        "destination key [key ...]", "Writes the result of SINTER to a key.";
+    "sunionstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, union),
+        "destination key [key ...]", "Writes the result of SUNION to a key.";
+    "sdiffstore" -3 Writes + DenyOom Keys::ALL => |db, args| store(db, args, difference),
+        "destination key [key ...]", "Writes the result of SDIFF to a key.";
+    "sintercard" -3 Reads Keys::Counted { before: 0, at: 1 } => count_shared,
+        "numkeys key [key ...] [LIMIT limit]", "Counts the members in the intersection of sets.";
 }
 
-/// Up to so many whole numbers are told in order.
+/// Sets of integers up to this size are returned in ascending order.
 const SORTED_MAX: usize = 512;
 
-/// Sorts them if they are a few whole numbers; whether they are.
+/// Sorts the items if they are a small set of integers, and returns whether they are.
 fn sort_numbers<T>(items: &mut [T], member: impl Fn(&T) -> &Bytes) -> bool {
     let are_numbers = items.len() <= SORTED_MAX && items.iter().all(|item| integer(member(item)).is_some());
     if are_numbers {
@@ -49,7 +66,7 @@ fn sort_numbers<T>(items: &mut [T], member: impl Fn(&T) -> &Bytes) -> bool {
     are_numbers
 }
 
-fn told(mut members: Vec<Bytes>) -> Reply {
+fn set_reply(mut members: Vec<Bytes>) -> Reply {
     sort_numbers(&mut members, |member| member);
     Reply::Set(members.into_iter().map(Reply::Bulk).collect())
 }
@@ -58,7 +75,7 @@ fn names(entries: Vec<Entry>) -> Vec<Bytes> {
     entries.into_iter().map(|(member, _)| member).collect()
 }
 
-/// How many were new; the event is told if any was.
+/// Adds members, and returns how many were new. Sends `event` if any was.
 fn add(db: &mut Db, key: &Bytes, members: &[Bytes], event: &str) -> Result<u64> {
     let mut table = db.collection_or_new(key, Kind::Set)?.table();
     let added = members.iter().map(|member| Ok(u64::from(table.put(member, Bytes::new())?.is_none())));
@@ -69,7 +86,7 @@ fn add(db: &mut Db, key: &Bytes, members: &[Bytes], event: &str) -> Result<u64> 
     Ok(added)
 }
 
-/// How many were there; the event is told if any was.
+/// Removes members, and returns how many existed. Sends `event` if any did.
 fn remove(db: &mut Db, key: &Bytes, members: &[Bytes], event: &str) -> Result<u64> {
     let Some(set) = db.collection(key, Kind::Set)? else { return Ok(0) };
     let removed = members.iter().map(|member| Ok(u64::from(set.table().remove(member)?.is_some())));
@@ -90,7 +107,7 @@ fn transfer(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if is_there && source != destination {
         let member = std::slice::from_ref(member);
         remove(db, source, member, "srem")?;
-        // Subscribers hear that the source has ended before they hear of the destination.
+        // If the source is now empty, its `del` notification must precede the destination's `sadd`.
         db.settle()?;
         add(db, destination, member, "sadd")?;
     }
@@ -102,7 +119,7 @@ fn has_each(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     args.rest().iter().map(|member| Ok(algebra::has(db, key, member)?.into())).collect::<Result<_>>().map(Reply::Array)
 }
 
-/// Whether a count follows the key, which is all that may.
+/// Returns whether a count follows the key. Any further argument is a syntax error.
 fn is_counted(args: &Args<'_>) -> Result<bool> {
     if args.rest().len() > 1 { Err(SYNTAX) } else { Ok(!args.is_empty()) }
 }
@@ -112,7 +129,7 @@ fn pop(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let count = if is_counted { args.at_least(0, "ERR value is out of range, must be positive")? } else { 1 };
     let mut members = names(picking::pick(db, key, Kind::Set, i64::try_from(count).unwrap_or(i64::MAX))?);
     remove(db, key, &members, "spop")?;
-    Ok(if is_counted { told(members) } else { members.pop().into() })
+    Ok(if is_counted { set_reply(members) } else { members.pop().into() })
 }
 
 fn pick(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {

@@ -1,6 +1,6 @@
-//! SORT: the elements of a list, a set or a sorted set in order, by themselves or by the keys that they name.
+//! SORT and SORT_RO, which order the elements of a list, set or sorted set by their own values or by other keys.
 //!
-//! Texts are compared as bytes, whatever the locale of a node.
+//! Strings are compared as bytes, regardless of the node's locale.
 
 use std::ops::Range;
 
@@ -21,26 +21,26 @@ use crate::value::Kind;
 commands! {
     "sort" -2 Writes + DenyOom Keys::Found(keys) => sort,
         "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE destination]",
-        "Sorts the elements of a list, a set or a sorted set, and gives or stores them.";
+        "Sorts the elements of a list, a set or a sorted set, and returns or stores them.";
     "sort_ro" -2 Reads Keys::FIRST => sort,
         "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
         "Sorts the elements of a list, a set or a sorted set.";
 }
 
-/// The source, and the key that is stored to.
+/// Returns the source key and the STORE destination.
 fn keys(words: &[Bytes]) -> Vec<&Bytes> {
     let query = Query::parse(Args::new("sort", words.get(2..).unwrap_or_default()));
     words.get(1).into_iter().chain(query.ok().and_then(|query| query.destination)).collect()
 }
 
-/// What an element stands for.
+/// A BY or GET pattern, which maps an element to a value.
 #[derive(Clone, Copy, Default)]
 enum Pattern<'a> {
     #[default]
     Itself,
-    /// It has no `*`.
+    /// A pattern without `*`, which yields no value.
     Nothing,
-    /// The string, or the field of the hash, whose key has the element between these two.
+    /// The key prefix and suffix around `*`, and the hash field after `->`, if any.
     Key(&'a [u8], &'a [u8], Option<&'a [u8]>),
 }
 
@@ -54,7 +54,7 @@ impl<'a> Pattern<'a> {
         }
     }
 
-    /// Before these are looked up one by one.
+    /// Prefetches the keys that the elements map to.
     fn expect(&self, db: &Db, elements: &[Bytes]) {
         if let Self::Key(before, after, _) = *self {
             db.expect(elements.iter().map(|element| [before, element, after].concat().into()));
@@ -123,7 +123,7 @@ impl<'a> Query<'a> {
         !matches!(self.by, Pattern::Nothing)
     }
 
-    /// The positions that LIMIT leaves of so many.
+    /// Returns the positions within `0..length` that LIMIT selects.
     fn window(&self, length: u64) -> Range<u64> {
         let (offset, count) = self.limit.unwrap_or((0, -1));
         let start = u64::try_from(offset).unwrap_or(0).min(length);
@@ -134,7 +134,7 @@ impl<'a> Query<'a> {
         let Some(kind) = db.kind(key)? else { return Ok(Vec::new()) };
         let length = db.collection_or_new(key, kind)?.main.len();
         let Range { start, end } = self.window(length);
-        // A set has no order of its own that a copy of it would share.
+        // Two equal sets may iterate in different orders, so sort for a deterministic result.
         if kind == Kind::Set && !self.sorts() {
             (self.by, self.is_alphabetic) = (Pattern::Itself, true);
         }
@@ -148,13 +148,13 @@ impl<'a> Query<'a> {
         read(db, key, kind, start..end)
     }
 
-    /// Elements with equal numbers go by their bytes, and those with equal texts stay in their order.
+    /// Sorts the elements. Numeric ties are broken by the elements' bytes; alphabetic ties keep their order.
     fn sorted(&self, db: &mut Db, elements: Vec<Bytes>) -> Result<Vec<Bytes>> {
         self.by.expect(db, &elements);
         let mut weighed = Vec::with_capacity(elements.len());
         for element in elements {
             let weight = self.by.look_up(db, &element)?;
-            // Many elements may name one long string.
+            // Bound the work, because many elements may map to one long string.
             db.hold(weight.as_ref().map_or(0, Bytes::len))?;
             weighed.push(if self.is_alphabetic {
                 (0.0, weight, element)
@@ -170,12 +170,12 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Adding 0 turns -0 into 0.
+/// Parses a sort weight. Adding 0 normalizes -0 to 0.
 fn number(text: &[u8]) -> Result<f64> {
     Ok(loose_float(text).ok_or(error("ERR One or more scores can't be converted into double"))? + 0.0)
 }
 
-/// The elements at these positions; all of a set.
+/// Returns the elements at `positions`, or all elements of a set.
 fn read(db: &mut Db, key: &Bytes, kind: Kind, positions: Range<u64>) -> Result<Vec<Bytes>> {
     Ok(match kind {
         Kind::List => {
@@ -202,7 +202,7 @@ fn sort(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     store(db, destination, found).map(Reply::from)
 }
 
-/// As a list, in which what is missing is empty.
+/// Stores the values as a list, with empty strings for missing ones.
 fn store(db: &mut Db, key: &Bytes, values: Vec<Option<Bytes>>) -> Result<usize> {
     let (existed, count) = (db.delete(key)?, values.len());
     if count > 0 {

@@ -1,6 +1,6 @@
-//! Sorted sets: members in the order of their scores.
+//! The Redis sorted set commands.
 //!
-//! Not here: places, which are sorted sets too (geo).
+//! Not here: the storage layout (`scored`); geospatial indexes, which are also sorted sets (`geo`).
 
 pub(super) mod adding;
 mod combining;
@@ -30,74 +30,77 @@ commands! {
     "zadd" -4 Writes + DenyOom Keys::FIRST => adding::zadd,
         "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]", "Adds members, or changes their scores.";
     "zincrby" 4 Writes + DenyOom Keys::FIRST => adding::zadd, "key increment member", "Adds to the score of a member.";
-    "zrem" -3 Writes Keys::FIRST => remove, "key member [member ...]", "Removes members.";
-    "zcard" 2 Reads Keys::FIRST => length, "key", "Counts the members.";
+    "zrem" -3 Writes Keys::FIRST => remove, "key member [member ...]", "Removes members from a sorted set.";
+    "zcard" 2 Reads Keys::FIRST => length, "key", "Counts the members of a sorted set.";
     "zscore" 3 Reads Keys::FIRST => |db, args| Ok(scores(db, args)?.pop().flatten().into()),
-        "key member", "Tells the score of a member.";
+        "key member", "Returns a member's score.";
     "zmscore" -3 Reads Keys::FIRST => |db, args| scores(db, args).map(Reply::array),
-        "key member [member ...]", "Tells the scores of members.";
-    "zrank" -3 Reads Keys::FIRST => rank, "key member [WITHSCORE]", "Tells how many members come before one.";
-    "zrevrank" -3 Reads Keys::FIRST => rank, "key member [WITHSCORE]", "Tells how many members come after one.";
-    "zrandmember" -2 Reads Keys::FIRST => by_chance, "key [count [WITHSCORES]]", "Picks members by chance.";
+        "key member [member ...]", "Returns the scores of several members.";
+    "zrank" -3 Reads Keys::FIRST => rank,
+        "key member [WITHSCORE]", "Returns a member's rank, counted from the lowest score.";
+    "zrevrank" -3 Reads Keys::FIRST => rank,
+        "key member [WITHSCORE]", "Returns a member's rank, counted from the highest score.";
+    "zrandmember" -2 Reads Keys::FIRST => random_members,
+        "key [count [WITHSCORES]]", "Returns random members. A negative count allows duplicates.";
     "zscan" -3 Reads Keys::FIRST => scan,
-        "key cursor [MATCH pattern] [COUNT count]", "Gives some members with their scores, and where to go on.";
+        "key cursor [MATCH pattern] [COUNT count]", "Returns a page of members with their scores, and the next cursor.";
     "zcount" 4 Reads Keys::FIRST => |db, args| ranges::count(db, args, By::Score),
         "key min max", "Counts the members between two scores.";
     "zlexcount" 4 Reads Keys::FIRST => |db, args| ranges::count(db, args, By::Lex),
-        "key min max", "Counts the members between two names.";
+        "key min max", "Counts the members in a lexicographic range.";
     "zrange" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, None),
         "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
-        "Gives the members between two ranks, scores or names.";
+        "Returns the members in a rank, score or lexicographic range.";
     "zrevrange" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, Some((By::Rank, true))),
-        "key start stop [WITHSCORES]", "Gives the members between two ranks, counted from the highest score.";
+        "key start stop [WITHSCORES]", "Returns the members in a rank range, counted from the highest score.";
     "zrangebyscore" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, Some((By::Score, false))),
-        "key min max [WITHSCORES] [LIMIT offset count]", "Gives the members between two scores.";
+        "key min max [WITHSCORES] [LIMIT offset count]", "Returns the members between two scores.";
     "zrevrangebyscore" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, Some((By::Score, true))),
-        "key max min [WITHSCORES] [LIMIT offset count]", "Gives the members between two scores, the highest first.";
+        "key max min [WITHSCORES] [LIMIT offset count]", "Returns the members between two scores, in descending order.";
     "zrangebylex" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, Some((By::Lex, false))),
-        "key min max [LIMIT offset count]", "Gives the members between two names.";
+        "key min max [LIMIT offset count]", "Returns the members in a lexicographic range.";
     "zrevrangebylex" -4 Reads Keys::FIRST => |db, args| ranges::read(db, args, Some((By::Lex, true))),
-        "key max min [LIMIT offset count]", "Gives the members between two names, the last one first.";
+        "key max min [LIMIT offset count]", "Returns the members in a lexicographic range, in descending order.";
     "zrangestore" -5 Writes + DenyOom Keys::TWO => ranges::copy,
         "destination source start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
-        "Stores the members between two ranks, scores or names under another key.";
+        "Writes the result of ZRANGE to a key.";
     "zremrangebyrank" 4 Writes Keys::FIRST => |db, args| ranges::remove(db, args, By::Rank),
         "key start stop", "Removes the members between two ranks.";
     "zremrangebyscore" 4 Writes Keys::FIRST => |db, args| ranges::remove(db, args, By::Score),
         "key min max", "Removes the members between two scores.";
     "zremrangebylex" 4 Writes Keys::FIRST => |db, args| ranges::remove(db, args, By::Lex),
-        "key min max", "Removes the members between two names.";
+        "key min max", "Removes the members in a lexicographic range.";
     "zpopmin" -2 Writes Keys::FIRST => |db, args| popping::pop(db, args, End::Min),
-        "key [count]", "Takes the members with the lowest scores.";
+        "key [count]", "Pops the members with the lowest scores.";
     "zpopmax" -2 Writes Keys::FIRST => |db, args| popping::pop(db, args, End::Max),
-        "key [count]", "Takes the members with the highest scores.";
+        "key [count]", "Pops the members with the highest scores.";
     "zmpop" -4 Writes COUNTED => popping::pop_many,
-        "numkeys key [key ...] <MIN|MAX> [COUNT count]", "Takes members from one end of the first key that has any.";
+        "numkeys key [key ...] <MIN|MAX> [COUNT count]", "Pops members from one end of the first non-empty sorted set.";
     "bzpopmin" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| popping::pop_or_wait(db, args, End::Min),
-        "key [key ...] timeout", "Takes the member with the lowest score, or waits for one.";
+        "key [key ...] timeout", "Pops the member with the lowest score, blocking while all keys are empty.";
     "bzpopmax" -3 BlocksToWrite Keys::Range(1, -2, 1) => |db, args| popping::pop_or_wait(db, args, End::Max),
-        "key [key ...] timeout", "Takes the member with the highest score, or waits for one.";
+        "key [key ...] timeout", "Pops the member with the highest score, blocking while all keys are empty.";
     "bzmpop" -5 BlocksToWrite Keys::Counted { before: 0, at: 2 } => popping::pop_many,
         "timeout numkeys key [key ...] <MIN|MAX> [COUNT count]",
-        "Takes members from one end of the first key that has any, or waits for some.";
+        "Pops members from one end of the first non-empty sorted set, blocking while all are empty.";
     "zunion" -3 Reads COUNTED => |db, args| combining::list(db, args, Union),
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] [WITHSCORES]",
-        "Gives the members that any of the keys has.";
+        "Computes the union of sorted sets.";
     "zinter" -3 Reads COUNTED => |db, args| combining::list(db, args, Intersection),
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] [WITHSCORES]",
-        "Gives the members that all of the keys have.";
+        "Computes the intersection of sorted sets.";
     "zdiff" -3 Reads COUNTED => |db, args| combining::list(db, args, Difference),
-        "numkeys key [key ...] [WITHSCORES]", "Gives the members that only the first key has.";
+        "numkeys key [key ...] [WITHSCORES]", "Computes the difference between the first sorted set and the others.";
     "zunionstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Union),
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>]",
-        "Stores the members that any of the keys has.";
+        "Writes the result of ZUNION to a key.";
     "zinterstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Intersection),
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>]",
-        "Stores the members that all of the keys have.";
+        "Writes the result of ZINTER to a key.";
     "zdiffstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Difference),
-        "destination numkeys key [key ...]", "Stores the members that only the first key has.";
+        "destination numkeys key [key ...]", "Writes the result of ZDIFF to a key.";
     "zintercard" -3 Reads COUNTED => combining::count,
-        "numkeys key [key ...] [LIMIT limit]", "Counts the members that all of the keys have.";
+        "numkeys key [key ...] [LIMIT limit]", "Counts the members in the intersection of sorted sets.";
 }
 
 fn listed(members: Vec<Member>, with_scores: bool) -> Reply {
@@ -122,7 +125,7 @@ fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(Scored::of(db, args.take()?)?.map_or(0, |set| set.len()).into())
 }
 
-/// Those of the members that follow a key.
+/// Returns the scores for the arguments `key member [member ...]`.
 pub(super) fn scores(db: &mut Db, mut args: Args<'_>) -> Result<Vec<Option<f64>>> {
     let mut set = Scored::of(db, args.take()?)?;
     args.rest().iter().map(|member| set.as_mut().map_or(Ok(None), |set| set.score(member))).collect()
@@ -143,7 +146,7 @@ fn rank(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(if with_score { Reply::Array(vec![rank.into(), score.into()]) } else { rank.into() })
 }
 
-fn by_chance(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
+fn random_members(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     if args.is_empty() {
         return Ok(pick(db, key, 1)?.pop().map(|(member, _)| member).into());
@@ -162,7 +165,7 @@ fn pick(db: &mut Db, key: &Bytes, count: i64) -> Result<Vec<Member>> {
     picked.into_iter().map(|(member, score)| Ok((member, scored::decode(&score)?))).collect()
 }
 
-/// A small set comes whole and in the order of its scores, as in Redis.
+/// Implements ZSCAN. As in Redis, a small set is returned in one page, ordered by score.
 fn scan(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let (next, mut found) =
         scanning::elements(db, args, Kind::SortedSet, |set, cursor, count| set.table().scan(cursor, count))?;

@@ -1,8 +1,9 @@
-//! Strings, and the numbers that they spell.
+//! The Redis string and counter commands.
 //!
-//! Invariants: a command that only replaces a key does not read it, so it is no condition of its round.
+//! Invariants: a command that only overwrites a key does not read it (a blind write), so the key adds no condition to
+//! the commit.
 //!
-//! Not here: strings as bits (bits) and as counters of distinct elements (hyperloglog).
+//! Not here: bitmaps (`bits`) and HyperLogLogs (`hyperloglog`), which are also strings.
 
 mod common;
 pub(crate) mod decimal;
@@ -19,47 +20,61 @@ use crate::spec::Keys;
 use crate::value::{Kind, marking_bytes};
 
 commands! {
-    "get" 2 Reads Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Tells the string of a key.";
-    "set" -3 Writes + DenyOom Keys::FIRST => set, "key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]", "Has a key hold a string, whatever it held.";
-    "setnx" 3 Writes + DenyOom Keys::FIRST => set_all_new, "key value", "Has a key hold a string, unless it exists.";
-    "setex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS), "key seconds value", "Has a key hold a string for so many seconds.";
-    "psetex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::MS), "key milliseconds value", "Has a key hold a string for so many milliseconds.";
-    "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and tells the one before.";
-    "getdel" 2 Writes Keys::FIRST => take, "key", "Tells a string, and deletes its key.";
-    "getex" -2 Writes + DenyOom Keys::FIRST => get_and_expire, "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]", "Tells a string, and changes when its key ends.";
-    "mget" -2 Reads Keys::ALL => get_all, "key [key ...]", "Tells the strings of several keys at one moment.";
-    "mset" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all, "key value [key value ...]", "Has several keys hold strings, all at one moment.";
-    "msetnx" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all_new, "key value [key value ...]", "Has several keys hold strings, unless one of them exists.";
+    "get" 2 Reads Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Reads a string.";
+    "set" -3 Writes + DenyOom Keys::FIRST => set,
+        "key value [NX|XX] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
+        "Sets a key to a string, replacing a value of any type.";
+    "setnx" 3 Writes + DenyOom Keys::FIRST => set_all_new, "key value", "Sets a key to a string unless the key exists.";
+    "setex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::SECONDS),
+        "key seconds value", "Sets a key to a string with a TTL in seconds.";
+    "psetex" 4 Writes + DenyOom Keys::FIRST => |db, args| set_for(db, args, Unit::MS),
+        "key milliseconds value", "Sets a key to a string with a TTL in milliseconds.";
+    "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and returns the old value.";
+    "getdel" 2 Writes Keys::FIRST => take, "key", "Reads a string and deletes its key.";
+    "getex" -2 Writes + DenyOom Keys::FIRST => get_and_expire,
+        "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
+        "Reads a string and changes its TTL.";
+    "mget" -2 Reads Keys::ALL => get_all, "key [key ...]", "Reads several strings atomically.";
+    "mset" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all,
+        "key value [key value ...]", "Sets several strings atomically.";
+    "msetnx" -3 Writes + DenyOom Keys::Range(1, -1, 2) => set_all_new,
+        "key value [key value ...]", "Sets several strings atomically, unless any of the keys exists.";
     "append" 3 Writes + DenyOom Keys::FIRST => append, "key value", "Adds bytes to the end of a string.";
-    "strlen" 2 Reads Keys::FIRST => length, "key", "Counts the bytes of a string.";
-    "getrange" 4 Reads Keys::FIRST => get_range, "key start end", "Tells a part of a string.";
-    "substr" 4 Reads Keys::FIRST => get_range, "key start end", "Tells a part of a string, as GETRANGE does.";
-    "setrange" 4 Writes + DenyOom Keys::FIRST => set_range, "key offset value", "Overwrites a part of a string; a gap before it is filled with zeros.";
-    "incr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, 1), "key", "Adds one to a whole number.";
-    "decr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, -1), "key", "Takes one from a whole number.";
-    "incrby" 3 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?), "key increment", "Adds to a whole number.";
-    "decrby" 3 Writes + DenyOom Keys::FIRST => subtract, "key decrement", "Takes from a whole number.";
-    "incrbyfloat" 3 Writes + DenyOom Keys::FIRST => add_float, "key increment", "Adds to a number that may have a fraction.";
-    "lcs" -3 Reads Keys::TWO => common::subsequence, "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", "Finds the longest subsequence that two strings share.";
+    "strlen" 2 Reads Keys::FIRST => length, "key", "Returns the size of a string in bytes.";
+    "getrange" 4 Reads Keys::FIRST => get_range, "key start end", "Returns a byte range of a string.";
+    "substr" 4 Reads Keys::FIRST => get_range, "key start end", "Returns a byte range of a string, like GETRANGE.";
+    "setrange" 4 Writes + DenyOom Keys::FIRST => set_range,
+        "key offset value", "Overwrites a part of a string; a gap before it is filled with zeros.";
+    "incr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, 1), "key", "Adds 1 to an integer.";
+    "decr" 2 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, -1),
+        "key", "Subtracts 1 from an integer.";
+    "incrby" 3 Writes + DenyOom Keys::FIRST => |db, mut args| add(db, args.take()?, args.integer()?),
+        "key increment", "Adds an amount to an integer.";
+    "decrby" 3 Writes + DenyOom Keys::FIRST => subtract, "key decrement", "Subtracts an amount from an integer.";
+    "incrbyfloat" 3 Writes + DenyOom Keys::FIRST => add_float,
+        "key increment", "Adds an amount to a floating-point number.";
+    "lcs" -3 Reads Keys::TWO => common::subsequence,
+        "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
+        "Computes the longest common subsequence of two strings.";
 }
 
-/// Of a sum that 64 bits do not hold.
+/// The error for a sum that does not fit 64 bits.
 pub(crate) const OVERFLOW: Fault = error("ERR increment or decrement would overflow");
 
 const UNITS: [(&str, Unit); 4] =
     [("EX", Unit::SECONDS), ("PX", Unit::MS), ("EXAT", Unit::AT_SECONDS), ("PXAT", Unit::AT_MS)];
 
-/// What the options of SET and GETEX say about when a key ends. One may be repeated, but no two go together.
+/// The expiry option of SET or GETEX. An option may be repeated, but different ones cannot be combined.
 #[derive(Clone, Copy)]
 enum Life<'a> {
     Unsaid,
-    /// KEEPTTL or PERSIST: the one without a number that the command knows.
+    /// KEEPTTL for SET, or PERSIST for GETEX.
     Flagged,
     Timed(Unit, &'a Bytes),
 }
 
 impl<'a> Life<'a> {
-    /// With the next option, which must be one about time.
+    /// Parses the next argument as an expiry option, and checks that it is compatible with this one.
     fn and_next(self, args: &mut Args<'a>, flag: &str) -> Result<Self> {
         if args.keyword(flag) {
             return if matches!(self, Self::Timed(..)) { Err(SYNTAX) } else { Ok(Self::Flagged) };
@@ -73,7 +88,7 @@ impl<'a> Life<'a> {
     }
 }
 
-/// Unlike EXPIRE, these commands take no time below 1.
+/// Converts a time argument to an expiry time. Unlike EXPIRE, these commands require a positive value.
 fn end_of(db: &Db, unit: Unit, time: &[u8], command: &str) -> Result<u64> {
     let time = integer(time).ok_or(NOT_INTEGER)?;
     let at = unit.moment(time, db.now()).filter(|_| time > 0);
@@ -91,14 +106,14 @@ fn store(db: &mut Db, key: &Bytes, string: &Bytes, expiry: Expiry) -> Result<()>
 
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, string) = (args.take()?, args.take()?);
-    let (mut must_exist, mut tells, mut life) = (None, false, Life::Unsaid);
+    let (mut must_exist, mut returns_old, mut life) = (None, false, Life::Unsaid);
     while !args.is_empty() {
         if must_exist != Some(true) && args.keyword("NX") {
             must_exist = Some(false);
         } else if must_exist != Some(false) && args.keyword("XX") {
             must_exist = Some(true);
         } else if args.keyword("GET") {
-            tells = true;
+            returns_old = true;
         } else {
             life = life.and_next(&mut args, "KEEPTTL")?;
         }
@@ -108,12 +123,12 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         Life::Flagged => Expiry::Keep,
         Life::Timed(unit, time) => Expiry::At(end_of(db, unit, time, args.name())?),
     };
-    let before = if tells { db.string(key)? } else { None };
+    let before = if returns_old { db.string(key)? } else { None };
     if must_exist.is_some() && must_exist != Some(db.kind(key)?.is_some()) {
         return Ok(before.into());
     }
     store(db, key, string, expiry)?;
-    Ok(if tells { before.into() } else { Reply::OK })
+    Ok(if returns_old { before.into() } else { Reply::OK })
 }
 
 fn set_for(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
@@ -155,7 +170,7 @@ fn get_and_expire(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn get_all(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let get = |key| Ok(if db.kind(key)? == Some(Kind::String) { db.string(key)?.into() } else { Reply::Null });
     let reply = Reply::Array(args.rest().iter().map(get).collect::<Result<_>>()?);
-    // A long string may be named again and again.
+    // Bound the reply, because one long string may be requested many times.
     db.hold(reply.bytes()).map(|()| reply)
 }
 
@@ -177,7 +192,7 @@ fn set_all_new(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     set_all(db, args).map(|_| true.into())
 }
 
-/// Replaces a string by one that was made of it.
+/// Stores a modified string, keeping its TTL.
 fn change(db: &mut Db, key: &Bytes, string: Bytes, event: &str) -> Result<()> {
     db.set_string(key, string, Expiry::Keep)?;
     db.notify('$', event, key);
@@ -196,7 +211,7 @@ fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(db.string(args.take()?)?.map_or(0, |string| string.len()).into())
 }
 
-/// Unlike in a list, an end before the start of the string means its first byte.
+/// Implements GETRANGE. Unlike for lists, an end before the start of the string is clamped to the first byte.
 fn get_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
     let string = db.string(key)?.unwrap_or_default();

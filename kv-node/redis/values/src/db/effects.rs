@@ -1,4 +1,4 @@
-//! What a job does beside changing keys: messages, keyspace notifications, and the wish to wait.
+//! The side effects of a Redis job other than writes: pub/sub messages, keyspace notifications, and a request to block.
 
 use std::time::Instant;
 
@@ -8,20 +8,20 @@ use kv_proto::pb::redis::v1::{Command, Publication, Rights, Wait};
 use super::Db;
 use crate::fault::{Fault, Result};
 
-/// Of the job that runs.
+/// The side effects of the running job.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub(crate) publications: Vec<Publication>,
     pub(crate) wait: Option<Wait>,
     pub(crate) wrote: bool,
-    /// When its first script began.
+    /// When the job's first script started.
     scripts_began: Option<Instant>,
-    /// What ends it: no later command runs, whatever a script catches.
+    /// The error that aborted the job. No further command runs, even if a script catches it.
     pub(crate) fault: Option<Fault>,
 }
 
 impl Effects {
-    /// The messages that tell of an event, as far as these flags of `notify-keyspace-events` ask for its class.
+    /// Returns the keyspace notifications for an event, as enabled by the `notify-keyspace-events` value `flags`.
     pub fn notifications(flags: &str, database: u32, (class, event): (char, &str), key: &Bytes) -> Vec<Publication> {
         if !flags.contains([class, 'A']) {
             return Vec::new();
@@ -38,13 +38,13 @@ impl Effects {
 }
 
 impl Db {
-    /// Tells subscribers of an event, if that is switched on; the class is its letter in `notify-keyspace-events`.
+    /// Queues the keyspace notifications for an event, if enabled. `class` is its letter in `notify-keyspace-events`.
     pub fn notify(&mut self, class: char, event: &str, key: &Bytes) {
         let told = Effects::notifications(&self.context.notifications, self.context.database, (class, event), key);
         self.effects.publications.extend(told);
     }
 
-    /// Has a message published once the job is committed.
+    /// Queues a message, which is published once the job has committed.
     pub fn publish(&mut self, publication: Publication) -> Result<()> {
         if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
             return Err(Fault::Abort("NOPERM this user has no permissions to publish".to_owned()));
@@ -54,25 +54,25 @@ impl Db {
         Ok(())
     }
 
-    /// Has the command tried again, as it is or as `retry`, once one of these keys changes. Its reply is the one for a wait that ends
-    /// with nothing, which transactions and scripts get at once.
+    /// Asks the frontend to block and, when one of `keys` changes, run the command again (or `retry` instead). The
+    /// command must return its timeout reply, which transactions and scripts receive without blocking.
     pub fn wait(&mut self, keys: &[Bytes], timeout_ms: u64, consumes: bool, retry: Option<Vec<Bytes>>) {
         let retry = retry.map(|words| Command { words });
         self.effects.wait = Some(Wait { keys: keys.to_vec(), timeout_ms, retry, consumes });
     }
 
-    /// Ends the job: nothing of it is applied.
+    /// Aborts the job, so that none of its writes are applied.
     pub fn fail(&mut self, fault: Fault) {
         self.effects.fault.get_or_insert(fault);
     }
 
-    /// Whether the job has ended so; a script need not go on.
+    /// Returns whether the job has been aborted.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.effects.fault.is_some()
     }
 
-    /// All scripts of a job share one limit of time.
+    /// Returns when the job's first script started. All scripts of a job share one time limit.
     pub(crate) fn scripts_began(&mut self) -> Instant {
         *self.effects.scripts_began.get_or_insert_with(Instant::now)
     }

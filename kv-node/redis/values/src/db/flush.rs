@@ -1,19 +1,19 @@
-//! What a round has done, as one batch.
+//! Converts the reads and buffered writes of an execution round into one conditional write batch.
 
 use super::Db;
 use crate::rows::{Batch, Edit, Sort, head_key};
 use crate::value::Value;
 
-/// What is left of a round.
+/// The writes and conditions that a round produced.
 pub(crate) struct Flushed {
     pub(crate) batch: Batch,
-    /// Rows of values that are new: nothing leads to them before the batch is applied.
+    /// The pages and owner rows of new values. Nothing references them until the batch is applied.
     pub(crate) unseen: Vec<Edit>,
     pub(crate) saw_expired: bool,
 }
 
 impl Db {
-    /// How many keys it has touched, and how many bytes it holds.
+    /// Returns the number of keys accessed and the bytes in memory.
     pub(crate) fn weight(&self) -> (usize, usize) {
         (self.heads.len() + self.edits.len(), self.source.held())
     }
@@ -37,7 +37,7 @@ impl Db {
                 let edits = if had_pages { &mut batch.edits } else { &mut unseen };
                 let first = edits.len();
                 let encoded = value.encode(edits);
-                // Before its pages, so that the sweep finds those of a batch that never comes.
+                // Write the owner row before the pages, so that the sweep can find them if the batch never commits.
                 let has_new_owner = if had_pages { head.is_renamed } else { edits.len() > first };
                 if has_new_owner {
                     edits.insert(first, Edit::put(owner, key.clone()));

@@ -1,7 +1,7 @@
-//! The keys of a database, slot by slot.
+//! Scans the keys of a Redis database in hash slot order.
 //!
-//! A cursor is a slot, so that any node goes on from it; all keys of one slot come together. What is found is no condition: a key that
-//! another shard gets meanwhile may be missed.
+//! The cursor is a slot number, so any node can continue a scan, and all keys of a slot are returned together. Scanned
+//! keys add no conditions to the commit, so a key that is concurrently added on another shard may be missed.
 
 use bytes::Bytes;
 use kv_proto::slot::{SLOTS, Slot};
@@ -10,12 +10,12 @@ use super::Db;
 use crate::fault::Result;
 use crate::rows::{self, user_key};
 
-/// Keys that one reading of rows takes at most.
+/// The most keys fetched by one read.
 const PAGE_KEYS: usize = 4096;
 
 impl Db {
-    /// The keys with a prefix in whole slots from this one on, until there are about so many, and the slot to go on with; 0 at the end.
-    /// Keys that the caller may not read are left out.
+    /// Scans whole slots from `slot` until about `count` keys are found. Returns the next slot (0 at the end), and the
+    /// keys with `prefix` that the caller may read.
     pub fn scan(&mut self, slot: u64, prefix: &[u8], count: usize) -> Result<(u16, Vec<Bytes>)> {
         let Some(first) = u16::try_from(slot).ok().and_then(Slot::new) else { return Ok((0, Vec::new())) };
         let plain = Bytes::copy_from_slice(prefix);

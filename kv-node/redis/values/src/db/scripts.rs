@@ -1,4 +1,5 @@
-//! The texts of scripts, which are rows of their database, so that every node finds them. Reading one is no condition.
+//! Stores Lua scripts as rows of their Redis database, so that EVALSHA works on every node. Reading a script adds no
+//! condition to the commit.
 
 use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
@@ -7,7 +8,8 @@ use super::Db;
 use crate::fault::{Fault, Result, error};
 use crate::rows::{Edit, Sort, below};
 
-/// One that was only run, not loaded, is kept for a week: some programs make a new one for each call.
+/// A script stored by EVAL rather than SCRIPT LOAD expires after a week, because some applications generate a new
+/// script for every call.
 const RUN_MS: u64 = 7 * 24 * 3600 * 1000;
 
 fn key(name: &str) -> Bytes {
@@ -15,15 +17,15 @@ fn key(name: &str) -> Bytes {
 }
 
 impl Db {
-    /// The text of a script, by its SHA-1 in small letters.
+    /// Returns the source of a script by its lower-case SHA-1.
     pub fn script(&mut self, name: &str) -> Result<Option<Bytes>> {
         Ok(self.stored_script(&key(name))?.map(|(text, _)| text))
     }
 
-    /// Stores one. A caller who may write nothing stores nothing by running it.
+    /// Stores a script. `is_loaded` is true for SCRIPT LOAD. EVAL by a read-only user stores nothing.
     pub fn keep_script(&mut self, name: &str, text: &Bytes, is_loaded: bool) -> Result<()> {
         if text.len() > VALUE_BYTES_MAX {
-            return Err(format!("ERR a script has {} bytes; at most {VALUE_BYTES_MAX}", text.len()).into());
+            return Err(format!("ERR the script has {} bytes; the limit is {VALUE_BYTES_MAX}", text.len()).into());
         }
         if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
             return if is_loaded { Err(error("NOPERM this user has no permissions to load scripts")) } else { Ok(()) };
@@ -40,7 +42,7 @@ impl Db {
         Ok(())
     }
 
-    /// Deletes all.
+    /// Deletes all scripts of the database.
     pub fn forget_scripts(&mut self) -> Result<()> {
         self.permit_all()?;
         let (among, mut from) = (below(Sort::Script.prefix()), None);
@@ -55,7 +57,7 @@ impl Db {
         }
     }
 
-    /// Ends the job of a caller who may not write every key.
+    /// Aborts the job unless the caller may write all keys.
     pub fn permit_all(&mut self) -> Result<()> {
         self.begin_write()?;
         if self.may_write_all() {

@@ -1,7 +1,9 @@
-//! The answers of a bundle, stored by the batch that applies it: sent again, to any leader, it is answered from there.
+//! Exactly-once execution of Redis jobs. The responses of a job batch are stored atomically with its writes, so that
+//! any leader can return them when the batch is retried.
 //!
-//! Only jobs that wrote are remembered, and those before them on the same connection. The others did nothing, and are evaluated again; but a
-//! repeat settles those that might have written, since an earlier attempt may still come.
+//! Responses are stored only for jobs that wrote, and for earlier jobs of the same connection. Other jobs had no effect
+//! and are evaluated again. A retry also stores the responses of jobs that could have written, because an earlier
+//! attempt may still arrive.
 
 use std::collections::HashSet;
 
@@ -15,22 +17,22 @@ use super::{Answer, Bundle, may_write};
 use crate::fault::{Fault, Result};
 use crate::rows::{Batch, Edit, Rows, Sort};
 
-/// Longer than any attempt lives, with clocks that differ.
+/// How long responses are stored: longer than any attempt can be in flight, allowing for clock skew.
 const KEPT_MS: u64 = 5 * TIMEOUT_MS_MAX as u64;
 
-/// The name of a bundle that nobody else gives this id, in the slot of a key of it.
+/// Returns the idempotency key of a job batch. `id` must be unique, and `slot` is the slot of one of the batch's keys.
 #[must_use]
 pub fn bundle_name(slot: Slot, id: &[&[u8]]) -> Bytes {
     Sort::Answers.key(slot, id)
 }
 
-/// Whether rows under this name are no others than answers.
+/// Returns whether `name` is a valid idempotency key, which cannot collide with other kinds of rows.
 #[must_use]
 pub fn is_bundle_name(name: &[u8]) -> bool {
     name.starts_with(&Sort::Answers.prefix()) && name.len() < kv_proto::limits::KEY_BYTES_MAX
 }
 
-/// A row that is full is followed by another.
+/// Returns the row key of one part of the stored responses. A full row is always followed by another.
 fn part(name: &Bytes, number: u8) -> Bytes {
     [name.as_ref(), &[number]].concat().into()
 }
@@ -53,17 +55,17 @@ pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<An
     Ok(Some(answers.into_iter().map(Answer::from_pb).collect()))
 }
 
-/// `answers` are those of its first jobs, each with whether it wrote.
+/// Adds the responses to the write batch. They cover a prefix of the jobs, each with whether the job wrote.
 pub(super) fn store(bundle: &Bundle, answers: &[(Answer, bool)], now: u64, batch: &mut Batch) {
     let Some(name) = &bundle.name else { return };
     if !bundle.is_repeat && !answers.iter().any(|(_, wrote)| *wrote) {
         return;
     }
     let (mut kept, mut writers) = (vec![Default::default(); bundle.jobs.len()], HashSet::new());
-    for ((job, (answer, wrote)), place) in bundle.jobs.iter().zip(answers).zip(&mut kept).rev() {
+    for ((job, (answer, wrote)), entry) in bundle.jobs.iter().zip(answers).zip(&mut kept).rev() {
         if *wrote || (bundle.is_repeat && may_write(job)) || writers.contains(&job.connection) {
             writers.insert(job.connection);
-            *place = Answer::to_pb(Some(answer.clone()));
+            *entry = Answer::to_pb(Some(answer.clone()));
         }
     }
     let mut rest = Bytes::from(EvaluateResponse { answers: kept }.encode_to_vec());

@@ -196,7 +196,7 @@ fn a_job_that_asks_for_all_memory_does_not_overflow_the_size_of_its_round() {
     let memory = Memory::default();
     memory.run("SADD set a");
     let replies = replies(&memory, &[bundle(&["SRANDMEMBER set -9223372036854775807", "SCARD set"])]);
-    assert!(matches!(&replies[0], Some(Reply::Error(text)) if text.contains("at once")), "{replies:?}");
+    assert!(matches!(&replies[0], Some(Reply::Error(text)) if text.contains("MiB of memory")), "{replies:?}");
 }
 
 #[test]

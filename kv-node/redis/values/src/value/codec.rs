@@ -1,4 +1,4 @@
-//! Numbers and strings within heads and pages: a varint, or a varint and so many bytes.
+//! Varints and length-prefixed byte strings, the building blocks of stored Redis collections.
 
 use bytes::{BufMut as _, Bytes};
 
@@ -13,7 +13,7 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// What is left to read.
+/// A cursor over the bytes that remain to be decoded.
 pub(super) struct Reader(pub(super) Bytes);
 
 impl Reader {

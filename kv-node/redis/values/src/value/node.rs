@@ -1,7 +1,10 @@
-//! The nodes of a tree: finding an entry, cutting and joining nodes, their bytes.
+//! The nodes of the B+ tree that stores Redis collections: search, split, merge and encoding.
 //!
-//! Invariants: all leaves are equally deep; a child's count is that of the entries below it; no key below a child, but for the first, is
-//! less than its `from`; whatever is above a changed node is changed.
+//! Invariants:
+//! - All leaves have the same depth.
+//! - A child's `count` is the number of entries in its subtree.
+//! - Every key in a child's subtree is at least its `from`, except in the first child.
+//! - All ancestors of a changed node are marked as changed.
 
 use std::ops::Range;
 
@@ -14,18 +17,20 @@ use crate::fault::{Fault, Result, damaged};
 /// A key and its value.
 pub type Entry = (Bytes, Bytes);
 
-/// A node is cut in two above it. A change rewrites a page on each level, so they are small; an element weighs little less.
+/// A node is split above this size. Pages are small because a change rewrites one page per level, which then costs
+/// little more than writing the element alone.
 pub(super) const PAGE_BYTES: usize = 2048;
-/// What an entry or a child counts beside its key and value.
+/// The size charged per entry or child, in addition to its key and value.
 const ITEM_BYTES: usize = 16;
-/// What it takes in memory.
+/// The memory overhead per entry.
 pub(super) const HELD_BYTES: usize = size_of::<Entry>();
-/// An inner node is cut from four children on, so three bounds must fit a row, and those of two roots a head.
+/// The size limit of a separator key. An inner node splits only with four or more children, so three separators must
+/// fit a row, and those of two roots must fit a head.
 const BOUND_BYTES_MAX: usize = 128 << 10;
 /// More entries than any disk holds; sums of such counts do not overflow.
 const COUNT_MAX: u64 = 1 << 40;
 
-/// Which entry is meant.
+/// Selects an entry by key or by position.
 #[derive(Clone, Copy)]
 pub(super) enum Seek<'k> {
     Key(&'k [u8]),
@@ -34,7 +39,7 @@ pub(super) enum Seek<'k> {
 
 pub(super) enum Node {
     Leaf(Vec<Entry>),
-    /// With the levels below it.
+    /// The node's height and its children.
     Inner(u64, Vec<Child>),
 }
 
@@ -42,7 +47,7 @@ pub(super) struct Child {
     from: Bytes,
     count: u64,
     stored: Option<Stored>,
-    /// None until it is read.
+    /// `None` until the page is loaded.
     node: Option<Node>,
     is_changed: bool,
 }
@@ -52,7 +57,7 @@ impl Child {
         Self { from, count: node.count(), stored: None, node: Some(node), is_changed: true }
     }
 
-    /// `above` is the height of its parent.
+    /// Loads the node if necessary. `above` is the parent's height.
     fn load(&mut self, above: u64, pages: &Pages) -> Result<&mut Node> {
         if let (None, Some(stored)) = (&self.node, self.stored) {
             let node = Node::decode(&mut pages.read(stored)?)?;
@@ -65,14 +70,14 @@ impl Child {
         self.node.as_mut().ok_or_else(damaged)
     }
 
-    /// Its node, for another place.
+    /// Frees the child's page, and returns its node for use elsewhere in the tree.
     pub(super) fn dissolve(mut self, above: u64, pages: &Pages) -> Result<Node> {
         self.load(above, pages)?;
         pages.free(self.stored);
         self.node.ok_or_else(damaged)
     }
 
-    /// Frees all pages below it, without reading leaves.
+    /// Frees all pages of the subtree without reading its leaves.
     fn free(self, above: u64, pages: &Pages) -> Result<()> {
         if above == 1 {
             pages.free(self.stored);
@@ -109,7 +114,7 @@ impl Node {
         }
     }
 
-    /// How many entries come before the one that is sought, and that one if it is there.
+    /// Returns the rank of the sought entry, and the entry if it exists.
     pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<(u64, Option<&Entry>)> {
         match self {
             Self::Leaf(entries) => Ok(match place(entries, seek) {
@@ -143,7 +148,7 @@ impl Node {
         }
     }
 
-    /// Changes the leaf in which an entry is or would be, which is told its place there.
+    /// Calls `edit` with the leaf where the entry is or belongs and its index there, then rebalances.
     pub(super) fn change<T>(
         &mut self,
         seek: Seek<'_>,
@@ -183,7 +188,7 @@ impl Node {
             Self::Leaf(entries) => drop(entries.drain(within(unwanted, entries.len()))),
             Self::Inner(height, children) => {
                 let mut cut = Vec::new();
-                // From the last on, so that the places of the others stay.
+                // Go backwards, so that earlier indexes stay valid.
                 for (at, part) in parts(children, unwanted).into_iter().rev() {
                     let child = children.get_mut(at).ok_or_else(damaged)?;
                     if part == (0..child.count) {
@@ -200,7 +205,7 @@ impl Node {
         Ok(())
     }
 
-    /// Cuts off what it holds too much, as nodes that follow it.
+    /// Splits an oversized node, and returns its new right siblings.
     pub(super) fn split(&mut self) -> Result<Vec<Child>> {
         if self.bytes() <= PAGE_BYTES {
             return Ok(Vec::new());
@@ -273,7 +278,7 @@ impl Node {
                         Some(node) if child.is_changed => {
                             writer.write(child.stored, |out, writer| node.encode(out, writer))
                         }
-                        Some(_) | None => child.stored.expect("what was not changed was read"),
+                        Some(_) | None => child.stored.expect("an unchanged child has a stored page"),
                     };
                     put_bytes(out, &child.from);
                     [child.count, stored.page, stored.stamp].into_iter().for_each(|number| put_number(out, number));
@@ -291,7 +296,7 @@ fn place(entries: &[Entry], seek: Seek<'_>) -> std::result::Result<usize, usize>
     }
 }
 
-/// The child to go on in, the entries before it, and what is sought there.
+/// Returns the child to descend into, the number of entries before it, and the seek relative to it.
 fn descend<'k>(children: &[Child], seek: Seek<'k>) -> (usize, u64, Seek<'k>) {
     let later = children.get(1..).unwrap_or_default();
     match seek {
@@ -314,7 +319,7 @@ fn within(range: &Range<u64>, length: usize) -> Range<usize> {
     range.start.min(end) as usize..end as usize
 }
 
-/// The children that hold some of these entries, and which of theirs.
+/// Returns the children that overlap `range`, each with the overlap in its own positions.
 fn parts(children: &[Child], range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
     let mut before = 0;
     let part = |(at, child): (usize, &Child)| {
@@ -325,16 +330,20 @@ fn parts(children: &[Child], range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
     children.iter().enumerate().filter_map(part).collect()
 }
 
-/// The shortest beginning of `right` that is more than `left`.
+/// Returns the separator key: the shortest prefix of `right` that is greater than `left`.
 fn bound(left: &Bytes, right: &Bytes) -> Result<Bytes> {
     let same = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     if same >= BOUND_BYTES_MAX {
-        return Err(Fault::Abort(format!("ERR two members begin with the same {} KiB", BOUND_BYTES_MAX >> 10)));
+        return Err(Fault::Abort(format!(
+            "ERR two members share a prefix of {} KiB or more, which is not supported",
+            BOUND_BYTES_MAX >> 10
+        )));
     }
     Ok(right.slice(..right.len().min(same + 1)))
 }
 
-/// After a child was changed: it goes if it is empty, is cut if it is large, and joins a neighbour if both are small.
+/// Rebalances a changed child: removes it if empty, splits it if too large, or merges it with a sibling if both are
+/// small.
 fn rebalance(children: &mut Vec<Child>, at: usize, height: u64, pages: &Pages) -> Result<()> {
     let Some(child) = children.get_mut(at) else { return Ok(()) };
     let node = child.load(height, pages)?;

@@ -1,7 +1,9 @@
-//! The rows of one value beside its head.
+//! Reads and writes pages: the rows that hold the B+ tree nodes of a large Redis value, other than the roots in its
+//! head row.
 //!
-//! A page begins with a stamp, the count of its value's writes when it was last written, and whatever points to it knows that stamp. So
-//! pages that are read at any time and from any replica are those of the head that led to them, or are found not to be.
+//! Each page starts with a stamp, which is the value's write count when the page was last written. Every pointer to a
+//! page includes that stamp. A page can therefore be read at any time and from any replica: if it does not belong to
+//! the head that was read, the mismatch is detected.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -12,10 +14,10 @@ use super::codec::{Reader, put_number};
 use crate::fault::{Fault, Result};
 use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 
-/// What one round may read or make of elements: they are in memory together, at a few times their size.
+/// The limit on the data that one round reads or creates. It is all in memory at once, at a few times this size.
 const HELD_BYTES_MAX: usize = 256 << 20;
 
-/// The rows of a round, and how much of them is in memory.
+/// A round's row source and memory accounting.
 pub(crate) struct Source {
     pub(crate) rows: Rc<dyn Rows>,
     held: Cell<usize>,
@@ -43,7 +45,9 @@ impl Source {
         self.held.set(self.held.get().saturating_add(bytes).min(HELD_BYTES_MAX + 1));
         if self.held.get() > HELD_BYTES_MAX {
             let most = HELD_BYTES_MAX >> 20;
-            return Err(Fault::Abort(format!("ERR this takes more than {most} MiB at once: ask for it in parts")));
+            return Err(Fault::Abort(format!(
+                "ERR the command needs more than {most} MiB of memory: request less data at a time"
+            )));
         }
         Ok(())
     }
@@ -53,7 +57,7 @@ impl Source {
     }
 }
 
-/// Where a page is stored.
+/// A pointer to a stored page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stored {
     pub(super) page: u64,
@@ -75,7 +79,7 @@ enum Owner {
     Missing,
 }
 
-/// Reads them, and remembers those that are no longer needed.
+/// Reads the pages of one value, and tracks the pages that have been freed.
 pub(super) struct Pages {
     pub(super) source: Rc<Source>,
     pub(super) id: Cell<ValueId>,
@@ -142,10 +146,10 @@ impl Pages {
     }
 }
 
-/// Writes those of one commit.
+/// Writes the changed pages of one value for one commit.
 pub(super) struct Writer<'e> {
     pub(super) id: ValueId,
-    /// No number is used twice.
+    /// The next page number. Numbers are never reused.
     pub(super) next: u64,
     pub(super) stamp: u64,
     pub(super) edits: &'e mut Vec<Edit>,

@@ -1,18 +1,20 @@
-//! Fields with values, in no promised order: what hashes, sets and the members of sorted sets are.
+//! An unordered map from fields to values, used for hashes, sets and the members of sorted sets.
 //!
-//! A small table keeps the order in which its fields came, as Redis does and programs rely on. A larger one is sorted by the CRC32C of
-//! each field, so a number says how far a scan has come, whatever is added or removed meanwhile.
+//! A small table keeps insertion order, because Redis does and applications rely on it. A larger one is sorted by each
+//! field's CRC32C, so a hash value works as a scan cursor that stays valid under concurrent changes.
 
 use bytes::Bytes;
 
 use super::tree::{Entry, Tree};
 use crate::fault::Result;
 
-/// Up to so many fields, and so many bytes in each field and value, a table is small.
-const SMALL: (u64, usize) = (128, 64);
+/// A table keeps insertion order up to this many fields.
+const SMALL_FIELDS_MAX: u64 = 128;
+/// A longer field or value also switches the table to hash order.
+const SMALL_ITEM_BYTES_MAX: usize = 64;
 const HASH_BYTES: usize = 4;
 
-/// See the module.
+/// A view of a tree as a map from fields to values.
 pub struct Table<'t>(&'t mut Tree);
 
 impl<'t> Table<'t> {
@@ -20,26 +22,26 @@ impl<'t> Table<'t> {
         Self(tree)
     }
 
-    /// Whether it still has its fields in the order in which they came.
+    /// Returns whether the fields are still in insertion order.
     #[must_use]
     pub fn is_small(&self) -> bool {
         !self.0.is_hashed
     }
 
-    /// The value of a field.
+    /// Returns the value of a field.
     pub fn get(&mut self, field: &[u8]) -> Result<Option<Bytes>> {
         if self.is_small() { Ok(self.0.search(field)?.map(|(_, value)| value)) } else { self.0.get(&hashed(field)) }
     }
 
-    /// Gives a field a value; the one that it had.
+    /// Sets a field, and returns its previous value.
     pub fn put(&mut self, field: &Bytes, value: Bytes) -> Result<Option<Bytes>> {
-        if self.is_small() && field.len().max(value.len()) <= SMALL.1 {
+        if self.is_small() && field.len().max(value.len()) <= SMALL_ITEM_BYTES_MAX {
             match self.0.search(field)? {
                 Some((_, before)) if before == value => return Ok(Some(before)),
                 Some((index, before)) => {
                     return self.0.replace_at(index, (field.clone(), value)).map(|()| Some(before));
                 }
-                None if self.0.len() < SMALL.0 => {
+                None if self.0.len() < SMALL_FIELDS_MAX => {
                     return self.0.insert_at(u64::MAX, (field.clone(), value)).map(|()| None);
                 }
                 None => {}
@@ -54,7 +56,7 @@ impl<'t> Table<'t> {
         self.0.put(hashed(field), value)
     }
 
-    /// Removes a field; the value that it had.
+    /// Removes a field, and returns its value.
     pub fn remove(&mut self, field: &[u8]) -> Result<Option<Bytes>> {
         if !self.is_small() {
             return self.0.remove(&hashed(field));
@@ -64,24 +66,25 @@ impl<'t> Table<'t> {
         Ok(Some(value))
     }
 
-    /// One of its entries, for a choice by chance.
+    /// Returns the entry at an index, for random sampling.
     pub fn at(&mut self, index: u64) -> Result<Option<Entry>> {
         Ok(self.0.at(index)?.map(|entry| self.plain(entry)))
     }
 
-    /// All entries.
+    /// Returns all entries.
     pub fn all(&mut self) -> Result<Vec<Entry>> {
         Ok(self.0.range(0..u64::MAX)?.into_iter().map(|entry| self.plain(entry)).collect())
     }
 
-    /// About so many entries from a cursor on, or all of a small table, and the next cursor. 0 begins and ends a scan.
+    /// Returns the next cursor and about `count` entries, or all entries of a small table. Cursor 0 starts and ends a
+    /// scan.
     pub fn scan(&mut self, cursor: u64, count: u64) -> Result<(u64, Vec<Entry>)> {
         if self.is_small() {
             return Ok((0, self.all()?));
         }
         let first = self.first_from(cursor)?;
         let last = self.0.at(first.saturating_add(count.max(1) - 1))?;
-        // Fields with one hash come together, since no cursor lies between them.
+        // Fields with the same hash must share a page, because no cursor can point between them.
         let next = last.and_then(|(key, _)| Some(u64::from(u32::from_be_bytes(*key.first_chunk()?)) + 1));
         let end = self.first_from(next.unwrap_or(u64::MAX))?;
         let found = self.0.range(first..end)?.into_iter().map(|entry| self.plain(entry)).collect();

@@ -1,9 +1,10 @@
-//! Entries in order, found by key or by position in logarithmic time: a B+ tree that counts, read page by page as it is needed.
+//! The counted B+ tree (an order-statistic tree) that stores Redis collections. It finds entries by key or by position
+//! in logarithmic time, and loads pages on demand.
 //!
-//! A tree is used by keys, which are then unique and sorted as bytes, or by positions alone, as a list is. Reading by position works in
-//! both.
+//! A tree is either keyed, with unique keys in byte order, or purely positional, like a list. Reading by position works
+//! in both.
 //!
-//! Not here: how nodes are cut and joined (node).
+//! Not here: splitting and merging nodes (`node`).
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -17,14 +18,14 @@ use super::node::{Child, HELD_BYTES, Node, PAGE_BYTES, Seek};
 use super::pages::{Pages, Writer};
 use crate::fault::{Fault, Result};
 
-/// Of a key and its value: the largest entry is a page by itself.
+/// The size limit of a key and its value together. The largest entry fills a page by itself.
 pub const ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 
-/// See the module.
+/// A B+ tree with lookup by key and by position.
 pub struct Tree {
     root: Node,
     pages: Rc<Pages>,
-    /// Of a table: it is no longer a short list.
+    /// For a table: the fields are in hash order rather than insertion order.
     pub(super) is_hashed: bool,
     is_changed: bool,
 }
@@ -34,41 +35,41 @@ impl Tree {
         Self { root: Node::Leaf(Vec::new()), pages: Rc::clone(pages), is_hashed: false, is_changed: false }
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.root.count()
     }
 
-    /// Whether it has none.
+    /// Returns whether the tree has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The value of a key.
+    /// Returns the value of a key.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
         Ok(self.root.find(Seek::Key(key), &self.pages)?.1.map(|(_, value)| value.clone()))
     }
 
-    /// How many keys are less than this one, which need not be there.
+    /// Returns the number of keys less than `key`, which need not exist.
     pub fn rank(&mut self, key: &[u8]) -> Result<u64> {
         Ok(self.root.find(Seek::Key(key), &self.pages)?.0)
     }
 
-    /// The entry at a position.
+    /// Returns the entry at a position.
     pub fn at(&mut self, index: u64) -> Result<Option<Entry>> {
         Ok(self.root.find(Seek::Index(index), &self.pages)?.1.cloned())
     }
 
-    /// The entries at these positions, as far as there are any.
+    /// Returns the entries in a range of positions, clamped to the tree's length.
     pub fn range(&mut self, range: Range<u64>) -> Result<Vec<Entry>> {
         let mut found = Vec::new();
         self.root.collect(&range, &self.pages, &mut found)?;
         Ok(found)
     }
 
-    /// Gives a key a value; the one that it had.
+    /// Sets a key, and returns its previous value.
     pub fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Bytes>> {
         let before = self.get(&key)?;
         if before.as_ref() != Some(&value) {
@@ -77,7 +78,7 @@ impl Tree {
         Ok(before)
     }
 
-    /// Removes a key; the value that it had.
+    /// Removes a key, and returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
         let (index, Some((_, value))) = self.root.find(Seek::Key(key), &self.pages)? else { return Ok(None) };
         let value = value.clone();
@@ -85,12 +86,12 @@ impl Tree {
         Ok(Some(value))
     }
 
-    /// In a tree that is used by positions: adds an entry before this one, or at the end.
+    /// Inserts an entry into a positional tree before `index`, or appends it if `index` is past the end.
     pub fn insert_at(&mut self, index: u64, entry: Entry) -> Result<()> {
         self.write(Seek::Index(index), entry, false)
     }
 
-    /// In a tree that is used by positions: replaces an entry.
+    /// Replaces an entry of a positional tree.
     pub fn replace_at(&mut self, index: u64, entry: Entry) -> Result<()> {
         self.write(Seek::Index(index), entry, true)
     }
@@ -105,7 +106,7 @@ impl Tree {
         self.reshape()
     }
 
-    /// Looks at every entry, of a tree that is not sorted: the position and the value of a key.
+    /// Searches an unsorted tree linearly, and returns the key's position and value.
     pub(super) fn search(&mut self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         self.root.search(key, &self.pages)
     }
@@ -118,7 +119,7 @@ impl Tree {
     fn write(&mut self, seek: Seek<'_>, entry: Entry, replaces: bool) -> Result<()> {
         let bytes = entry.0.len() + entry.1.len();
         if bytes > ENTRY_BYTES_MAX {
-            return Err(Fault::Abort(format!("ERR an element has {bytes} bytes; at most {ENTRY_BYTES_MAX}")));
+            return Err(Fault::Abort(format!("ERR the element has {bytes} bytes; the limit is {ENTRY_BYTES_MAX}")));
         }
         self.pages.source.hold(bytes + HELD_BYTES)?;
         self.is_changed = true;
@@ -129,7 +130,8 @@ impl Tree {
         self.reshape()
     }
 
-    /// Gives it a level more while its root is too large for a head, and one less while that has a single child that is not.
+    /// Adjusts the height: removes levels while the root has a single child, then adds levels while the root is too
+    /// large for the head row.
     fn reshape(&mut self) -> Result<()> {
         let empty = || Node::Leaf(Vec::new());
         while let Node::Inner(height, children) = &mut self.root

@@ -1,14 +1,17 @@
-//! The id of a server-sent event: a watch position that fits a proxy's limit for one header. Pure.
+//! Encodes a watch position as the ID of a server-sent event, short enough for a proxy's header size limit. Does no
+//! I/O.
 //!
-//! A position has a key range and a place for each shard. It has two encodings, both the base64 of a `WatchStarted` message:
+//! A position has one part per shard: a key range, and the timestamp reached in it (the protobuf field `place`). There
+//! are two encodings, both the base64 of a `WatchStarted` message:
 //!
-//! - the **full** form lists every part; kvctl, the clients and all releases read it;
-//! - the **compact** form has one part for all keys at the lowest place (the **floor**), the marker, and an extra field with the
-//!   boundaries and places in a few bytes each. A reader that does not know the field resumes at the floor.
+//! - The **full** form lists every part. kvctl, the clients and all releases read it.
+//! - The **compact** form has one part for all keys at the lowest timestamp (the **floor**), the marker part (whose
+//!   timestamp is `Timestamp::MAX`), and an extra field that packs each boundary and timestamp into a few bytes. A
+//!   reader that does not know that field resumes at the floor.
 //!
-//! Invariant: no id is ahead of the events that were sent, so resuming from it may repeat changes but never skips one.
+//! Invariant: no ID is ahead of the events that were sent, so resuming from it may repeat changes but never skips one.
 //!
-//! Not here: advancing the floor (barrier).
+//! Not here: advancing the floor (`barrier`).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -22,7 +25,7 @@ use prost::Message;
 /// With the name `Last-Event-ID`, the header stays below 4 KiB.
 const ID_BYTES_MAX: usize = 4000;
 
-/// A part of the full form has at least two keyspace IDs, a place and their tags.
+/// A part of the full form has at least two keyspace IDs, a timestamp and their tags.
 const FULL_PART_BYTES_MIN: usize = 16;
 
 /// `WatchStarted` with the extra field of the compact form.
@@ -37,7 +40,7 @@ struct Envelope {
 /// The parts into which the first range of an [`Envelope`] is divided.
 #[derive(Clone, PartialEq, Message)]
 struct PackedParts {
-    /// The milliseconds of the highest place.
+    /// The milliseconds of the highest timestamp.
     #[prost(uint64, tag = "1")]
     newest_ms: u64,
     /// For each part: 0 at the floor; else 1 + 2 × its age in milliseconds, plus 1 if its logical counter follows.
@@ -51,7 +54,7 @@ struct PackedParts {
     suffixes: Vec<u8>,
 }
 
-/// The full form.
+/// Encodes a position in the full form.
 pub(super) fn full(position: &Positions) -> String {
     URL_SAFE_NO_PAD.encode(WatchStarted { positions: position.to_pb() }.encode_to_vec())
 }
@@ -68,12 +71,12 @@ pub(super) fn decode(text: &str) -> Option<Vec<WatchPosition>> {
     }
 }
 
-/// The lowest place of a position.
+/// Returns the lowest timestamp of a position.
 pub(super) fn floor(position: &Positions) -> Timestamp {
     position.iter().map(|(_, place)| place).min().unwrap_or_default()
 }
 
-/// The first and the last bound of a position's encoded keys, apart from its marker.
+/// Returns the bounds of a position's encoded keys, excluding its marker.
 pub(super) fn span(position: &Positions) -> (Bytes, Bytes) {
     let ranges = || position.iter().filter(|(_, place)| *place != Timestamp::MAX).map(|(range, _)| range);
     ranges()
@@ -90,25 +93,25 @@ pub(super) fn raise(position: &Positions, floor: Timestamp) -> Positions {
     raised
 }
 
-/// Whether a position is too long for an id, and would fit if all its parts had the same place.
+/// Whether a position is too long for an id, and would fit if all its parts had the same timestamp.
 pub(super) fn needs_barrier(position: &Positions) -> bool {
     short(position).is_none() && short(&raise(position, highest(position))).is_some()
 }
 
-/// The highest place of a position, apart from its marker.
+/// Returns the highest timestamp of a position, excluding its marker.
 pub(super) fn highest(position: &Positions) -> Timestamp {
     position.iter().map(|(_, place)| place).filter(|place| *place != Timestamp::MAX).max().unwrap_or_default()
 }
 
-/// The exact position in a form that is short enough, preferably the full one.
+/// Encodes the exact position within the size limit, preferring the full form.
 fn short(position: &Positions) -> Option<String> {
     let fits = |id: &String| id.len() <= ID_BYTES_MAX;
     let may_fit = position.iter().count() <= ID_BYTES_MAX / FULL_PART_BYTES_MIN;
     may_fit.then(|| full(position)).filter(fits).or_else(|| compact(position).filter(fits))
 }
 
-/// None if the parts have gaps, or if the position has no marker: below the feature level that brings markers, the cluster may
-/// have nodes that do not read the compact form.
+/// Encodes a position in the compact form. Returns `None` if its parts have gaps or it has no marker: below the feature
+/// level that introduces markers, some nodes may not read this form.
 fn compact(position: &Positions) -> Option<String> {
     let (markers, parts): (Vec<_>, Vec<_>) =
         position.to_pb().into_iter().partition(|part| part.place == Timestamp::MAX.0);
@@ -122,7 +125,7 @@ fn compact(position: &Positions) -> Option<String> {
     let mut previous: Option<&WatchPosition> = None;
     for part in &parts {
         match previous {
-            // Neighbours with the same place become one part.
+            // Neighbours with the same timestamp become one part.
             Some(previous) if previous.place == part.place => continue,
             Some(previous) => packed.push_boundary(&previous.start, &part.start),
             None => {}
@@ -145,7 +148,7 @@ impl PackedParts {
         self.places.extend((counter > 0).then_some(counter));
     }
 
-    /// `boundary` is greater than `previous`.
+    /// Appends `boundary`, which must be greater than `previous`.
     fn push_boundary(&mut self, previous: &[u8], boundary: &[u8]) {
         if let (Some((previous_head, from)), Some((head, to))) =
             (previous.split_last_chunk(), boundary.split_last_chunk())
@@ -212,7 +215,7 @@ pub(super) struct EventId {
 }
 
 impl EventIds {
-    /// For a watch that starts at this position.
+    /// Creates the state for a watch that starts at this position.
     pub(super) fn new(start: &Positions) -> Self {
         Self { issued: start.clone(), sent: start.clone() }
     }
@@ -222,7 +225,7 @@ impl EventIds {
         self.sent.reach(range, place);
     }
 
-    /// The most exact id that is short enough for a watch that has reached this position; the full form if none is.
+    /// Returns the most precise ID within the size limit for the position `reached`, or the full form if none fits.
     pub(super) fn next(&mut self, reached: &Positions) -> EventId {
         if let Some(text) = short(reached) {
             *self = Self::new(reached);

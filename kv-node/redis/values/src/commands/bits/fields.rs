@@ -1,4 +1,4 @@
-//! BITFIELD: whole numbers of any width at any bit of a string.
+//! BITFIELD and BITFIELD_RO: integers of up to 64 bits at any bit offset of a string.
 
 use kv_resp::Reply;
 
@@ -10,7 +10,7 @@ use crate::fault::{Result, SYNTAX, error};
 const BAD_TYPE: &str =
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
 
-/// What becomes of a number that its field cannot hold.
+/// How to handle a value that does not fit its field.
 #[derive(Clone, Copy)]
 enum Overflow {
     Wrap,
@@ -69,13 +69,13 @@ impl Field {
         self.wrapped((self.offset..self.end()).fold(0, |number, at| number << 1 | i128::from(bit(string, at))))
     }
 
-    /// What the action answers; None if it overflows and is to fail then.
+    /// Applies the action and returns its reply, or `None` on an overflow in FAIL mode.
     fn apply(self, action: Action, string: &mut [u8]) -> Option<i64> {
         let before = self.read(string);
         let after = match action {
             Action::Get => return Some(before),
             Action::Set(number, overflow) if self.is_signed => self.fitted(number.into(), overflow)?,
-            // To an unsigned field, a negative number is a very large one.
+            // An unsigned field treats a negative number as a very large one.
             Action::Set(number, overflow) => self.fitted(number.cast_unsigned().into(), overflow)?,
             Action::Add(number, overflow) => self.fitted(i128::from(before) + i128::from(number), overflow)?,
         };

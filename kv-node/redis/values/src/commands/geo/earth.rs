@@ -1,23 +1,26 @@
-//! Points on a sphere, the cells of a grid over it, and the cells that cover an area.
+//! Geometry for the geospatial commands: distances on a sphere, the geohash grid, and the cells that cover a search
+//! area.
 //!
-//! Invariants: a score is the number of a cell of the finest grid, with the bits of its column and its row in turn, so each coarser cell is
-//! one range of scores; the arithmetic keeps the order of Redis's, since scores and distances are to be equal to the last bit.
+//! Invariants:
+//! - A score interleaves the column and row bits of a cell in the finest grid (Z-order), so every coarser cell is one
+//!   contiguous range of scores.
+//! - Floating-point operations run in the same order as in Redis, so that scores and distances are bit-identical.
 
 use std::ops::Range;
 
-/// In metres.
+/// The Earth's radius in metres.
 const RADIUS: f64 = 6_372_797.560_856;
 /// Half the width of the Mercator map, in metres.
 const HALF_MAP: f64 = 20_037_726.37;
 const LONGITUDE_MAX: f64 = 180.0;
-/// Where the Mercator map ends.
+/// The latitude limit of the Mercator projection.
 const LATITUDE_MAX: f64 = 85.051_128_78;
-/// How often the finest grid halves each axis.
+/// The number of bits per axis in the finest grid.
 const FINEST: u32 = 26;
 /// The steps east and north to a cell's neighbours, in the order in which a search reads them.
 const AROUND: [(i32, i32); 8] = [(0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
 
-/// In degrees.
+/// Coordinates in degrees.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Point {
     pub(super) longitude: f64,
@@ -29,7 +32,7 @@ impl Point {
         self.longitude.abs() <= LONGITUDE_MAX && self.latitude.abs() <= LATITUDE_MAX
     }
 
-    /// The middle of the cell that a score names.
+    /// Returns the centre of the cell that a score encodes.
     pub(super) fn of_score(score: f64) -> Self {
         let bits = if score < 0.0 { (score as i64).cast_unsigned() } else { score as u64 };
         let cell = Cell { column: gather(bits >> 1), row: gather(bits), depth: FINEST };
@@ -41,14 +44,15 @@ impl Point {
         Cell::at(self, FINEST, LATITUDE_MAX).number() as f64
     }
 
-    /// The standard geohash, whose grid reaches the poles. A score has no bits for the eleventh letter.
+    /// Returns the standard geohash, whose grid extends to the poles. The eleventh character is always 0, because a
+    /// score has no bits for it.
     pub(super) fn geohash(self) -> String {
         let number = Cell::at(self, FINEST, 90.0).number();
         let letter = |at: u32| "0123456789bcdefghjkmnpqrstuvwxyz".chars().nth((number >> (47 - 5 * at)) as usize % 32);
         (0..10).filter_map(letter).chain(['0']).collect()
     }
 
-    /// In metres, by the haversine formula.
+    /// Returns the distance in metres, using the haversine formula.
     pub(super) fn distance(self, other: Self) -> f64 {
         let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
         let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
@@ -60,7 +64,7 @@ impl Point {
     }
 }
 
-/// Of the grid that halves each axis `depth` times.
+/// A cell of the grid with `depth` bits per axis.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Cell {
     column: u32,
@@ -96,7 +100,7 @@ impl Cell {
         edge(index.into())..edge(f64::from(index) + 1.0)
     }
 
-    /// Beyond an edge of the map lies the opposite one.
+    /// Returns a neighbouring cell, wrapping around the edges of the map.
     fn moved(self, east: i32, north: i32) -> Self {
         let step = |index: u32, by| if by == 0 { index } else { index.wrapping_add_signed(by) % (1 << self.depth) };
         Self { column: step(self.column, east), row: step(self.row, north), ..self }
@@ -113,23 +117,23 @@ fn gather(bits: u64) -> u32 {
     (0..32).fold(0, |all, at| all | ((bits >> (2 * at) & 1) as u32) << at)
 }
 
-/// In the unit of its area.
+/// The shape of a search area, in the area's unit.
 #[derive(Clone, Copy)]
 pub(super) enum Shape {
     Circle { radius: f64 },
     Box { width: f64, height: f64 },
 }
 
-/// Where a search looks.
+/// The area of a search.
 pub(super) struct Area {
     pub(super) centre: Point,
     pub(super) shape: Shape,
-    /// In metres.
+    /// The length of the search's unit in metres.
     pub(super) unit: f64,
 }
 
 impl Area {
-    /// How many metres a point is from the centre, if it lies within.
+    /// Returns a point's distance from the centre in metres, or `None` if it is outside the area.
     pub(super) fn reach(&self, point: Point) -> Option<f64> {
         let distance = self.centre.distance(point);
         let is_within = match self.shape {
@@ -143,7 +147,7 @@ impl Area {
         is_within.then_some(distance)
     }
 
-    /// The scores of the cell of its centre, and of the neighbours that it reaches into.
+    /// Returns the score ranges of the centre's cell and of the neighbours that the area overlaps.
     pub(super) fn scores(&self) -> Vec<Range<f64>> {
         let (longitudes, latitudes) = self.bounds();
         let mut middle = Cell::at(self.centre, self.depth(), LATITUDE_MAX);
@@ -168,7 +172,7 @@ impl Area {
         cells.into_iter().map(Cell::scores).collect()
     }
 
-    /// Its longitudes, where it is nearest to a pole, and its latitudes.
+    /// Returns the bounding box as longitudes and latitudes. The width is measured at the edge nearest to a pole.
     fn bounds(&self) -> (Range<f64>, Range<f64>) {
         let (across, along) = match self.shape {
             Shape::Circle { radius } => (radius, radius),
@@ -180,7 +184,7 @@ impl Area {
         (longitude - east..longitude + east, latitude - north..latitude + north)
     }
 
-    /// Of a grid whose cells are about as large as it; they get narrower towards the poles.
+    /// Returns the grid depth whose cells are about as large as the area. Cells get narrower towards the poles.
     fn depth(&self) -> u32 {
         let radius = match self.shape {
             Shape::Circle { radius } => radius,

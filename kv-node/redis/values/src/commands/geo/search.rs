@@ -1,4 +1,4 @@
-//! The places within a circle or a box: GEOSEARCH, and the GEORADIUS commands that it has replaced.
+//! Finds the members of a geospatial index within a circle or a box: GEOSEARCH and the older GEORADIUS commands.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -11,10 +11,10 @@ use crate::commands::sorted_sets::scored::{Scored, store};
 use crate::db::Db;
 use crate::fault::{Result, SYNTAX, error};
 
-/// So many members are read at a time, so that ANY spares the rest.
+/// Members are read in chunks of this size, so that ANY can stop early.
 const STEP: u64 = 256;
 
-/// How a command is written.
+/// The syntax variant of a search command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     Search,
@@ -32,7 +32,7 @@ enum Centre {
 #[derive(Default)]
 struct Query<'a> {
     centre: Option<Centre>,
-    /// With its unit.
+    /// The shape, and its unit in metres.
     shape: Option<(Shape, f64)>,
     with_distance: bool,
     with_hash: bool,
@@ -47,7 +47,7 @@ struct Query<'a> {
 struct Found {
     member: Bytes,
     score: f64,
-    /// In the unit of the search.
+    /// The distance from the centre, in the unit of the search.
     distance: f64,
 }
 
@@ -144,7 +144,7 @@ impl<'a> Query<'a> {
         };
         let enough = self.count.filter(|_| self.takes_any).unwrap_or(usize::MAX);
         let mut found = within(&mut set, &Area { centre, shape, unit }, enough)?;
-        // A count means the nearest, unless any will do.
+        // COUNT without ANY implies nearest first.
         match self.is_descending.or((self.count.is_some() && !self.takes_any).then_some(false)) {
             Some(false) => found.sort_by(|left, right| left.distance.total_cmp(&right.distance)),
             Some(true) => found.sort_by(|left, right| right.distance.total_cmp(&left.distance)),
@@ -168,7 +168,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Anywhere if there is no such key, since nothing will be found then.
+/// Parses a member as the centre. If the key does not exist, the centre is arbitrary, because nothing will be found.
 fn member(args: &mut Args<'_>, set: &mut Option<Scored<'_>>) -> Result<Centre> {
     let member = args.take()?;
     let Some(set) = set else { return Ok(Centre::Member(Point::default())) };
@@ -193,7 +193,7 @@ fn rectangle(args: &mut Args<'_>) -> Result<(Shape, f64)> {
     Ok((Shape::Box { width, height }, unit(args)?))
 }
 
-/// Cell by cell, until there are enough.
+/// Scans the covering cells until `enough` members have been found.
 fn within(set: &mut Scored<'_>, area: &Area, enough: usize) -> Result<Vec<Found>> {
     let mut found = Vec::new();
     for scores in area.scores() {

@@ -1,13 +1,13 @@
-//! From elements to registers, and from registers to a count.
+//! HyperLogLog arithmetic: hashes elements to registers, and estimates the cardinality from the registers.
 //!
-//! The estimator is the improved one of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
+//! Uses the improved estimator of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
 
 use super::sketch::REGISTERS;
 
 /// The bits of a hash that do not choose the register.
 const SPARE_BITS: u32 = 64 - REGISTERS.ilog2();
 
-/// The register of an element, and the value that it is to have at least.
+/// Returns an element's register, and the value to which that register must be raised.
 pub(super) fn observe(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     (hash as usize % REGISTERS, (hash >> REGISTERS.ilog2()).trailing_zeros().min(SPARE_BITS) as u8 + 1)
@@ -27,7 +27,7 @@ fn murmur(bytes: &[u8]) -> u64 {
     fold(times(fold(hash)))
 }
 
-/// About how many different elements have left these registers.
+/// Estimates the number of distinct elements.
 pub(super) fn count(registers: &[u8]) -> u64 {
     let mut histogram = [0_u32; 64];
     for value in registers {

@@ -1,8 +1,9 @@
-//! The bytes of a HyperLogLog, which are those of Redis.
+//! The HyperLogLog encoding, which is byte-compatible with Redis.
 //!
-//! A header of 16 bytes has `HYLL`, the encoding, three unused bytes, and a count whose highest bit says that it is stale. Dense registers
-//! take six bits each, the lowest bit first. Sparse ones are runs: `00llllll` and `01llllll llllllll` of zeros, `1vvvvvll` of a value, with
-//! lengths and values less one.
+//! The 16-byte header holds `HYLL`, the encoding, three unused bytes, and a cached count whose highest bit marks it as
+//! stale. The dense encoding uses six bits per register, least significant bit first. The sparse encoding is
+//! run-length: `00llllll` and `01llllll llllllll` are runs of zeros, and `1vvvvvll` is a run of one value. Lengths and
+//! values are stored minus one.
 
 use bytes::Bytes;
 
@@ -13,13 +14,13 @@ pub(super) const REGISTERS: usize = 1 << 14;
 const MAGIC: &[u8] = b"HYLL";
 const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = REGISTERS * 6 / 8;
-/// With the header; Redis's default of `hll-sparse-max-bytes`.
+/// The size limit of the sparse encoding, including the header: Redis's default `hll-sparse-max-bytes`.
 const SPARSE_BYTES_MAX: usize = 3000;
 const SPARSE_VALUE_MAX: u8 = 32;
 const STALE: u64 = 1 << 63;
 const CORRUPT: Fault = error("INVALIDOBJ Corrupted HLL object detected");
 
-/// Registers with one value.
+/// Consecutive registers with the same value in the sparse encoding.
 #[derive(Clone, Copy)]
 struct Run {
     value: u8,
@@ -48,7 +49,7 @@ impl Run {
     }
 }
 
-/// See the module.
+/// A HyperLogLog in the dense or the sparse encoding.
 pub(super) struct Sketch {
     is_dense: bool,
     count: u64,
@@ -73,7 +74,7 @@ impl Sketch {
         }
     }
 
-    /// Its count is marked as stale.
+    /// Serializes the sketch, with its cached count marked as stale.
     pub(super) fn encode(&self) -> Bytes {
         [MAGIC, &[u8::from(!self.is_dense), 0, 0, 0], &(self.count | STALE).to_le_bytes(), &self.body].concat().into()
     }
@@ -82,12 +83,12 @@ impl Sketch {
         self.is_dense
     }
 
-    /// The count that a Redis has left in it.
+    /// Returns the cached count, if the sketch came from a Redis server with a valid one.
     pub(super) fn cached(&self) -> Option<u64> {
         (self.count & STALE == 0).then_some(self.count)
     }
 
-    /// Raises each of these registers to its own.
+    /// Raises each of `registers` to at least this sketch's value.
     pub(super) fn merge_into(&self, registers: &mut [u8]) -> Result<()> {
         if self.is_dense {
             for (four, &[low, middle, high]) in registers.chunks_mut(4).zip(self.body.as_chunks().0) {
@@ -115,7 +116,7 @@ impl Sketch {
         Ok(())
     }
 
-    /// Has a register hold at least this value; whether it held less.
+    /// Raises a register to at least `value`, and returns whether it changed.
     pub(super) fn raise(&mut self, register: usize, value: u8) -> Result<bool> {
         if !self.is_dense {
             if let Some(is_raised) = self.raise_sparse(register, value)? {
@@ -130,7 +131,7 @@ impl Sketch {
         Ok(more > 0)
     }
 
-    /// None if runs cannot hold it.
+    /// Raises a register in the sparse encoding. Returns `None` if the sketch must become dense.
     fn raise_sparse(&mut self, register: usize, value: u8) -> Result<Option<bool>> {
         if value > SPARSE_VALUE_MAX {
             return Ok(None);
@@ -156,7 +157,7 @@ impl Sketch {
         Ok(Some(true))
     }
 
-    /// Joins runs of one value among the five that a change can have touched.
+    /// Merges adjacent runs of the same value among the five runs that an update can affect.
     fn join(&mut self, mut at: usize) {
         for _ in 0..5 {
             let Some(run) = Run::at(&self.body, at) else { return };

@@ -1,4 +1,5 @@
-//! What tools ask about how a value is kept. Redis has its own ways to keep them, so these answers go by what a value holds now.
+//! OBJECT and MEMORY USAGE. Values are not stored in Redis's encodings, so the replies are derived from a value's
+//! current content.
 
 use kv_resp::Reply;
 
@@ -8,14 +9,15 @@ use crate::fault::{Result, SYNTAX, damaged, error};
 use crate::value::tree::Tree;
 use crate::value::{Collection, Kind};
 
-/// Redis packs up to so many elements into one piece,
+/// Lists up to this length are reported as `listpack`.
 const PACKED_MAX: u64 = 128;
-/// and so many members of a set if all are whole numbers.
+/// Sets of integers up to this size are reported as `intset`.
 const NUMBERS_MAX: u64 = 512;
-/// An estimate looks at no more entries of a tree.
+/// The most entries of a tree that a size estimate samples.
 const SAMPLES_MAX: u64 = 1024;
-/// About what a row and an entry take beside their keys and values.
-const OVERHEAD_BYTES: (u64, u64) = (32, 4);
+/// The approximate overhead of a row and of a tree entry, excluding keys and values.
+const ROW_OVERHEAD_BYTES: u64 = 32;
+const ENTRY_OVERHEAD_BYTES: u64 = 4;
 
 /// OBJECT ENCODING.
 pub(super) fn encoding(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
@@ -52,7 +54,7 @@ pub(super) fn frequency(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     db.kind(args.take()?)?.map_or(Ok(Reply::Null), |_| Err(refusal))
 }
 
-/// MEMORY USAGE: of one replica, before compression.
+/// MEMORY USAGE: the uncompressed size on one replica.
 pub(super) fn usage(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, mut samples) = (args.take()?, 5);
     while args.keyword("SAMPLES") {
@@ -67,16 +69,16 @@ pub(super) fn usage(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         let collection = db.collection(key, kind)?.ok_or_else(damaged)?;
         estimate(&mut collection.main, samples)?.saturating_add(estimate(&mut collection.index, samples)?)
     };
-    Ok(value.saturating_add(key.len() as u64 + OVERHEAD_BYTES.0).into())
+    Ok(value.saturating_add(key.len() as u64 + ROW_OVERHEAD_BYTES).into())
 }
 
-/// From entries at even distances.
+/// Estimates a tree's size from evenly spaced entries.
 fn estimate(tree: &mut Tree, samples: u64) -> Result<u64> {
     let (length, samples) = (tree.len(), samples.min(tree.len()));
     let mut bytes = 0;
     for sample in 0..samples {
         let (key, value) = tree.at(sample * length / samples)?.ok_or_else(damaged)?;
-        bytes += (key.len() + value.len()) as u64 + OVERHEAD_BYTES.1;
+        bytes += (key.len() + value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
     }
     Ok(bytes.saturating_mul(length).checked_div(samples).unwrap_or(0))
 }

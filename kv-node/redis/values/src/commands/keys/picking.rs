@@ -1,4 +1,4 @@
-//! Entries of a table, chosen by chance.
+//! Random sampling for HRANDFIELD, SRANDMEMBER, SPOP and ZRANDMEMBER.
 
 use bytes::Bytes;
 
@@ -8,14 +8,14 @@ use crate::fault::{Result, damaged, error};
 use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 
-/// The next argument, as a number whose sign says how it is meant, and which therefore must have an opposite.
+/// Parses a count whose sign selects a mode. Rejects `i64::MIN`, which cannot be negated.
 pub(crate) fn signed(args: &mut Args<'_>) -> Result<i64> {
     const NO_OPPOSITE: &str =
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
     Some(args.integer()?).filter(|number| *number != i64::MIN).ok_or(error(NO_OPPOSITE))
 }
 
-/// So many different entries, or all.
+/// Samples up to `count` entries without replacement.
 pub(crate) fn distinct(collection: &mut Collection, count: u64) -> Result<Vec<Entry>> {
     let length = collection.main.len();
     if count >= length {
@@ -25,7 +25,8 @@ pub(crate) fn distinct(collection: &mut Collection, count: u64) -> Result<Vec<En
     chosen.into_iter().map(|index| collection.table().at(index as u64)?.ok_or_else(damaged)).collect()
 }
 
-/// Different entries for a positive count; for a negative one exactly so many, each chosen anew. None of a key that does not exist.
+/// Samples without replacement if `count` is positive, and exactly `-count` entries with replacement if it is negative.
+/// A missing key yields no entries.
 pub(crate) fn pick(db: &mut Db, key: &Bytes, kind: Kind, count: i64) -> Result<Vec<Entry>> {
     let Some(length) = db.collection(key, kind)?.map(|collection| collection.main.len()) else { return Ok(Vec::new()) };
     let wanted = if count < 0 { count.unsigned_abs() } else { count.unsigned_abs().min(length) };

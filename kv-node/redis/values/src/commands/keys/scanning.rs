@@ -1,4 +1,4 @@
-//! What SCAN, HSCAN, SSCAN and ZSCAN share: the cursor, the options, the reply.
+//! Cursor parsing, options and replies shared by SCAN, HSCAN, SSCAN and ZSCAN.
 
 use bytes::Bytes;
 use kv_proto::glob::Glob;
@@ -11,10 +11,10 @@ use crate::fault::{Result, SYNTAX, error};
 use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 
-/// Matching may take a step for each byte of a text times each of the pattern. A pattern of unusual length gets no more than these.
+/// The work limit for an unusually long pattern. Matching may take text length × pattern length steps.
 const STEPS_MAX: usize = 1 << 28;
 
-/// What MATCH and KEYS choose by.
+/// The glob pattern of MATCH or KEYS.
 pub(crate) struct Pattern {
     glob: Glob,
     bytes: usize,
@@ -25,27 +25,29 @@ impl Pattern {
         Self { glob: Glob::new(text), bytes: text.len() }
     }
 
-    /// What all that fits begins with.
+    /// Returns the literal prefix that all matches share.
     pub(crate) fn prefix(&self) -> Vec<u8> {
         self.glob.prefix()
     }
 
-    /// The items whose names fit.
+    /// Returns the items whose names match.
     pub(crate) fn select<T>(&self, mut items: Vec<T>, name: impl Fn(&T) -> &Bytes) -> Result<Vec<T>> {
         let steps = || items.iter().map(|item| name(item).len()).sum::<usize>().saturating_mul(self.bytes);
         if self.bytes > PATTERN_BYTES_MAX && steps() > STEPS_MAX {
-            return Err(error("ERR the pattern is too long to be matched with so much: scan with a smaller COUNT"));
+            return Err(error(
+                "ERR the pattern is too long to match against this much data: scan with a smaller COUNT",
+            ));
         }
         items.retain(|item| self.glob.matches(name(item)));
         Ok(items)
     }
 }
 
-/// What follows a cursor.
+/// The options that follow the cursor.
 pub(crate) struct Options<'a> {
     pub(crate) pattern: Pattern,
     pub(crate) count: u64,
-    /// The name of a type; only SCAN takes one.
+    /// The TYPE option, which only SCAN accepts.
     pub(crate) kind: Option<&'a Bytes>,
 }
 
@@ -67,7 +69,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Read as loosely as Redis does: an empty one is 0, and a negative one counts down from 2^64.
+/// Parses a cursor as leniently as Redis: an empty one is 0, and a negative one wraps around 2^64.
 pub(crate) fn cursor(text: &[u8]) -> Result<u64> {
     let number =
         if text.is_empty() { Some(0) } else { std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()) };
@@ -75,13 +77,13 @@ pub(crate) fn cursor(text: &[u8]) -> Result<u64> {
     number.filter(fits).map(|number| number as u64).ok_or(error("ERR invalid cursor"))
 }
 
-/// The next cursor, and what was found.
+/// Builds a scan reply from the next cursor and the items.
 pub(crate) fn reply<T: Into<Reply>>(next: u64, found: impl IntoIterator<Item = T>) -> Reply {
     Reply::Array(vec![next.to_string().into(), Reply::array(found)])
 }
 
-/// Of `key cursor [MATCH pattern] [COUNT count]`: the next cursor and the entries whose keys fit, among those that `read` gives for a
-/// cursor and a count.
+/// Implements `key cursor [MATCH pattern] [COUNT count]`. Calls `read` with the cursor and count, and returns the next
+/// cursor and the matching entries.
 pub(crate) fn elements(
     db: &mut Db,
     mut args: Args<'_>,

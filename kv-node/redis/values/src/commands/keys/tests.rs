@@ -97,7 +97,7 @@ fn no_key_goes_to_another_database() {
     let memory = Memory::default();
     memory.run("SET a 1");
     for line in ["MOVE a 1", "SWAPDB 0 1", "COPY a b DB 1"] {
-        assert!(matches!(memory.run(line), Reply::Error(text) if text.contains("spans databases")), "{line}");
+        assert!(matches!(memory.run(line), Reply::Error(text) if text.contains("cannot span databases")), "{line}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! A list as a queue: adding at its ends, taking from them, and waiting until there is something to take.
+//! The list commands that push, pop and move elements at the ends, including the blocking variants.
 
 use std::ops::Range;
 
@@ -18,12 +18,12 @@ pub(super) enum End {
 }
 
 impl End {
-    /// A negative number counts from the tail.
+    /// Returns the tail for a negative number, and the head otherwise.
     pub(super) fn of_sign(number: i64) -> Self {
         if number < 0 { Self::Right } else { Self::Left }
     }
 
-    /// The positions that are so far from this end; the distances lie within the length.
+    /// Converts distances from this end, which must not exceed `length`, to positions.
     pub(super) fn positions(self, distances: Range<u64>, length: u64) -> Range<u64> {
         self.choose(distances.clone(), length - distances.end..length - distances.start)
     }
@@ -38,7 +38,7 @@ impl End {
     }
 }
 
-/// The length afterwards.
+/// Pushes elements, and returns the new length.
 fn add(db: &mut Db, key: &Bytes, end: End, elements: &[Bytes]) -> Result<u64> {
     let list = &mut db.collection_or_new(key, Kind::List)?.main;
     elements.iter().try_for_each(|element| list.insert_at(end.choose(0, u64::MAX), (Bytes::new(), element.clone())))?;
@@ -47,7 +47,8 @@ fn add(db: &mut Db, key: &Bytes, end: End, elements: &[Bytes]) -> Result<u64> {
     Ok(length)
 }
 
-/// Up to so many elements, the outermost first; None if there is no list. It tells nobody.
+/// Pops up to `count` elements, outermost first, without a keyspace notification. Returns `None` if the list does not
+/// exist.
 fn cut(db: &mut Db, key: &Bytes, end: End, count: u64) -> Result<Option<Vec<Bytes>>> {
     let Some(list) = db.collection(key, Kind::List)?.map(|list| &mut list.main) else { return Ok(None) };
     let taken = end.positions(0..count.min(list.len()), list.len());
@@ -59,7 +60,7 @@ fn cut(db: &mut Db, key: &Bytes, end: End, count: u64) -> Result<Option<Vec<Byte
     Ok(Some(elements))
 }
 
-/// The same of the first of these keys that has a list, with that key, and subscribers are told.
+/// Pops from the first existing list and sends a keyspace notification. Returns that key and the elements.
 fn take<'k>(db: &mut Db, keys: &'k [Bytes], end: End, count: u64) -> Result<Option<(&'k Bytes, Vec<Bytes>)>> {
     for key in keys {
         let Some(elements) = cut(db, key, end, count)? else { continue };
@@ -71,7 +72,7 @@ fn take<'k>(db: &mut Db, keys: &'k [Bytes], end: End, count: u64) -> Result<Opti
     Ok(None)
 }
 
-/// The reply if there was nothing to take; with a timeout, the command is tried again.
+/// Returns the reply for empty lists. With a timeout, also asks the frontend to block and retry.
 fn nothing(db: &mut Db, keys: &[Bytes], timeout_ms: Option<u64>) -> Reply {
     if let Some(timeout_ms) = timeout_ms {
         db.wait(keys, timeout_ms, true, None);
@@ -125,7 +126,8 @@ pub(super) fn pop_many_or_wait(db: &mut Db, mut args: Args<'_>) -> Result<Reply>
     pop_many(db, args, Some(timeout))
 }
 
-/// The ends are among the arguments unless they are given. A word after them is a timeout.
+/// Implements LMOVE and its variants. Parses the ends unless `ends` is given. A further argument is the blocking
+/// timeout.
 pub(super) fn transfer(db: &mut Db, mut args: Args<'_>, ends: Option<(End, End)>) -> Result<Reply> {
     let (source, destination) = (args.take()?, args.take()?);
     let (from, to) = if let Some(ends) = ends { ends } else { (End::parse(&mut args)?, End::parse(&mut args)?) };

@@ -1,4 +1,4 @@
-//! The table `cjson`, with the settings that Redis starts with. Strings are bytes, which need not be UTF-8.
+//! The `cjson` library for Lua scripts, with Redis's default settings. Strings are bytes and need not be UTF-8.
 
 use mlua::{Result, Table, Value};
 
@@ -6,7 +6,7 @@ use super::native::{Call, DEPTH_MAX, Library, as_number, fail, type_name};
 
 /// An array may have gaps while it is this short, or at least half full.
 const SPARSE_LENGTH: i64 = 10;
-/// Each byte with the letter that stands for it after a backslash.
+/// Pairs of a byte and its backslash escape letter.
 const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't')];
 
@@ -56,7 +56,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// With 14 digits, as Lua writes it.
+    /// Writes a number with 14 significant digits, as Lua does.
     fn number(&mut self, value: &Value) -> Result<()> {
         match self.call.lua.coerce_string(value.clone())? {
             Some(text) if as_number(value).is_some_and(f64::is_finite) => self.out.extend_from_slice(&text.as_bytes()),
@@ -114,7 +114,7 @@ impl Writer<'_> {
     }
 }
 
-/// How many keys a table has, and the greatest if all are whole numbers from 1 on, else 0.
+/// Returns a table's number of keys, and its largest key if all are positive integers (otherwise 0).
 pub(super) fn shape(call: &Call<'_>, table: &Table) -> Result<(i64, i64)> {
     let (mut count, mut greatest) = (0, Some(0));
     table.for_each(|key: Value, _: Value| {
@@ -129,7 +129,7 @@ enum Token {
     /// One of `{}[]:,`.
     Sign(u8),
     Plain(Value),
-    /// With what is wrong about it.
+    /// An invalid token, with a description of the error.
     Invalid(&'static str),
     End,
 }
@@ -138,7 +138,7 @@ struct Reader<'a> {
     call: &'a Call<'a>,
     text: &'a [u8],
     at: usize,
-    /// Where the last token did, or where it went wrong.
+    /// The offset of the last token, or of the error within it.
     began: usize,
 }
 
@@ -174,7 +174,7 @@ impl Reader<'_> {
         Ok(Value::Table(table))
     }
 
-    /// Also takes the colon.
+    /// Parses an object key and the colon after it.
     fn key(&mut self, token: Token) -> Result<Value> {
         let Token::Plain(key @ Value::String(_)) = token else { return self.expected("object key string", &token) };
         let colon = self.token()?;
@@ -228,7 +228,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Also `+1`, `01`, `Infinity` and `NaN`.
+    /// Parses a number, also accepting `+1`, `01`, `Infinity` and `NaN`.
     fn number(&mut self) -> Option<Token> {
         let word = self.rest().split(|byte| !byte.is_ascii_alphanumeric() && !b"+-.".contains(byte)).next()?;
         let number = str::from_utf8(word).ok()?.parse().ok()?;
@@ -257,7 +257,7 @@ impl Reader<'_> {
         }
     }
 
-    /// One `\uXXXX`, or two for a surrogate pair.
+    /// Parses one `\uXXXX` escape, or two for a surrogate pair.
     fn character(&mut self) -> Option<char> {
         let unit = || {
             let digits = self.rest().strip_prefix(b"\\u")?.get(..4)?;

@@ -1,4 +1,4 @@
-//! The table `cmsgpack`: MessagePack without its binary and extension types.
+//! The `cmsgpack` library for Lua scripts: MessagePack without the binary and extension types.
 
 use mlua::{Error, MultiValue, Result, Table, Value};
 use rmp::{Marker, encode};
@@ -6,7 +6,7 @@ use rmp::{Marker, encode};
 use super::json::shape;
 use super::native::{Call, DEPTH_MAX, Library, RESULTS_MAX, fail};
 
-/// A table that lies deeper is packed as nil, so one that holds itself can be packed.
+/// More deeply nested tables are packed as nil, so that packing a cyclic table terminates.
 const PACKED_DEPTH_MAX: usize = 16;
 
 pub(super) fn add(library: &Library<'_>) -> Result<()> {
@@ -58,7 +58,8 @@ fn pack_table(call: &Call<'_>, table: &Table, depth: usize, out: &mut Vec<u8>) -
     table.for_each(|key, value| [key, value].iter().try_for_each(|part| pack(call, part, depth, out)))
 }
 
-/// All values if both numbers are 0; else where the next begins, or -1, and at most so many from an offset on.
+/// Returns all values if `limit` and `offset` are both 0. Otherwise returns the next offset (-1 at the end), followed
+/// by up to `limit` values from `offset`.
 fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
     let (text, is_all) = (call.string(1)?.as_bytes(), (limit, offset) == (0, 0));
     let (Ok(most), Ok(start)) = (usize::try_from(limit), usize::try_from(offset)) else {
@@ -92,7 +93,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn value(&mut self, depth: usize) -> Result<Value> {
         self.call.run.spend_value(0)?;
-        // Markers of one type follow each other, each for twice as many bytes as the one before.
+        // The markers of one type are consecutive, and each doubles the width of the previous one.
         let marker = self.unsigned(1)? as u8;
         let width = |first: u8| 1 << (marker - first);
         match marker {

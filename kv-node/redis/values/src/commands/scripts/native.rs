@@ -1,4 +1,5 @@
-//! What the functions that are written in Rust have in common: their arguments, their errors, and the run that they are part of.
+//! Support for Lua functions that are implemented in Rust: argument access, errors, and the running script's time and
+//! memory limits.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -6,30 +7,30 @@ use std::time::{Duration, Instant};
 
 use mlua::{Error, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
 
-/// All other commands of its shard wait for a script.
+/// The time limit for scripts. All other Redis commands of the shard wait while one runs.
 pub(super) const TIME_MAX: Duration = Duration::from_secs(5);
-/// Of a Lua state, and of a string that is put together outside it.
+/// The memory limit of a Lua state, and of a string that is built outside it.
 pub(super) const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// Of JSON and MessagePack, which are read and written by recursion.
+/// The nesting limit for JSON and MessagePack, which are processed recursively.
 pub(super) const DEPTH_MAX: usize = 200;
-/// As many values as Lua lets a function return.
+/// The most values that Lua lets a function return.
 pub(super) const RESULTS_MAX: usize = 8000;
-/// Lua's name for the text of a script.
+/// The chunk name of a script in Lua's error messages.
 pub(super) const SOURCE: &str = "@user_script";
-/// So many small steps, such as comparing a byte, are taken between two looks at the clock.
+/// The number of small steps, such as byte comparisons, between two timeout checks.
 const STEPS: usize = 1 << 14;
-/// The script's own function is looked for among so many callers.
+/// The number of stack frames that are searched for the script's own function.
 const CALLERS_MAX: usize = 16;
 
-/// All that a script can change outside Lua. It is set anew for each.
+/// All state that a script can change outside Lua. It is reset for each script.
 pub(super) struct Run {
     began: Cell<Instant>,
     steps: Cell<usize>,
-    /// Nothing more of it is to run, whatever it catches.
+    /// The script has been aborted and must not continue, even if it catches the error.
     pub(super) is_ended: Cell<bool>,
-    /// As `redis.setresp` says.
+    /// Set by `redis.setresp`.
     pub(super) is_resp3: Cell<bool>,
-    /// Of `math.random`; drawn when it is first needed.
+    /// The state of `math.random`, seeded on first use.
     pub(super) seed: Cell<Option<u64>>,
 }
 
@@ -49,38 +50,39 @@ impl Run {
         self.began.get().elapsed()
     }
 
-    /// Fails from the moment that the script is to end.
+    /// Fails if the script has been aborted or has timed out.
     pub(super) fn check(&self) -> Result<()> {
         self.is_ended.set(self.is_ended.get() || self.elapsed() > TIME_MAX);
-        if self.is_ended.get() { fail("the script was ended") } else { Ok(()) }
+        if self.is_ended.get() { fail("the script was aborted") } else { Ok(()) }
     }
 
-    /// The same, now and then, for loops that Lua's hook does not see.
+    /// Counts work and periodically checks the timeout, for Rust loops that Lua's instruction hook cannot interrupt.
     pub(super) fn spend(&self, steps: usize) -> Result<()> {
         let steps = self.steps.get().saturating_add(steps);
         self.steps.set(if steps < STEPS { steps } else { 0 });
         if steps < STEPS { Ok(()) } else { self.check() }
     }
 
-    /// The same for one value that goes into Lua or comes out of it, with the bytes that were put together so far.
+    /// Counts the work of converting one value to or from Lua, and checks the `bytes` built so far against the memory
+    /// limit.
     pub(super) fn spend_value(&self, bytes: usize) -> Result<()> {
         if bytes > MEMORY_BYTES_MAX { fail("not enough memory") } else { self.spend(STEPS / 64) }
     }
 }
 
-/// An error that a script sees as this text after its position.
+/// Returns an error that the script sees as `text`, prefixed with its source position.
 pub(super) fn fail<T>(text: impl Into<String>) -> Result<T> {
     Err(Error::RuntimeError(text.into()))
 }
 
-/// The line of the script that is running.
+/// Returns the current line of the running script.
 pub(super) fn line(lua: &Lua) -> Option<usize> {
     let own =
         |frame: &mlua::debug::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(SOURCE));
     (0..CALLERS_MAX).find_map(|level| lua.inspect_stack(level, own).flatten())
 }
 
-/// As Lua calls it.
+/// Returns the type name that Lua 5.1 uses for a value.
 pub(super) fn type_name(value: &Value) -> &'static str {
     match value.type_name() {
         "integer" => "number",
@@ -89,12 +91,12 @@ pub(super) fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// Of a number; a string is none.
+/// Returns the value of a number, without coercing strings.
 pub(super) fn as_number(value: &Value) -> Option<f64> {
     value.as_number().or_else(|| value.as_integer().map(|whole| whole as f64))
 }
 
-/// One call. Arguments are counted from 1.
+/// One call from Lua to Rust. Arguments are numbered from 1.
 pub(super) struct Call<'a> {
     pub(super) lua: &'a Lua,
     pub(super) run: &'a Run,
@@ -128,7 +130,7 @@ impl Call<'_> {
     }
 }
 
-/// A table that functions are added to.
+/// A Lua table in which Rust functions are registered.
 pub(super) struct Library<'a> {
     pub(super) lua: &'a Lua,
     pub(super) run: &'a Rc<Run>,

@@ -1,4 +1,4 @@
-//! The table `bit`, and `math.random` with a seed that belongs to one run.
+//! The `bit` library for Lua scripts, and a `math.random` whose seed is private to each script run.
 
 use mlua::Result;
 
@@ -15,7 +15,7 @@ const SHIFTS: [(&str, Binary); 5] = [
     ("ror", |bits, by| bits.rotate_right(by.cast_unsigned())),
 ];
 
-/// The lowest 32 bits of the nearest whole number, which this sum leaves at the end of its mantissa.
+/// Rounds an argument to an integer and returns its low 32 bits. The addition moves them to the end of the mantissa.
 fn bits(call: &Call<'_>, at: usize) -> Result<i32> {
     Ok((call.number(at)? + (3_u64 << 51) as f64).to_bits() as i32)
 }
@@ -40,7 +40,8 @@ pub(super) fn add_bits(bit: &Library<'_>) -> Result<()> {
     })
 }
 
-/// The generator is POSIX's `lrand48`, so that a seed gives the numbers that it gives in Redis.
+/// Registers `math.random` and `math.randomseed`. They use POSIX's `lrand48`, so a seed yields the same sequence as in
+/// Redis.
 pub(super) fn add_chance(math: &Library<'_>) -> Result<()> {
     math.add("randomseed", |call| {
         call.run.seed.set(Some(u64::from(call.number(1)? as i64 as u32) << 16 | 0x330e));

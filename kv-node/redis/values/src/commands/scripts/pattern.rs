@@ -1,4 +1,5 @@
-//! Lua's patterns, matched by backtracking. Lua's own matcher recurses without a bound, and no hook can end it.
+//! A backtracking matcher for Lua patterns. It replaces Lua's own, which recurses without limit and cannot be
+//! interrupted on a timeout.
 
 use std::ops::Range;
 
@@ -7,14 +8,14 @@ use mlua::Result;
 use super::native::{Run, fail};
 
 const CAPTURES_MAX: usize = 32;
-/// Of captures and repetitions in one pattern, as later versions of Lua have it.
+/// The recursion limit for captures and repetitions, as in later Lua versions.
 const DEPTH_MAX: usize = 200;
 
 #[derive(Clone)]
 pub(super) enum Capture {
     Open(usize),
     Text(Range<usize>),
-    /// Of `()`.
+    /// A position capture, `()`.
     Position(usize),
 }
 
@@ -23,19 +24,19 @@ pub(super) struct Matcher<'a> {
     pub(super) text: &'a [u8],
     pattern: &'a [u8],
     pub(super) is_anchored: bool,
-    /// Of the last match.
+    /// The captures of the last match.
     pub(super) captures: Vec<Capture>,
 }
 
 impl<'a> Matcher<'a> {
     pub(super) fn new(run: &'a Run, text: &'a [u8], pattern: &'a [u8]) -> Self {
-        // In Lua 5.1 a pattern ends at a zero.
+        // In Lua 5.1 a pattern ends at a NUL byte.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
         let after = pattern.strip_prefix(b"^");
         Self { run, text, pattern: after.unwrap_or(pattern), is_anchored: after.is_some(), captures: Vec::new() }
     }
 
-    /// The first match from an offset on.
+    /// Returns the first match at or after `from`.
     pub(super) fn find(&mut self, from: usize) -> Result<Option<Range<usize>>> {
         for start in (from..=self.text.len()).take(if self.is_anchored { 1 } else { usize::MAX }) {
             self.captures.clear();
@@ -46,7 +47,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Where the rest of a pattern ends, if it matches here.
+    /// Matches the remaining pattern at `at`, and returns the end of the match.
     fn matches(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>> {
         if depth > DEPTH_MAX {
             return fail("pattern too complex");
@@ -125,7 +126,7 @@ impl<'a> Matcher<'a> {
         Ok(found)
     }
 
-    /// `%bxy`.
+    /// Matches a balanced pair, `%bxy`.
     fn balanced(&self, at: usize, opening: u8, closing: u8) -> Result<Option<usize>> {
         let Some(rest) = self.text.get(at..).and_then(|rest| rest.strip_prefix(&[opening])) else { return Ok(None) };
         let mut open = 1;
@@ -137,7 +138,7 @@ impl<'a> Matcher<'a> {
         Ok(inner.map(|inner| at + inner + 2))
     }
 
-    /// `%f[set]`.
+    /// Matches a frontier, `%f[set]`.
     fn frontier<'p>(&self, at: usize, pattern: &'p [u8]) -> Result<(Option<usize>, &'p [u8])> {
         if !pattern.starts_with(b"[") {
             return fail("missing '[' after '%f' in pattern");
@@ -148,7 +149,7 @@ impl<'a> Matcher<'a> {
         Ok(((!has(at.checked_sub(1)) && has(Some(at))).then_some(at), rest))
     }
 
-    /// `%1`.
+    /// Matches a backreference, such as `%1`.
     fn again(&self, at: usize, digit: u8) -> Result<Option<usize>> {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             None | Some(Capture::Open(_)) => fail("invalid capture index"),
@@ -161,7 +162,7 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// What stands for one byte at the start of a pattern, and the rest.
+/// Splits the leading character class from the rest of a pattern.
 fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8])> {
     let length = match pattern {
         [b'%'] => return fail("malformed pattern (ends with '%')"),
@@ -208,7 +209,7 @@ fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
     }
 }
 
-/// Whether `%` with this letter stands for a byte.
+/// Returns whether a byte belongs to the class `%letter`.
 fn is_named(byte: u8, letter: u8) -> bool {
     let is_so = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

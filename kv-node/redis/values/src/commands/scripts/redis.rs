@@ -1,4 +1,4 @@
-//! The table `redis`: commands as scripts call them, and the small functions beside them.
+//! The `redis` library for Lua scripts: `redis.call`, `redis.pcall` and their helper functions.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use crate::db::Db;
 use crate::fault::Fault;
 use crate::spec::{Effect, Spec};
 
-/// They are about a connection.
+/// Commands that scripts cannot call because they need a connection.
 const NOT_ALLOWED: [&str; 16] = [
     "auth",
     "client",
@@ -62,7 +62,7 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Result<T> {
     Err(Error::external(Refusal(text.into())))
 }
 
-/// `call` and `pcall` are added for each run, since they borrow its database.
+/// Registers the library, except for `call` and `pcall`. Those are added per run, because they borrow the database.
 pub(super) fn add(redis: &Library<'_>) -> Result<()> {
     CONSTANTS.into_iter().try_for_each(|(name, number)| redis.table.raw_set(name, number))?;
     redis.table.raw_set("REDIS_VERSION", "7.2.4")?;
@@ -80,14 +80,15 @@ pub(super) fn add(redis: &Library<'_>) -> Result<()> {
         (1, _) => refuse("ERR RESP version must be 2 or 3."),
         _ => refuse("ERR redis.setresp() requires one argument."),
     })?;
-    // A script may be evaluated several times, and the node's log is not its users' to fill.
+    // Log messages are discarded: a script may be evaluated several times, and users must not be able to flood the
+    // node's log.
     redis.add("log", |call| match (call.values.len(), call.number(1).map(|level| level as i64)) {
         (..2, _) => refuse("ERR redis.log() requires two arguments or more."),
         (_, Err(_)) => refuse("ERR First argument must be a number (log level)."),
         (_, Ok(0..=3)) => Ok(()),
         (_, Ok(_)) => refuse("ERR Invalid debug level."),
     })?;
-    // Effects are what is replicated, and always all of them.
+    // These two do nothing, because all effects of a script are always replicated.
     redis.add("replicate_commands", |_| Ok(true))?;
     redis.add("set_repl", |call| match (call.values.len(), call.integer_or(1, 0).unwrap_or(0)) {
         (1, 0..=3) => Ok(()),
@@ -109,7 +110,7 @@ fn line_reply(call: &Call<'_>, field: &str) -> Result<Table> {
     call.lua.create_table_from([(field, call.lua.create_string([kind, text].concat())?)])
 }
 
-/// Runs the command that a script calls. Fails only if the script is to end.
+/// Runs a command for a script. Fails only if the script must be aborted.
 pub(super) fn command(call: &Call<'_>, db: &mut Db, may_write: bool) -> Result<Reply> {
     let words: std::result::Result<Vec<_>, _> = call.values.iter().map(|value| word(db, value)).collect();
     let reply = match words.and_then(|words| permit(&words, may_write).map(|()| words)) {
@@ -125,7 +126,7 @@ pub(super) fn command(call: &Call<'_>, db: &mut Db, may_write: bool) -> Result<R
 fn word(db: &mut Db, value: &Value) -> std::result::Result<Bytes, &'static str> {
     const NO_WORD: &str = "ERR Lua redis lib command arguments must be strings or integers";
     if let Value::String(text) = value {
-        // One long string may be named thousands of times.
+        // Bound the memory, because one long string may be passed thousands of times.
         let text = text.as_bytes();
         db.hold(text.len()).map_err(|fault| db.fail(fault)).map_err(|()| NO_WORD)?;
         return Ok(Bytes::copy_from_slice(&text));

@@ -1,4 +1,4 @@
-//! Replies as Lua values, and Lua values as replies. No metamethod is called for either.
+//! Converts between Redis replies and Lua values, without calling any metamethod.
 
 use bytes::Bytes;
 use kv_resp::{Reply, double_text};
@@ -9,16 +9,16 @@ use crate::db::Db;
 
 /// Nodes send replies to each other as protobuf messages, whose depth is limited.
 const DEPTH_MAX: usize = 30;
-/// Of a status or an error.
+/// The length limit of a status or error reply.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// As a status or an error can say it; in Redis that ends at a zero.
+/// Makes text valid for a status or error reply. As in Redis, it is truncated at the first NUL byte.
 pub(super) fn one_line(text: &[u8]) -> String {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text.get(..LINE_BYTES_MAX).unwrap_or(text)).replace(['\r', '\n'], " ")
 }
 
-/// What `redis.call` gives.
+/// Converts a reply to the value that `redis.call` returns.
 pub(super) fn to_lua(lua: &Lua, run: &Run, reply: Reply) -> Result<Value> {
     run.spend_value(0)?;
     let is_resp3 = run.is_resp3.get();
@@ -63,7 +63,8 @@ pub(super) fn list(lua: &Lua, run: &Run, items: impl Iterator<Item = Reply>) -> 
     Ok(Value::Table(table))
 }
 
-/// What a script's result is answered as. It is counted as held, since tables may share what they hold.
+/// Converts a script's result to a reply. The reply is charged to the memory limit, because shared references can make
+/// it far larger than the Lua value.
 pub(super) fn from_lua(db: &mut Db, run: &Run, value: &Value, depth: usize) -> Result<Reply> {
     hold(db, run, size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len()))?;
     if let Value::Table(table) = value {
@@ -103,7 +104,7 @@ fn from_table(db: &mut Db, run: &Run, table: &Table, depth: usize) -> Result<Rep
     table.sequence_values().map(|value| convert(value?)).collect::<Result<_>>().map(Reply::Array)
 }
 
-/// Of a table that stands for a reply which holds no others.
+/// Converts a table that represents a scalar reply, such as `{ok = "OK"}`.
 fn scalar(table: &Table) -> Result<Option<Reply>> {
     let string = |table: &Table, field: &str| {
         table.raw_get::<Value>(field).map(|value| value.as_string().map(|text| text.as_bytes()))

@@ -1,7 +1,7 @@
--- Builds the world that scripts see, once for each state. What is not named here is out of their reach.
+-- Builds the global environment of scripts, once per Lua state. Scripts can access only the names listed here.
 --
--- All tables that scripts share are empty fronts of the real ones. Whatever catches an error, or loops in C where no
--- hook is called, asks `check`, which fails once the script is to end.
+-- Shared tables are exposed through empty read-only proxies. Every function that catches errors, or loops in C where no
+-- hook runs, calls `check`, which fails once the script has been aborted or has timed out.
 
 local host = ...
 local check, line, explain, step = host.check, host.line, host.explain, host.step
@@ -10,9 +10,9 @@ local byte, sub, rep, replace = string.byte, string.sub, string.rep, string.gsub
 local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
 local create, resume = coroutine.create, coroutine.resume
 
--- No table has more elements than fit the memory, though one with gaps may tell any length.
+-- The most elements that fit the memory limit. A table with holes may report any length.
 local ELEMENTS_MAX = host.memory / 16
--- The compiler is given so many bytes between two looks at the clock.
+-- The number of bytes to compile between two timeout checks.
 local PIECE = 1024
 local READ_ONLY = "Attempt to modify a readonly table"
 
@@ -36,7 +36,7 @@ local function text_of(value, at, name)
   error("bad argument #" .. at .. " to '" .. name .. "' (string expected, got " .. type(value) .. ")", 3)
 end
 
--- Whether C may count to it.
+-- Returns whether an index is small enough for a C loop to count up to it.
 local function is_near(index, most)
   index = tonumber(index)
   return not index or (index >= -most and index <= most)
@@ -87,7 +87,7 @@ function world.pcall(...)
   return caught(pcall(...))
 end
 
--- The handler runs after the stack is unwound: for an error of the hook, it would else run with hooks switched off.
+-- The handler runs after the stack is unwound. Otherwise, for an error from the hook, it would run with hooks disabled.
 local function handled(handler, is_ok, ...)
   if is_ok then return true, ... end
   check()
@@ -105,7 +105,7 @@ local function passed(is_ok, ...)
   error((...), 0)
 end
 
--- A new coroutine counts its instructions from nothing, so many short ones would never meet the hook.
+-- A new coroutine restarts the instruction count, so many short ones would never trigger the hook.
 function coroutine.create(body)
   check()
   return create(body)
@@ -182,7 +182,7 @@ function world.collectgarbage(option)
   return 0
 end
 
--- Strings. `step` tells where the next match begins and ends, and its captures.
+-- Strings. `step` returns the start, end and captures of the next match.
 
 function string.rep(text, count)
   if text == "" and tonumber(count) then return "" end
@@ -232,7 +232,7 @@ end
 
 string.gfind, string.dump = string.gmatch, nil
 
--- The world.
+-- The global environment.
 
 for _, name in ipairs({
   "_VERSION", "assert", "error", "gcinfo", "getmetatable", "ipairs", "next", "pairs", "rawequal", "select",
@@ -258,7 +258,7 @@ local function note_line(problem)
   return problem
 end
 
--- Whether it came to its end; its result or its error; the line of that.
+-- Runs a script. Returns whether it succeeded, its result or error, and the line of the error.
 local function run(script, keys, arguments, call, protected_call)
   world.KEYS, world.ARGV, redis.call, redis.pcall, failed_at = keys, arguments, call, protected_call, nil
   local is_ok, result = xpcall(script, note_line)

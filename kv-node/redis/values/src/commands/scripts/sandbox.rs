@@ -1,9 +1,11 @@
-//! The Lua state of a thread, with the scripts that it has compiled. `sandbox.lua` builds what they see.
+//! The per-thread Lua sandbox and its cache of compiled scripts. `sandbox.lua` builds the scripts' global environment.
 //!
-//! Invariants: nothing that a script does is there for the next; a script takes bounded time and memory, whatever it catches; a state
-//! in which one was ended is not used again.
+//! Invariants:
+//! - A script leaves no state behind for the next one.
+//! - A script's time and memory are bounded, even if it catches errors.
+//! - A Lua state in which a script was aborted is never reused.
 //!
-//! Not here: the libraries (redis, json, message_pack, structs, numbers, strings).
+//! Not here: the libraries (`redis`, `json`, `message_pack`, `structs`, `numbers`, `strings`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,9 +21,10 @@ use super::{NO_SCRIPT, json, message_pack, numbers, replies, sha1, strings, stru
 use crate::db::Db;
 use crate::fault::{Fault, Result};
 
-/// The clock is asked after so many instructions, any of which may copy a long string.
+/// The number of Lua instructions between timeout checks. It is small because one instruction may copy a long string.
 const INSTRUCTIONS: u32 = 250;
-/// A state that holds more between scripts is collected, and given up with all that it has compiled unless that frees half.
+/// A state that uses more memory after a script is garbage-collected. Unless it then uses less than half of this, it is
+/// dropped with its compiled scripts.
 const KEPT_BYTES_MAX: usize = MEMORY_BYTES_MAX / 4;
 /// The name of `sandbox.lua` in Lua's errors.
 const OWN_SOURCE: &str = "sandbox";
@@ -31,16 +34,16 @@ thread_local! {
 }
 
 pub(super) struct Script<'a> {
-    /// The SHA-1 of its text.
+    /// The SHA-1 of `text`.
     pub(super) name: &'a str,
     pub(super) text: &'a [u8],
-    /// Its text without the line of flags.
+    /// The source without its shebang line.
     pub(super) code: &'a [u8],
     pub(super) may_write: bool,
 }
 
 pub(super) struct Sandbox {
-    /// Functions by the names of their scripts.
+    /// Compiled functions by SHA-1.
     compiled: Table,
     compiler: Function,
     runner: Function,
@@ -48,7 +51,7 @@ pub(super) struct Sandbox {
     lua: Lua,
 }
 
-/// Lends the state of this thread for one script, whose time counts from then.
+/// Runs `work` with this thread's sandbox. The time limit counts from `began`.
 pub(super) fn with<T>(began: Instant, work: impl FnOnce(&Sandbox) -> Result<T>) -> Result<T> {
     let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
     sandbox.run.begin(began);
@@ -93,7 +96,8 @@ impl Sandbox {
         if let Ok(Some(function)) = self.compiled.raw_get(script.name) {
             return Ok(function);
         }
-        // Whoever can write rows could else put a text of theirs under the name of another database's script.
+        // The cache is shared by all databases. Without this check, a user who can write raw rows could poison it under
+        // the SHA-1 of another database's script.
         if sha1(script.text) != script.name {
             return Err(NO_SCRIPT);
         }
@@ -108,7 +112,8 @@ impl Sandbox {
         }
     }
 
-    /// Runs it with its keys and its other arguments. What it wrote before an error stays, so that is a reply like any other.
+    /// Runs a script with its KEYS and ARGV. Writes made before a script error are kept, so such an error is an
+    /// ordinary reply.
     pub(super) fn run(
         &self,
         db: &mut Db,
@@ -151,30 +156,31 @@ impl Sandbox {
         })
     }
 
-    /// Ends the job, and with it this state. If the job has failed already, it is answered with that.
+    /// Aborts the job and marks this state for disposal. If the job has already failed, the earlier error takes
+    /// precedence.
     fn give_up(&self, error: &Error) -> Fault {
         self.run.is_ended.set(true);
         let why = if self.run.elapsed() > TIME_MAX {
-            format!("it ran for {} seconds", TIME_MAX.as_secs())
+            format!("it exceeded the time limit of {} seconds", TIME_MAX.as_secs())
         } else {
             explain(error).0
         };
-        Fault::Abort(format!("ERR the script was ended, and has changed nothing: {why}"))
+        Fault::Abort(format!("ERR the script was aborted and changed nothing: {why}"))
     }
 
     fn failure(&self, script: &Script<'_>, problem: &Value, line: Option<usize>) -> Reply {
         let (mut text, is_reply) = self.text(problem);
-        // A function that stands in for one of Lua's fails where the script called it.
+        // Report an error in one of the sandbox's wrapper functions at the script's call site.
         if let Some((_, rest)) = text.strip_prefix(OWN_SOURCE).and_then(|rest| rest.strip_prefix(':')?.split_once(": "))
         {
             text = line.map_or_else(|| rest.to_owned(), |line| format!("user_script:{line}: {rest}"));
         }
-        let place = line.map(|line| format!(", on {SOURCE}:{line}")).unwrap_or_default();
+        let location = line.map(|line| format!(", on {SOURCE}:{line}")).unwrap_or_default();
         let kind = if is_reply { "" } else { "ERR " };
-        Reply::error(replies::one_line(format!("{kind}{text} script: {}{place}.", script.name).as_bytes()))
+        Reply::error(replies::one_line(format!("{kind}{text} script: {}{location}.", script.name).as_bytes()))
     }
 
-    /// What a script raised, without running any of its code; and whether that is an error reply as it is.
+    /// Returns the text of a raised value without running script code, and whether that text is a complete error reply.
     fn text(&self, problem: &Value) -> (String, bool) {
         if let Value::Error(error) = problem {
             return explain(error);
@@ -186,7 +192,7 @@ impl Sandbox {
     }
 }
 
-/// What `sandbox.lua` needs.
+/// Registers the host functions that `sandbox.lua` needs.
 fn add_host(host: &Library<'_>) -> mlua::Result<()> {
     host.table.raw_set("memory", MEMORY_BYTES_MAX)?;
     host.add("check", |call| call.run.check())?;
@@ -203,7 +209,7 @@ fn add_host(host: &Library<'_>) -> mlua::Result<()> {
     })
 }
 
-/// The text of an error that Rust raised, and whether it is an error reply as it is.
+/// Returns the text of an error raised in Rust, and whether that text is a complete error reply.
 fn explain(mut error: &Error) -> (String, bool) {
     while let Error::CallbackError { cause, .. } = error {
         error = cause;

@@ -1,4 +1,5 @@
-//! The functions of `string` that search. `gmatch`, and `gsub` with a table or a function, are in `sandbox.lua`: Rust never calls a script.
+//! Interruptible versions of Lua's `string.find`, `match` and `gsub`. `gmatch`, and `gsub` with a table or function,
+//! are in `sandbox.lua`, so that these functions never call back into a script.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ pub(super) fn add(string: &Library<'_>) -> Result<()> {
     })
 }
 
-/// As `find`, but with the whole match if it has no captures, and with nothing beyond the end.
+/// Like `find`, but returns the whole match if there are no captures, and nil if the start is past the end.
 pub(super) fn step(call: &Call<'_>) -> Result<MultiValue> {
     let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
     let mut matcher = Matcher::new(call.run, &text, &pattern);
@@ -43,7 +44,7 @@ fn find(call: &Call<'_>) -> Result<MultiValue> {
     matcher.find(from)?.map_or_else(|| Ok(nil()), |found| Ok(placed(&found, captures(call, &matcher, None)?)))
 }
 
-/// `gsub` with a string.
+/// Implements `gsub` with a replacement string.
 fn replace(call: &Call<'_>) -> Result<(LuaString, i64)> {
     let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
     let with = call.string(3).or_else(|_| call.bad(3, "string/function/table expected"))?.as_bytes();
@@ -61,7 +62,7 @@ fn replace(call: &Call<'_>) -> Result<(LuaString, i64)> {
     Ok((call.lua.create_string(out)?, count))
 }
 
-/// Writes a replacement, in which `%1` is a capture and `%0` all that was found.
+/// Appends a replacement, expanding `%1` to a capture and `%0` to the whole match.
 fn expand(
     call: &Call<'_>,
     matcher: &Matcher<'_>,
@@ -91,14 +92,14 @@ fn expand(
     Ok(())
 }
 
-/// The offset that the third argument names, from either end.
+/// Returns the start offset from the third argument. A negative value counts from the end.
 fn start(call: &Call<'_>, length: usize) -> Result<usize> {
     let position = call.integer_or(3, 1)?;
     let distance = position.unsigned_abs() as usize;
     Ok(if position < 0 { length.saturating_sub(distance) } else { distance.saturating_sub(1).min(length) })
 }
 
-/// `whole` stands for them if there are none.
+/// Returns the captures, or `whole` if there are none.
 fn captures(call: &Call<'_>, matcher: &Matcher<'_>, whole: Option<Range<usize>>) -> Result<MultiValue> {
     let whole = whole.filter(|_| matcher.captures.is_empty()).map(Capture::Text);
     let value = |capture: &Capture| match capture {
@@ -111,7 +112,7 @@ fn captures(call: &Call<'_>, matcher: &Matcher<'_>, whole: Option<Range<usize>>)
     matcher.captures.iter().chain(&whole).map(value).collect()
 }
 
-/// With the first and the last position of a match in front.
+/// Prepends the first and last position of a match to its captures.
 fn placed(found: &Range<usize>, mut captures: MultiValue) -> MultiValue {
     captures.push_front(Value::Integer(found.end as i64));
     captures.push_front(Value::Integer(found.start as i64 + 1));

@@ -1,4 +1,5 @@
-//! The table `struct`: numbers and strings as C lays them out on a little-endian machine of 64 bits.
+//! The `struct` library for Lua scripts, which packs binary data. Native sizes and byte order are those of a 64-bit
+//! little-endian machine.
 
 use mlua::{LuaString, MultiValue, Result, Value};
 
@@ -19,13 +20,13 @@ enum Sort {
     Unsigned,
     Float,
     Padding,
-    /// Of so many bytes; with none, as long as it is, or as the number before it says.
+    /// A fixed-length string. Length 0 means the whole string when packing, and the preceding number when unpacking.
     Counted,
-    /// With a zero after it.
+    /// A NUL-terminated string.
     Ended,
 }
 
-/// What is left of a format, and what it has set so far.
+/// The remainder of a format string, and the options that it has set so far.
 struct Format<'a> {
     call: &'a Call<'a>,
     rest: &'a [u8],
@@ -38,7 +39,7 @@ impl<'a> Format<'a> {
         Self { call, rest, is_big_endian: false, alignment: 1 }
     }
 
-    /// The next field after so many bytes: its sort, where it begins and how many bytes it has.
+    /// Returns the type, aligned offset and size of the next field at or after `offset`.
     fn next(&mut self, offset: usize) -> Result<Option<(Sort, usize, usize)>> {
         while let Some(&letter) = self.rest.split_off_first() {
             self.call.run.spend_value(0)?;
@@ -87,7 +88,7 @@ impl<'a> Format<'a> {
         number.map_or_else(|| fail("integral size overflow"), |number| Ok(number as usize))
     }
 
-    /// From the order of the format to the least byte first, or back.
+    /// Converts between the format's byte order and little-endian.
     fn turned(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         if self.is_big_endian {
             bytes.reverse();
@@ -157,7 +158,7 @@ fn unpack(call: &Call<'_>) -> Result<MultiValue> {
     Ok(values)
 }
 
-/// From its bytes, the least first.
+/// Decodes a number from little-endian bytes.
 fn number(sort: Sort, bytes: &[u8]) -> Value {
     let bits = bytes.iter().rev().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
     let unused = 64 - 8 * bytes.len().clamp(1, 8);

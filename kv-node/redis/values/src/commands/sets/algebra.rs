@@ -1,6 +1,7 @@
-//! The members of sets, alone and combined. A key that does not exist is an empty set.
+//! Membership, union, intersection and difference of Redis sets. A missing key is an empty set.
 //!
-//! Invariants: the types of all keys are checked, whatever the result; a set that is named again costs no more work.
+//! Invariants: the type of every key is checked, regardless of the result. Passing the same key twice causes no extra
+//! work.
 
 use std::collections::HashSet;
 
@@ -10,7 +11,7 @@ use crate::db::Db;
 use crate::fault::Result;
 use crate::value::Kind;
 
-/// An intersection reads so many members of its smallest set at a time, so that a limit ends it soon.
+/// An intersection reads its smallest set in chunks of this size, so that LIMIT can stop it early.
 const CHUNK: u64 = 128;
 
 type Seen<T> = HashSet<T, foldhash::fast::RandomState>;
@@ -28,7 +29,7 @@ pub(super) fn members(db: &mut Db, key: &Bytes) -> Result<Vec<Bytes>> {
     Ok(entries.into_iter().map(|(member, _)| member).collect())
 }
 
-/// Each key once, after the length of its set.
+/// Deduplicates the keys, and returns each with the size of its set.
 fn distinct<'k>(db: &mut Db, keys: &'k [Bytes]) -> Result<Vec<(u64, &'k Bytes)>> {
     let mut seen = Seen::default();
     keys.iter().filter(|key| seen.insert(*key)).map(|key| Ok((length(db, key)?, key))).collect()
@@ -46,7 +47,7 @@ pub(super) fn intersection(db: &mut Db, keys: &[Bytes]) -> Result<Vec<Bytes>> {
     shared(db, keys, usize::MAX)
 }
 
-/// Up to so many members of the intersection.
+/// Returns up to `most` members of the intersection.
 pub(super) fn shared(db: &mut Db, keys: &[Bytes], most: usize) -> Result<Vec<Bytes>> {
     let (mut sets, mut cursor, mut found) = (distinct(db, keys)?, 0, Vec::new());
     sets.sort_by_key(|(length, _)| *length);
@@ -80,7 +81,7 @@ pub(super) fn difference(db: &mut Db, keys: &[Bytes]) -> Result<Vec<Bytes>> {
     let Some((first, others)) = keys.split_first() else { return Ok(Vec::new()) };
     let (others, mut found) = (distinct(db, others)?, members(db, first)?);
     let mut unwanted = Seen::default();
-    // Of each two sets, the smaller one is read.
+    // Iterate over the smaller of the two sets.
     for (length, key) in others {
         if length <= found.len() as u64 {
             unwanted.extend(members(db, key)?);

@@ -1,4 +1,4 @@
-//! ZADD with its conditions, which ZINCRBY and GEOADD are forms of.
+//! ZADD and its options. ZINCRBY and GEOADD share the implementation.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -8,7 +8,7 @@ use crate::args::{Args, float};
 use crate::db::Db;
 use crate::fault::{NOT_FLOAT, Result, SYNTAX, error};
 
-/// The words before the scores.
+/// The options of ZADD.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Flags {
     pub(crate) only_new: bool,
@@ -41,7 +41,7 @@ impl Flags {
         }
     }
 
-    /// The score that a member gets; None if a condition leaves it alone.
+    /// Returns a member's new score, or `None` if an option prevents the update.
     fn decide(self, before: Option<f64>, given: f64) -> Result<Option<f64>> {
         let Some(before) = before else { return Ok((!self.only_known).then_some(given)) };
         let score = if self.increments { before + given } else { given };
@@ -53,7 +53,7 @@ impl Flags {
     }
 }
 
-/// Takes one of these words if it comes next, and sets its flag.
+/// Consumes the next argument if it is one of these keywords, and sets its flag.
 pub(crate) fn raise<const N: usize>(args: &mut Args<'_>, flags: [(&str, &mut bool); N]) -> bool {
     flags.into_iter().find(|(word, _)| args.keyword(word)).map(|(_, flag)| *flag = true).is_some()
 }
@@ -68,7 +68,7 @@ pub(super) fn zadd(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     add(db, key, flags, &pairs.iter().map(member).collect::<Result<Vec<_>>>()?)
 }
 
-/// Gives members their scores as far as the flags allow, and answers as ZADD does.
+/// Sets the scores that the flags permit, and returns the reply of ZADD.
 pub(crate) fn add(db: &mut Db, key: &Bytes, flags: Flags, members: &[Member]) -> Result<Reply> {
     let mut set = Scored::or_new(db, key)?;
     let (length, mut changed, mut last) = (set.len(), 0, None);

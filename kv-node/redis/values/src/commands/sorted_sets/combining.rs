@@ -1,7 +1,9 @@
-//! Unions, intersections and differences of sorted sets and of sets, whose members have the score 1.
+//! ZUNION, ZINTER, ZDIFF and their variants. Members of a plain set have the score 1.
 //!
-//! Invariants: scores are added from the smallest input to the largest, as in Redis, since the order shows in the last digit; every member
-//! that is looked at counts as held, so naming one large key very often ends the job instead of stalling the lane.
+//! Invariants:
+//! - Scores are summed from the smallest input to the largest, as in Redis, because the order affects rounding.
+//! - Every member visited is charged to the memory limit, so passing one large key many times aborts the job instead of
+//!   stalling its shard queue.
 
 use std::collections::HashMap;
 
@@ -15,7 +17,7 @@ use crate::db::Db;
 use crate::fault::{Result, SYNTAX, error};
 use crate::value::Kind;
 
-/// An intersection reads so many members at a time, so that LIMIT spares the rest.
+/// An intersection reads members in chunks of this size, so that LIMIT can stop it early.
 const STEP: u64 = 256;
 
 type Scores = HashMap<Bytes, f64, foldhash::fast::RandomState>;
@@ -30,7 +32,7 @@ pub(super) enum Operation {
     Difference,
 }
 
-/// What becomes of the result.
+/// Whether the result is returned, stored or counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Output {
     Listed,
@@ -62,7 +64,7 @@ impl<'a> Input<'a> {
         collection.table().get(member)?.map(|value| self.weighted(&value)).transpose()
     }
 
-    /// About so many members from a cursor on, and the next cursor.
+    /// Returns the next cursor and about `count` members, with weighted scores.
     fn scan(&self, db: &mut Db, cursor: u64, count: u64) -> Result<(u64, Vec<Member>)> {
         let Some(collection) = db.collection(self.key, self.kind)? else { return Ok((0, Vec::new())) };
         let (next, entries) = collection.table().scan(cursor, count)?;
@@ -80,7 +82,7 @@ struct Query<'a> {
     inputs: Vec<Input<'a>>,
     aggregate: Aggregate,
     with_scores: bool,
-    /// 0 if there is none.
+    /// The LIMIT option; 0 means unlimited.
     limit: u64,
 }
 
@@ -113,7 +115,7 @@ impl<'a> Query<'a> {
         Ok(query)
     }
 
-    /// In the order of a sorted set.
+    /// Returns the result, ordered by score and then by member.
     fn members(&self, db: &mut Db, operation: Operation) -> Result<Vec<Member>> {
         let mut members: Vec<Member> = match operation {
             Operation::Union => self.union(db)?.into_iter().collect(),
@@ -156,7 +158,7 @@ impl<'a> Query<'a> {
         Ok(found)
     }
 
-    /// Of what is left and each further input, the smaller one is walked.
+    /// Computes the difference. Each step iterates over the remaining result or the next input, whichever is smaller.
     fn difference(&self, db: &mut Db) -> Result<Vec<Member>> {
         let (first, others) = self.inputs.split_first().ok_or(SYNTAX)?;
         let mut left: Scores = first.all(db)?.into_iter().collect();
@@ -177,7 +179,7 @@ fn sum(left: f64, right: f64) -> f64 {
     or_zero(left + right)
 }
 
-/// Infinity times 0, or less itself, counts as 0.
+/// Replaces NaN, from infinity times 0 or infinity minus infinity, with 0.
 fn or_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }

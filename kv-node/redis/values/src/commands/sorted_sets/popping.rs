@@ -1,4 +1,4 @@
-//! Taking the members with the lowest or highest scores, at once or when there are some.
+//! ZPOPMIN, ZPOPMAX, ZMPOP and their blocking variants.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -9,14 +9,14 @@ use crate::args::{Args, timeout_ms};
 use crate::db::Db;
 use crate::fault::{Result, SYNTAX};
 
-/// Where members are taken.
+/// The end of a sorted set to pop from.
 #[derive(Clone, Copy)]
 pub(super) enum End {
     Min,
     Max,
 }
 
-/// From the first of these keys that exists, the outermost member first.
+/// Pops up to `count` members from the first existing key, outermost first.
 fn take<'k>(db: &mut Db, keys: &'k [Bytes], end: End, count: u64) -> Result<Option<(&'k Bytes, Vec<Member>)>> {
     for key in keys {
         let Some(mut set) = Scored::of(db, key)? else { continue };

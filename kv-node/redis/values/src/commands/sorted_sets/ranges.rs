@@ -1,6 +1,6 @@
-//! Members between two ranks, scores or names: reading, counting, storing and removing them.
+//! Reads, counts, stores and removes ranges of a sorted set, by rank, by score or lexicographically.
 //!
-//! Invariants: every kind of bounds becomes ranks first, so a command reads only the members that it gives.
+//! Invariants: all bounds are first converted to ranks, so a command reads only the members that it returns.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::args::{Args, integer, positions};
 use crate::db::Db;
 use crate::fault::{NOT_INTEGER, Result, SYNTAX, error};
 
-/// What bounds are given in.
+/// The type of a range's bounds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -21,17 +21,17 @@ pub(super) enum By {
     Lex,
 }
 
-/// One end of a range of names.
+/// One bound of a lexicographic range.
 enum Name<'a> {
     Least,
     Greatest,
-    /// With whether it is left out.
+    /// A member, and whether the bound is exclusive.
     At(&'a [u8], bool),
 }
 
 enum Bounds<'a> {
     Ranks(i64, i64),
-    /// Each with whether it is left out.
+    /// The minimum and maximum, each with whether it is exclusive.
     Scores((f64, bool), (f64, bool)),
     Names(Name<'a>, Name<'a>),
 }
@@ -69,7 +69,8 @@ impl<'a> Bounds<'a> {
         })
     }
 
-    /// Always counted from the lowest score, though reversed bounds of ranks count from the highest.
+    /// Converts the bounds to ranks counted from the lowest score. If `is_reversed`, rank bounds count from the
+    /// highest.
     fn ranks(&self, set: &mut Scored<'_>, is_reversed: bool) -> Result<Range<u64>> {
         let (start, end) = match self {
             Self::Ranks(first, last) => {
@@ -83,7 +84,7 @@ impl<'a> Bounds<'a> {
     }
 }
 
-/// A number as Redis reads bounds and what SORT compares: blanks may lead, and an empty text is 0.
+/// Parses a float as Redis does for score bounds and SORT: leading whitespace is allowed, and an empty string is 0.
 pub(crate) fn loose_float(text: &[u8]) -> Option<f64> {
     if text.is_empty() {
         return Some(0.0);
@@ -91,7 +92,7 @@ pub(crate) fn loose_float(text: &[u8]) -> Option<f64> {
     std::str::from_utf8(text.trim_ascii_start()).ok()?.parse().ok().filter(|number: &f64| !number.is_nan())
 }
 
-/// ZRANGE, or one of the commands that it has replaced.
+/// The arguments of ZRANGE, or of an older command such as ZRANGEBYSCORE.
 struct Query<'a> {
     key: &'a Bytes,
     bounds: Bounds<'a>,
@@ -102,7 +103,7 @@ struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// The older commands have a `form`: what their bounds are, and whether they are reversed.
+    /// Parses the arguments. For the older commands, `form` fixes the type of bounds and whether the order is reversed.
     fn parse(mut args: Args<'a>, form: Option<(By, bool)>, stores: bool) -> Result<Self> {
         let (key, first, second) = (args.take()?, args.take()?, args.take()?);
         let ((mut by, mut is_reversed), mut with_scores, mut limit) = (form.unzip(), false, (0, -1));

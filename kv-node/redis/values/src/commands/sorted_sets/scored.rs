@@ -1,6 +1,9 @@
-//! A sorted set as it is stored: each member with its score in the table, and both together as a key of the index.
+//! The storage layout of a Redis sorted set: a table from member to score, and an index tree keyed by score and member.
 //!
-//! Invariants: the two trees hold the same members; a score is eight bytes that sort as the numbers do; none is NaN or -0.
+//! Invariants:
+//! - The table and the index hold the same members.
+//! - A score is encoded as eight bytes whose byte order matches numeric order.
+//! - No score is NaN or -0.
 
 use std::ops::Range;
 
@@ -16,11 +19,11 @@ pub(crate) type Member = (Bytes, f64);
 const SCORE_BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
 
-/// See the module.
+/// A view of a collection as a sorted set, which keeps its table and index in sync.
 pub(crate) struct Scored<'c>(&'c mut Collection);
 
 impl<'c> Scored<'c> {
-    /// That of a key.
+    /// Opens the sorted set at `key`, if it exists.
     pub(crate) fn of(db: &'c mut Db, key: &Bytes) -> Result<Option<Self>> {
         Ok(db.collection(key, Kind::SortedSet)?.map(Self))
     }
@@ -45,14 +48,14 @@ impl<'c> Scored<'c> {
         self.0.index.put([&score, member.as_ref()].concat().into(), Bytes::new()).map(drop)
     }
 
-    /// Whether it was there.
+    /// Removes a member, and returns whether it existed.
     pub(super) fn remove(&mut self, member: &[u8]) -> Result<bool> {
         let Some(score) = self.0.table().remove(member)? else { return Ok(false) };
         self.0.index.remove(&[&score, member].concat())?;
         Ok(true)
     }
 
-    /// The members of these ranks, the lowest first.
+    /// Returns the members with these ranks, in ascending order.
     pub(crate) fn range(&mut self, ranks: Range<u64>) -> Result<Vec<Member>> {
         let member = |(key, _): (Bytes, _)| decode(&key).map(|score| (key.slice(SCORE_BYTES..), score));
         self.0.index.range(ranks)?.into_iter().map(member).collect()
@@ -62,7 +65,7 @@ impl<'c> Scored<'c> {
         self.range(rank..rank + 1)?.pop().ok_or_else(damaged)
     }
 
-    /// Removes the members of these ranks, and gives them.
+    /// Removes and returns the members with these ranks.
     pub(super) fn take(&mut self, ranks: Range<u64>) -> Result<Vec<Member>> {
         let taken = self.range(ranks.clone())?;
         self.0.index.remove_range(ranks)?;
@@ -74,17 +77,18 @@ impl<'c> Scored<'c> {
         Ok(taken)
     }
 
-    /// How many members come before this one with this score, which need not be there.
+    /// Returns the number of members that sort before this score and member, which need not exist.
     pub(super) fn rank(&mut self, score: f64, member: &[u8]) -> Result<u64> {
         self.0.index.rank(&[&ordered(score).to_be_bytes(), member].concat())
     }
 
-    /// How many scores are less than this one, or also equal to it.
+    /// Counts the scores below `score`, including equal ones if `or_equal` is set.
     pub(crate) fn below_score(&mut self, score: f64, or_equal: bool) -> Result<u64> {
         self.0.index.rank(&(ordered(score) + u64::from(or_equal)).to_be_bytes())
     }
 
-    /// How many members are less than this one, or also equal to it, provided that their scores leave them sorted as bytes.
+    /// Counts the members below `member`, including an equal one if `or_equal` is set. Assumes that score order is also
+    /// lexicographic order.
     pub(super) fn below_member(&mut self, member: &[u8], or_equal: bool) -> Result<u64> {
         let bound = [member, if or_equal { b"\0" } else { b"" }].concat();
         let (mut low, mut high) = (0, self.len());
@@ -100,7 +104,7 @@ impl<'c> Scored<'c> {
     }
 }
 
-/// Has a key hold these members, whatever it held, or ends it if there are none; how many they are.
+/// Replaces a key with a sorted set of `members`, or deletes it if there are none. Returns their number.
 pub(crate) fn store(db: &mut Db, key: &Bytes, members: &[Member], event: &str) -> Result<usize> {
     let existed = db.delete(key)?;
     if !members.is_empty() {
@@ -113,13 +117,13 @@ pub(crate) fn store(db: &mut Db, key: &Bytes, members: &[Member], event: &str) -
     Ok(members.len())
 }
 
-/// Adding 0 turns -0 into 0.
+/// Maps a score to an integer with the same order. Adding 0 normalizes -0 to 0.
 fn ordered(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
     if bits & SIGN == 0 { bits | SIGN } else { !bits }
 }
 
-/// The score that these bytes begin with.
+/// Decodes the score at the start of `bytes`.
 pub(super) fn decode(bytes: &[u8]) -> Result<f64> {
     let bits = u64::from_be_bytes(*bytes.first_chunk().ok_or_else(damaged)?);
     let score = f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN });

@@ -1,4 +1,4 @@
-//! The commands that add, list and delete entries.
+//! The commands that add, list and delete stream entries: XADD, XRANGE, XDEL, XTRIM and related ones.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -9,7 +9,7 @@ use crate::args::{Args, wrong_number};
 use crate::db::Db;
 use crate::fault::{NO_KEY, Result, SYNTAX, error};
 
-/// As many as one trimming with `~` takes unless LIMIT says otherwise.
+/// The default LIMIT for approximate trimming with `~`.
 const TRIMMED_MAX: u64 = 10_000;
 
 #[derive(Clone, Copy)]
@@ -27,7 +27,7 @@ struct Trimming {
 }
 
 impl Trimming {
-    /// Takes one option if one is next.
+    /// Consumes the next argument if it is a trimming option, and returns whether it was.
     fn take(&mut self, args: &mut Args<'_>) -> Result<bool> {
         if args.rest().len() < 2 {
             return Ok(false);
@@ -61,7 +61,7 @@ impl Trimming {
         }))
     }
 
-    /// How many entries it took.
+    /// Trims the stream, and returns the number of entries removed.
     fn apply(&self, stream: &mut Stream<'_>) -> Result<u64> {
         let excess = match self.threshold {
             None => 0,
@@ -79,7 +79,7 @@ fn unsigned(args: &mut Args<'_>, if_negative: &'static str) -> Result<u64> {
     args.integer()?.try_into().map_err(|_| error(if_negative))
 }
 
-/// What XADD is told of the new id.
+/// The ID argument of XADD: `*`, `ms-*` or an explicit ID.
 #[derive(Clone, Copy, PartialEq)]
 enum Wanted {
     Any,
@@ -145,7 +145,7 @@ pub(super) fn trim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     Ok(counted(db, trimmed, "xtrim", key))
 }
 
-/// Answers a count, and tells of the event unless it is 0.
+/// Returns `count` as a reply, and sends the keyspace notification unless it is 0.
 pub(super) fn counted(db: &mut Db, count: u64, event: &str, key: &Bytes) -> Reply {
     if count > 0 {
         db.notify('t', event, key);

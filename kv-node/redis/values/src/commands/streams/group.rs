@@ -1,15 +1,15 @@
-//! A group with its consumers and pending entries, as they lie in a stream's `index`.
+//! Stores a Redis stream's consumer groups, consumers and pending entries in its `index` tree.
 //!
-//! | key                           | value                                      |
-//! |-------------------------------|--------------------------------------------|
-//! | `g` group                     | last id delivered, entries read            |
-//! | `c` (group) consumer          | when it was seen, when it last got entries |
-//! | `p` (group) id                | when delivered, how often, to whom         |
-//! | `o` (group) (consumer) id     | nothing                                    |
+//! | key                       | value                                   |
+//! |---------------------------|-----------------------------------------|
+//! | `g` group                 | last delivered ID, entries read         |
+//! | `c` (group) consumer      | seen time, active time                  |
+//! | `p` (group) id            | delivery time, delivery count, consumer |
+//! | `o` (group) (consumer) id | empty                                   |
 //!
-//! A name in brackets follows its length. So whatever is counted or listed has a prefix of its own.
+//! Names in parentheses are length-prefixed, so every set that a command counts or lists has its own key prefix.
 //!
-//! Invariants: each `p` has one `o`, that of its consumer, and each `o` its `p`.
+//! Invariants: each pending entry `p` has exactly one ownership entry `o`, under its consumer, and vice versa.
 
 use std::ops::Range;
 
@@ -22,14 +22,14 @@ use crate::db::Db;
 use crate::fault::{Fault, Result, damaged};
 use crate::value::tree::Tree;
 
-/// Stored for a count or a time that there is not.
+/// The stored value of an unknown count or time.
 const NONE: i64 = -1;
 
 pub(super) struct Group {
     pub(super) name: Bytes,
-    /// It reads on after this.
+    /// The last delivered ID.
     pub(super) last: Id,
-    /// How many of the entries that were ever added it has passed, if that is known.
+    /// How many of all entries ever added the group has read, if known.
     pub(super) read: Option<i64>,
 }
 
@@ -47,12 +47,12 @@ pub(super) struct Pending {
     pub(super) deliveries: i64,
 }
 
-/// The time as groups keep it.
+/// Returns the current Unix time in milliseconds, in the type that groups store.
 pub(super) fn now(db: &Db) -> i64 {
     db.now().try_into().unwrap_or(i64::MAX)
 }
 
-/// A stream with one of its groups; `whose` ends the error if either is missing.
+/// Opens a stream and one of its groups. If either is missing, `whose` is appended to the error.
 pub(super) fn open<'a>(db: &'a mut Db, key: &Bytes, name: &Bytes, whose: &str) -> Result<(Stream<'a>, Group)> {
     let missing = || format!("NOGROUP No such key '{}' or consumer group '{}'{whose}", quoted(key), quoted(name));
     let mut stream = Stream::open(db, key)?.ok_or_else(missing)?;
@@ -74,7 +74,7 @@ fn key(sort: u8, names: &[&[u8]], rest: &[u8]) -> Bytes {
     key.into()
 }
 
-/// The positions of the keys that begin so.
+/// Returns the positions of the index keys that start with `prefix`.
 fn below(index: &mut Tree, prefix: &[u8]) -> Result<Range<u64>> {
     let mut end = prefix.to_vec();
     while end.pop_if(|byte| *byte == u8::MAX).is_some() {}
@@ -92,7 +92,8 @@ impl Group {
         Ok(Self { name, last: Id::take(&mut value)?, read: known(take_number(&mut value)?) })
     }
 
-    /// Of an entry that is pending for one consumer, or for any; without an id, the prefix of all such.
+    /// Returns the `o` key of a pending entry if `consumer` is given, and otherwise its `p` key. An empty `id` yields
+    /// the prefix.
     fn pending_key(&self, consumer: Option<&Bytes>, id: &[u8]) -> Bytes {
         consumer.map_or_else(|| key(b'p', &[&self.name], id), |consumer| key(b'o', &[&self.name, consumer], id))
     }
@@ -109,7 +110,7 @@ impl Pending {
         Ok(Self { id, delivered: take_number(&mut value)?, deliveries: take_number(&mut value)?, consumer: value })
     }
 
-    /// The clock of another leader may have been ahead.
+    /// Returns the idle time, clamped to 0 because an earlier leader's clock may have been ahead.
     pub(super) fn idle(&self, now: i64) -> i64 {
         now.saturating_sub(self.delivered).max(0)
     }
@@ -133,7 +134,7 @@ impl Stream<'_> {
         self.trees.index.put(key(b'g', &[], &group.name), value.into()).map(drop)
     }
 
-    /// Whether there was one.
+    /// Deletes a group, and returns whether it existed.
     pub(super) fn remove_group(&mut self, name: &Bytes) -> Result<bool> {
         for sort in *b"cpo" {
             let all = below(&mut self.trees.index, &key(sort, &[name], b""))?;
@@ -142,7 +143,7 @@ impl Stream<'_> {
         Ok(self.trees.index.remove(&key(b'g', &[], name))?.is_some())
     }
 
-    /// How many entries a group has still to read, if that is known.
+    /// Returns the number of entries that a group has yet to read, if known.
     pub(super) fn lag(&mut self, group: &Group) -> Result<Option<i64>> {
         let is_counted = self.added != 0 && group.read.is_some() && !self.has_gap_from(group.last)?;
         let read = if is_counted { group.read } else { self.added_through(group.last)? };
@@ -157,7 +158,8 @@ impl Stream<'_> {
         below(&mut self.trees.index, &key(b'c', &[&group.name], b"")).map(|all| all.end - all.start)
     }
 
-    /// Makes a consumer if it is new, and tells so. One that is known is changed only if it got entries: a write wakes all who wait.
+    /// Creates a consumer if necessary, and returns whether it is new. An existing consumer is updated only if it
+    /// received entries, because every write wakes all blocked readers.
     pub(super) fn meet(&mut self, group: &Group, name: &Bytes, now: i64, got_entries: bool) -> Result<bool> {
         let key = key(b'c', &[&group.name], name);
         let is_new = self.trees.index.get(&key)?.is_none();
@@ -168,7 +170,7 @@ impl Stream<'_> {
         Ok(is_new)
     }
 
-    /// How many entries were pending for it; None if there was no such consumer.
+    /// Deletes a consumer, and returns its number of pending entries, or `None` if it did not exist.
     pub(super) fn remove_consumer(&mut self, group: &Group, name: &Bytes) -> Result<Option<usize>> {
         let own = self.pending_between(group, Some(name), Id::MIN, Id::MAX)?;
         let own = self.pending_at(group, own)?;
@@ -180,7 +182,7 @@ impl Stream<'_> {
         self.trees.index.get(&group.pending_key(None, &id.key()))?.map(|value| Pending::decode(id, value)).transpose()
     }
 
-    /// The positions of what is pending from one id through another, for one consumer or for any.
+    /// Returns the index positions of the pending entries in an inclusive ID range, optionally for one consumer.
     pub(super) fn pending_between(
         &mut self,
         group: &Group,
@@ -193,7 +195,7 @@ impl Stream<'_> {
         Ok(from..to.max(from))
     }
 
-    /// What is at positions that [`Self::pending_between`] gave.
+    /// Returns the pending entries at positions from [`Self::pending_between`].
     pub(super) fn pending_at(&mut self, group: &Group, positions: Range<u64>) -> Result<Vec<Pending>> {
         let found = self.trees.index.range(positions)?;
         let decode = |(key, value): (Bytes, Bytes)| match (Id::of_key(&key)?, value.is_empty()) {
@@ -203,7 +205,7 @@ impl Stream<'_> {
         found.into_iter().map(decode).collect()
     }
 
-    /// At most so many, from an id on.
+    /// Returns up to `count` pending entries, starting at the ID `start`.
     pub(super) fn pending_from(
         &mut self,
         group: &Group,
@@ -219,7 +221,7 @@ impl Stream<'_> {
         self.pending_between(group, of, Id::MIN, Id::MAX).map(|all| all.end - all.start)
     }
 
-    /// Takes it from whoever had it.
+    /// Stores a pending entry, and removes it from its previous consumer.
     pub(super) fn put_pending(&mut self, group: &Group, pending: &Pending) -> Result<()> {
         let (index, id) = (&mut self.trees.index, pending.id.key());
         let value =
@@ -234,14 +236,14 @@ impl Stream<'_> {
         index.put(group.pending_key(Some(&pending.consumer), &id), Bytes::new()).map(drop)
     }
 
-    /// Whether it was pending.
+    /// Removes a pending entry, and returns whether it existed.
     pub(super) fn remove_pending(&mut self, group: &Group, id: Id) -> Result<bool> {
         let Some(before) = self.trees.index.remove(&group.pending_key(None, &id.key()))? else { return Ok(false) };
         self.trees.index.remove(&group.pending_key(Some(&Pending::decode(id, before)?.consumer), &id.key()))?;
         Ok(true)
     }
 
-    /// All whose key is this prefix and a name.
+    /// Decodes all index entries whose key is `prefix` followed by a name.
     fn named<T>(&mut self, prefix: &[u8], decode: fn(Bytes, Bytes) -> Result<T>) -> Result<Vec<T>> {
         let all = below(&mut self.trees.index, prefix)?;
         let one =

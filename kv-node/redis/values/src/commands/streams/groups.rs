@@ -1,4 +1,4 @@
-//! XGROUP: making and deleting groups and consumers.
+//! XGROUP, which creates and deletes a stream's consumer groups and consumers.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -15,14 +15,14 @@ const NO_STREAM: Fault = error(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
 );
 
-/// Of words that a subcommand does not take.
+/// Returns the error for arguments that a subcommand does not accept.
 pub(super) fn misused(args: &Args<'_>) -> Fault {
     let name = args.name().to_uppercase();
     let (container, sub) = name.split_once('|').unwrap_or_default();
     format!("ERR unknown subcommand or wrong number of arguments for '{sub}'. Try {container} HELP.").into()
 }
 
-/// Whether MKSTREAM is among them, and ENTRIESREAD.
+/// Parses the options MKSTREAM and ENTRIESREAD.
 fn options(mut args: Args<'_>) -> Result<(bool, Option<i64>)> {
     let (mut makes, mut read) = (false, -1);
     while !args.is_empty() {

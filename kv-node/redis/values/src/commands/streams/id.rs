@@ -1,4 +1,4 @@
-//! The id of an entry, as clients write it and as trees keep it.
+//! Stream entry IDs, in their text form (`ms-sequence`) and their sortable binary form.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::fault::{Fault, Result, damaged, error};
 
 const INVALID: Fault = error("ERR Invalid stream ID specified as stream command argument");
 
-/// Milliseconds in the upper half, a sequence number in the lower.
+/// An entry ID: milliseconds in the upper 64 bits, and a sequence number in the lower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Id(pub(super) u128);
 
@@ -29,12 +29,12 @@ impl Id {
         self.0.checked_add(1).map(Self)
     }
 
-    /// `5-1`, or `5` for `5-0`.
+    /// Parses an ID such as `5-1`. `5` is short for `5-0`.
     pub(super) fn parse(text: &[u8]) -> Result<Self> {
         Self::parse_with(text, 0)
     }
 
-    /// Also `-` and `+`; `sequence` stands for one that is left out.
+    /// Parses an ID, `-` or `+`. `sequence` is the default sequence number.
     pub(super) fn bound(text: &[u8], sequence: u64) -> Result<Self> {
         match text {
             b"-" => Ok(Self::MIN),
@@ -43,13 +43,13 @@ impl Id {
         }
     }
 
-    /// The least id of an interval, which `(` leaves out.
+    /// Parses the lower bound of a range. The prefix `(` makes it exclusive.
     pub(super) fn start(text: &[u8]) -> Result<Self> {
         let Some(open) = text.strip_prefix(b"(") else { return Self::bound(text, 0) };
         Self::parse(open)?.next().ok_or(error("ERR invalid start ID for the interval"))
     }
 
-    /// The greatest.
+    /// Parses the upper bound of a range. The prefix `(` makes it exclusive.
     pub(super) fn end(text: &[u8]) -> Result<Self> {
         let Some(open) = text.strip_prefix(b"(") else { return Self::bound(text, u64::MAX) };
         Self::parse_with(open, u64::MAX)?.0.checked_sub(1).map(Self).ok_or(error("ERR invalid end ID for the interval"))
@@ -64,17 +64,17 @@ impl Id {
         }
     }
 
-    /// Bytes that sort as ids do.
+    /// Encodes the ID so that byte order matches ID order.
     pub(super) fn key(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 
-    /// The one that a key ends with.
+    /// Decodes the ID at the end of a tree key.
     pub(super) fn of_key(key: &[u8]) -> Result<Self> {
         key.last_chunk().map(|bytes| Self(u128::from_be_bytes(*bytes))).ok_or_else(damaged)
     }
 
-    /// The one that these bytes begin with.
+    /// Consumes the ID at the start of `bytes`.
     pub(super) fn take(bytes: &mut Bytes) -> Result<Self> {
         bytes.try_get_u128().map(Self).map_err(|_| damaged())
     }

@@ -1,4 +1,4 @@
-//! XINFO: what a stream, its groups and their consumers are like.
+//! XINFO, which describes a stream, its consumer groups and their consumers.
 
 use kv_resp::Reply;
 
@@ -10,12 +10,12 @@ use crate::args::Args;
 use crate::db::Db;
 use crate::fault::{NO_KEY, Result};
 
-/// Of each list that FULL tells, unless COUNT says otherwise.
+/// The default COUNT for each list in XINFO STREAM FULL.
 const LISTED: u64 = 10;
-/// Clients expect the size of Redis's radix tree; they are told that of one whose nodes are full.
+/// Clients expect the size of Redis's radix tree, so it is reported as if each node held this many entries.
 const NODE_ENTRIES: u64 = 100;
 
-/// How long lists may be, if FULL is asked for.
+/// Parses the FULL option, and returns its limit per list.
 fn full(mut args: Args<'_>) -> Result<Option<u64>> {
     match (args.keyword("FULL"), args.rest().len()) {
         (is_full, 0) => Ok(is_full.then_some(LISTED)),

@@ -1,4 +1,4 @@
-//! The commands about entries that were delivered and not acknowledged.
+//! XACK, XPENDING, XCLAIM and XAUTOCLAIM: the commands for stream entries that were delivered but not acknowledged.
 
 use std::ops::Range;
 
@@ -13,9 +13,9 @@ use crate::args::{Args, integer, quoted};
 use crate::db::Db;
 use crate::fault::{Result, SYNTAX, error};
 
-/// XAUTOCLAIM looks at so many entries for each that it may claim.
+/// XAUTOCLAIM scans at most this many pending entries per entry that it may claim.
 const LOOKS: u64 = 10;
-/// So many are read at once where it is not known how many are needed.
+/// The chunk size for reading pending entries when the number needed is unknown.
 const STEP: u64 = 128;
 
 pub(super) fn acknowledge(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
@@ -67,7 +67,7 @@ fn summary(stream: &mut Stream<'_>, group: &Group) -> Result<Reply> {
     Ok(Reply::Array(vec![(all.end - all.start).into(), least, greatest, Reply::Array(consumers)]))
 }
 
-/// What XCLAIM and XAUTOCLAIM do to an entry.
+/// The options and results of one XCLAIM or XAUTOCLAIM.
 struct Claim<'a> {
     consumer: &'a Bytes,
     now: i64,
@@ -76,7 +76,7 @@ struct Claim<'a> {
     deliveries: Option<i64>,
     is_just_id: bool,
     claimed: Vec<Entry>,
-    /// They were pending, and are no longer in the stream.
+    /// Pending entries that have been deleted from the stream.
     gone: Vec<Id>,
 }
 
@@ -87,7 +87,7 @@ impl<'a> Claim<'a> {
         Ok(Self { consumer, now, least_idle, delivered: now, deliveries: None, is_just_id: false, claimed, gone })
     }
 
-    /// Takes the options of XCLAIM; whether FORCE is among them, and LASTID.
+    /// Parses the options of XCLAIM, and returns FORCE and LASTID.
     fn options(&mut self, mut args: Args<'_>) -> Result<(bool, Id)> {
         let (mut is_forced, mut last) = (false, Id::MIN);
         while let Ok(option) = args.take() {
@@ -107,7 +107,8 @@ impl<'a> Claim<'a> {
         Ok((is_forced, last))
     }
 
-    /// Claims one if it has been idle for long enough; one that is not pending, by force.
+    /// Claims an entry if it has been idle long enough. `before` is `None` when FORCE claims an entry that is not
+    /// pending.
     fn take(&mut self, stream: &mut Stream<'_>, group: &Group, id: Id, before: Option<Pending>) -> Result<()> {
         let entry = stream.get(id)?;
         if entry.1.is_none() {
@@ -125,7 +126,7 @@ impl<'a> Claim<'a> {
         Ok(())
     }
 
-    /// Notes the consumer, and answers what it got.
+    /// Updates the consumer, and returns the claimed entries.
     fn finish(self, db: &mut Db, key: &Bytes, group: &Group) -> Result<Reply> {
         let is_new = Stream::open_or_new(db, key)?.meet(group, self.consumer, self.now, !self.claimed.is_empty())?;
         counted(db, is_new.into(), "xgroup-createconsumer", key);

@@ -1,6 +1,7 @@
-//! XREAD and XREADGROUP.
+//! XREAD and XREADGROUP, which read from streams and may block.
 //!
-//! Invariants: one that finds nothing changes nothing, but for making a consumer: a write would wake all who wait, who would write again.
+//! Invariants: a read that finds nothing writes nothing, except to create its consumer. Otherwise it would wake the
+//! other blocked readers, which would write and wake it in turn.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -31,7 +32,7 @@ struct Request<'a> {
     ids: &'a [Bytes],
 }
 
-/// The first half of what follows STREAMS, which a group or a consumer may be called too.
+/// Returns the keys: the first half of the arguments after STREAMS. A group or consumer may itself be named STREAMS.
 pub(super) fn keys(words: &[Bytes]) -> Vec<&Bytes> {
     let mut args = Args::new("", words.get(1..).unwrap_or_default());
     while !args.keyword("STREAMS") {
@@ -79,7 +80,7 @@ impl<'a> Request<'a> {
         Ok(request)
     }
 
-    /// After which id a stream is read; the greatest stands for `>`.
+    /// Resolves the ID after which to read. `Id::MAX` represents `>`.
     fn resolve(&self, db: &mut Db, key: &Bytes, id: &[u8]) -> Result<Id> {
         let stream = match self.reader {
             Some((group, _)) => Some(group::open(db, key, group, WHOSE)?.0),
@@ -94,7 +95,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// None if the stream has no part in the reply.
+    /// Reads one stream. Returns `None` if the stream is omitted from the reply.
     fn serve(&self, db: &mut Db, key: &Bytes, after: Id) -> Result<Option<Vec<Entry>>> {
         let Some((name, consumer)) = self.reader else {
             let entries = Stream::open(db, key)?.map(|mut stream| stream.after(after, self.count)).transpose()?;
@@ -161,7 +162,7 @@ pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
         return Ok(Reply::NestedMap(found));
     }
     if let Some(timeout_ms) = request.timeout_ms {
-        // `$` means what it meant at first: else the entry that ends the wait would be passed over.
+        // Retry with the ID that `$` resolved to now. Resolving it again would skip the entry that ends the wait.
         let retry = request.ids.iter().any(|id| id == "$").then(|| {
             let before = args.rest().iter().take(args.rest().len() - ids.len()).cloned();
             ["XREAD".into()].into_iter().chain(before).chain(ids.iter().map(|id| id.to_string().into())).collect()

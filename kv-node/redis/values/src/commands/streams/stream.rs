@@ -1,4 +1,5 @@
-//! A stream's entries and its summary: `main` maps an id to the fields and values, each after its length.
+//! The storage layout of a Redis stream. The `main` tree maps each ID to length-prefixed fields and values, and the
+//! collection's summary holds the stream's counters.
 
 use std::ops::Range;
 
@@ -11,16 +12,16 @@ use crate::db::Db;
 use crate::fault::{Result, damaged};
 use crate::value::{Collection, Kind};
 
-/// An id with its packed fields; without them if it is pending and was deleted.
+/// An ID and its packed fields. The fields are `None` for a pending entry that has been deleted.
 pub(super) type Entry = (Id, Option<Bytes>);
 
 pub(super) struct Stream<'a> {
     pub(super) trees: &'a mut Collection,
-    /// New entries have greater ids.
+    /// The last generated ID, which new entries must exceed.
     pub(super) last: Id,
-    /// The greatest that XDEL took.
+    /// The highest ID that XDEL has removed.
     pub(super) deleted: Id,
-    /// How many entries it ever had.
+    /// The number of entries ever added.
     pub(super) added: i64,
 }
 
@@ -66,7 +67,7 @@ impl<'a> Stream<'a> {
         Ok((id, self.trees.main.get(&id.key())?))
     }
 
-    /// The positions of the entries from one id through another.
+    /// Returns the positions of the entries in an inclusive ID range.
     pub(super) fn between(&mut self, start: Id, end: Id) -> Result<Range<u64>> {
         let from = self.trees.main.rank(&start.key())?;
         let to = end.next().map_or(Ok(self.len()), |next| self.trees.main.rank(&next.key()))?;
@@ -82,14 +83,14 @@ impl<'a> Stream<'a> {
             .collect()
     }
 
-    /// At most so many of those with a greater id.
+    /// Returns up to `count` entries after `id`.
     pub(super) fn after(&mut self, id: Id, count: u64) -> Result<Vec<Entry>> {
         let Some(start) = id.next().filter(|_| id < self.last) else { return Ok(Vec::new()) };
         let positions = self.between(start, Id::MAX)?;
         self.at(first(positions, count))
     }
 
-    /// The id at a position; the least of all if there is no entry.
+    /// Returns the ID at a position, or `Id::MIN` if there is no such entry.
     pub(super) fn id_at(&mut self, position: u64) -> Result<Id> {
         self.trees.main.at(position)?.map_or(Ok(Id::MIN), |(key, _)| Id::of_key(&key))
     }
@@ -99,7 +100,7 @@ impl<'a> Stream<'a> {
         Ok(self.len() > 0 && self.deleted != Id::MIN && id <= self.deleted && self.id_at(0)? <= self.deleted)
     }
 
-    /// How many entries were ever added up to this id, if the summary tells.
+    /// Returns the number of entries ever added up to `id`, if the counters determine it.
     pub(super) fn added_through(&mut self, id: Id) -> Result<Option<i64>> {
         if self.added == 0 || id == self.last || (self.len() == 0 && id < self.last) {
             return Ok(Some(self.added));
@@ -110,7 +111,7 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// At most so many of these positions.
+/// Truncates a range to its first `count` positions.
 pub(super) fn first(positions: Range<u64>, count: u64) -> Range<u64> {
     positions.start..positions.end.min(positions.start.saturating_add(count))
 }
@@ -119,7 +120,8 @@ pub(super) fn take_number(bytes: &mut Bytes) -> Result<i64> {
     bytes.try_get_i64().map_err(|_| damaged())
 }
 
-/// Each as its id and its fields. They are counted as held, since a command may name one many times.
+/// Converts entries to replies. They are charged to the memory limit, because a command may request one entry many
+/// times.
 pub(super) fn shown(db: &Db, entries: Vec<Entry>) -> Result<Vec<Reply>> {
     let show = |(id, packed): Entry| {
         let Some(mut packed) = packed else { return Ok(Reply::Array(vec![id.into(), Reply::NullArray])) };

@@ -1,7 +1,7 @@
-//! The longest subsequence that two strings have in common.
+//! The LCS command: the longest common subsequence of two strings, by bit-parallel dynamic programming.
 //!
-//! The table of lengths is kept as one bit a cell, which says whether the length stays that of the cell to its left. A row then follows
-//! from the one above by one long addition, 64 cells at a step.
+//! The table has one bit per cell, which is set if the length equals that of the cell to its left. Each row is derived
+//! from the previous one by a multi-word addition, 64 cells at a time.
 
 use bytes::Bytes;
 use kv_resp::Reply;
@@ -11,10 +11,10 @@ use crate::db::Db;
 use crate::fault::{Result, SYNTAX, error};
 use crate::value::Kind;
 
-/// The product of both lengths, at most: where Redis stops too. That is some 16 MiB and two million steps.
+/// The limit on the product of both lengths, as in Redis. It amounts to about 16 MiB and two million steps.
 const CELLS_MAX: usize = 1 << 27;
 
-/// Bytes that follow each other in both strings.
+/// A part of the subsequence that is contiguous in both strings.
 struct Run {
     left: usize,
     right: usize,
@@ -24,7 +24,7 @@ struct Run {
 #[derive(Default)]
 struct Options {
     only_length: bool,
-    places: bool,
+    positions: bool,
     with_lengths: bool,
     shortest: usize,
 }
@@ -39,10 +39,10 @@ pub(super) fn subsequence(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     db.hold((left.len() + 256) * right.len().div_ceil(64) * size_of::<u64>())?;
     let runs = runs(&left, &right);
     let length: usize = runs.iter().map(|run| run.length).sum();
-    if options.places {
+    if options.positions {
         let told = runs.iter().filter(|run| run.length >= options.shortest).map(|run| {
-            let places = [run.left, run.right].map(|first| Reply::array([first, first + run.length - 1]));
-            Reply::array(places.into_iter().chain(options.with_lengths.then(|| run.length.into())))
+            let positions = [run.left, run.right].map(|first| Reply::array([first, first + run.length - 1]));
+            Reply::array(positions.into_iter().chain(options.with_lengths.then(|| run.length.into())))
         });
         return Ok(Reply::record([("matches", Reply::array(told)), ("len", length.into())]));
     }
@@ -63,7 +63,7 @@ fn options(mut args: Args<'_>) -> Result<Options> {
         if args.keyword("LEN") {
             options.only_length = true;
         } else if args.keyword("IDX") {
-            options.places = true;
+            options.positions = true;
         } else if args.keyword("WITHMATCHLEN") {
             options.with_lengths = true;
         } else if args.keyword("MINMATCHLEN") {
@@ -72,24 +72,24 @@ fn options(mut args: Args<'_>) -> Result<Options> {
             return Err(SYNTAX);
         }
     }
-    if options.only_length && options.places {
+    if options.only_length && options.positions {
         return Err(error("ERR If you want both the length and indexes, please just use IDX."));
     }
     Ok(options)
 }
 
-/// A row of so many words for each byte of `left`.
+/// Builds the table, with one row of `words` 64-bit words per byte of `left`.
 fn table(left: &[u8], right: &[u8], words: usize) -> Vec<u64> {
-    let mut places = vec![0_u64; 256 * words];
+    let mut positions = vec![0_u64; 256 * words];
     for (at, byte) in right.iter().enumerate() {
-        if let Some(word) = places.get_mut(usize::from(*byte) * words + at / 64) {
+        if let Some(word) = positions.get_mut(usize::from(*byte) * words + at / 64) {
             *word |= 1 << (at % 64);
         }
     }
     let (mut row, mut table) = (vec![u64::MAX; words], Vec::with_capacity(left.len() * words));
     for byte in left {
         let mut carry = 0;
-        for (word, equal) in row.iter_mut().zip(places.iter().skip(usize::from(*byte) * words)) {
+        for (word, equal) in row.iter_mut().zip(positions.iter().skip(usize::from(*byte) * words)) {
             let sum = u128::from(*word) + u128::from(*word & equal) + carry;
             (*word, carry) = (sum as u64 | (*word & !equal), sum >> 64);
         }
@@ -98,7 +98,7 @@ fn table(left: &[u8], right: &[u8], words: usize) -> Vec<u64> {
     table
 }
 
-/// From the last one to the first. Of several that are as long, it is the subsequence that Redis tells.
+/// Returns the matching runs from last to first. Ties between subsequences are broken as in Redis.
 fn runs(left: &[u8], right: &[u8]) -> Vec<Run> {
     let words = right.len().div_ceil(64);
     let table = table(left, right, words);

@@ -1,17 +1,17 @@
-//! Sums of numbers with fractions, as text.
+//! Decimal addition for INCRBYFLOAT and HINCRBYFLOAT.
 //!
-//! Redis adds with more digits than it writes, so that 0.1 and 0.2 make 0.3. Here a sum is exact as far as 38 digits go, and that of two
-//! doubles beyond.
+//! Redis adds with more precision than it prints, so 0.1 + 0.2 gives 0.3. To match that, sums of up to 38 digits are
+//! exact here, and larger ones fall back to `f64`.
 
 use bytes::Bytes;
 
 use crate::args::float;
 use crate::fault::{NOT_FLOAT, Result, error};
 
-/// No more are written after the point.
+/// The most digits printed after the decimal point.
 const DECIMALS_MAX: u32 = 17;
 
-/// Without an exponent, and without zeros at the end of its fraction.
+/// Returns the sum, formatted without an exponent or trailing zeros.
 pub(crate) fn sum(left: &[u8], right: &[u8]) -> Result<Bytes> {
     let rough = float(left).ok_or(NOT_FLOAT)? + float(right).ok_or(NOT_FLOAT)?;
     if !rough.is_finite() {
@@ -36,7 +36,7 @@ fn exact_sum(left: &[u8], right: &[u8]) -> Option<String> {
     Some(format!("{sign}{}.{:0width$}", rounded / one, rounded % one, width = kept as usize))
 }
 
-/// The digits of a number, and how many of them come after its point.
+/// Parses a number into its digits and its number of decimal places.
 fn digits(text: &[u8]) -> Option<(i128, i64)> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
