@@ -1,11 +1,11 @@
-//! The catalog: the replicated truth about nodes, keyspaces and shards, as every node sees it.
+//! The catalog: the cluster's replicated metadata (nodes, keyspaces, shards, users), and each node's cached view of it.
 //!
 //! Invariants:
-//! - records are keys of the system keyspace in shard 1, changed only by conditional commands;
-//! - a node's view never goes back to an older version, also across restarts (the cache file is written first);
-//! - the data path reads the view and never waits for shard 1.
+//! - records are keys of the system keyspace, which is shard 1, and only conditional writes change them;
+//! - a node's view never returns to an older version, even after a restart, because the cache file is written first;
+//! - the data path reads the cached view and never waits for shard 1.
 //!
-//! Not here: what the controller makes of it (controller), the replicas a node really holds (host).
+//! Not here: acting on the catalog (`cluster::controller`), the replicas that a node runs (`cluster::host`).
 
 pub mod store;
 pub mod edits;

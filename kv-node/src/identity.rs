@@ -1,15 +1,15 @@
-//! Who this node is, as its data folder remembers it.
+//! The node's data directory: its layout, its lock, and the identity that ties it to one node of one cluster.
 //!
-//! `identity.json` holds the format, the instance id drawn when the folder was created, and, once known, the cluster id
-//! and the node id; `LOCK` is held for as long as the process runs. `OWNER` in the folder of each engine repeats the
-//! instance id, so that an engine of another node is noticed.
+//! `identity.json` holds the format version, a random instance id generated with the directory and, once known, the
+//! cluster id and node id. `LOCK` is held while the process runs. `OWNER` in each storage engine's directory repeats
+//! the instance id, to detect data copied from another node.
 //!
 //! Invariants:
-//! - the file is replaced as a whole (written beside, synced, renamed, folder synced), never edited;
-//! - the instance id never changes; cluster id and node id never change once written;
-//! - a folder that does not fit is refused with the file's name, and nothing in it is touched.
+//! - the identity file is replaced atomically, never edited in place;
+//! - the instance id, cluster id and node id never change once written;
+//! - an inconsistent directory is refused with the name of the offending file, and is left unchanged.
 //!
-//! Not here: how a node gets its ids (membership); which copy of a folder is the newest (starts).
+//! Not here: obtaining the ids (`cluster::membership`), detecting an outdated copy of the directory (`starts`).
 
 pub mod starts;
 
@@ -24,21 +24,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::atomic_file;
 
-/// Format of the data folder.
+/// Format version of the data directory.
 const FORMAT: u32 = 1;
 const IDENTITY: &str = "identity.json";
 const LOCK: &str = "LOCK";
 const OWNER: &str = "OWNER";
 
-/// How far a node is on its way into a cluster.
+/// A node's progress towards cluster membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// Creates a cluster; begins again after a crash.
+    /// The node is creating a cluster, and resumes that after a crash.
     Bootstrapping,
-    /// Asks to be let in; has no node id yet.
+    /// The node is joining and has no node id yet.
     Joining,
-    /// Has its ids.
+    /// The node has its cluster id and node id.
     Member,
 }
 
@@ -47,7 +47,7 @@ pub enum Stage {
 #[serde(deny_unknown_fields)]
 pub struct Identity {
     format: u32,
-    /// See [`Stage`].
+    /// The node's progress towards membership.
     pub stage: Stage,
     /// 16 random bytes, in hexadecimal digits.
     pub instance_id: String,
@@ -56,11 +56,11 @@ pub struct Identity {
     node_id: u64,
 }
 
-/// Why a data folder cannot be used.
+/// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Another process holds it.
-    #[error("{path} is locked: another process uses this data folder")]
+    /// Another process has locked the directory.
+    #[error("{path} is locked: another process uses this data directory")]
     InUse {
         /// The lock file.
         path: PathBuf,
@@ -68,34 +68,36 @@ pub enum IdentityError {
     /// Reading or writing failed.
     #[error("{path}: cannot {what}: {source}")]
     Io {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// "read", "write", ...
+        /// The operation that failed, such as "read" or "write".
         what: &'static str,
-        /// Why.
+        /// The operating system's error.
         source: io::Error,
     },
     /// Truncated, damaged, or written by a newer version.
-    #[error("{path} is damaged, or of a newer build: {why}; nothing was changed")]
+    #[error("{path} is damaged, or was written by a newer build: {why}; nothing was changed")]
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse or validation error.
         why: String,
     },
     /// Data without an identity.
     #[error(
-        "{path} is missing although the folder holds {found}: not starting on data of an unknown node; nothing was changed"
+        "{path} is missing although the directory holds {found}: not starting on data of an unknown node; \
+         nothing was changed"
     )]
     Missing {
         /// The file that should be there.
         path: PathBuf,
-        /// What is there instead.
+        /// The data that was found.
         found: String,
     },
-    /// The folder belongs to another cluster or node.
+    /// The directory belongs to another cluster or node.
     #[error(
-        "{path} says cluster {ours}, node {our_node}, but {theirs}: this folder belongs elsewhere; nothing was changed"
+        "{path} says cluster {ours}, node {our_node}, but {theirs}: this directory belongs to another node or \
+         cluster; nothing was changed"
     )]
     Foreign {
         /// The file.
@@ -104,12 +106,12 @@ pub enum IdentityError {
         ours: String,
         /// The node in the file.
         our_node: NodeId,
-        /// What was found instead.
+        /// The conflicting identity, and where it was found.
         theirs: String,
     },
 }
 
-/// A data folder this process holds.
+/// A data directory that this process has locked.
 #[derive(Debug)]
 pub struct DataFolder {
     path: PathBuf,
@@ -118,45 +120,45 @@ pub struct DataFolder {
 }
 
 impl Identity {
-    /// Of a new folder, with a random instance id.
+    /// Creates the identity of a new data directory, with a random instance id.
     #[must_use]
     pub fn create(stage: Stage, cluster_id: String, node: NodeId) -> Self {
         Self { format: FORMAT, stage, instance_id: random_id(), cluster_id, node_id: node.0 }
     }
 
-    /// 0 while joining.
+    /// Returns the node id; 0 while joining.
     #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId(self.node_id)
     }
 
-    /// As it crosses the wire; 16 bytes.
+    /// Returns the instance id in its 16-byte wire format.
     #[must_use]
     pub fn instance_bytes(&self) -> Vec<u8> {
         u128::from_str_radix(&self.instance_id, 16).unwrap_or_default().to_be_bytes().to_vec()
     }
 
-    /// Of a node that begins the cluster of this id.
+    /// Returns this identity for a node that creates the given cluster.
     #[must_use]
     pub fn into_first(self, cluster_id: String, node: NodeId) -> Self {
         Self { stage: Stage::Bootstrapping, cluster_id, node_id: node.0, ..self }
     }
 
-    /// With the ids the cluster gave.
+    /// Returns this identity with the ids that the cluster assigned.
     #[must_use]
     pub fn into_member(self, cluster_id: String, node: NodeId) -> Self {
         Self { stage: Stage::Member, cluster_id, node_id: node.0, ..self }
     }
 }
 
-/// 128 random bits in hexadecimal digits; also what a cluster id is.
+/// Generates an instance id or cluster id: 128 random bits in hexadecimal.
 #[must_use]
 pub fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
 impl DataFolder {
-    /// Creates the folder if need be and locks it.
+    /// Creates the directory if necessary, and locks it.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         fs::create_dir_all(path).map_err(fail(path, "create"))?;
         let lock_path = path.join(LOCK);
@@ -169,49 +171,49 @@ impl DataFolder {
         }
     }
 
-    /// Locks a folder that was one before; None, and nothing is made, if it was not.
+    /// Locks an existing data directory. Returns `None`, and creates nothing, if there is no identity file.
     pub fn open_existing(path: &Path) -> Result<Option<Self>, IdentityError> {
         let identity = path.join(IDENTITY);
-        if identity.try_exists().map_err(fail(&identity, "look at"))? { Self::open(path).map(Some) } else { Ok(None) }
+        if identity.try_exists().map_err(fail(&identity, "access"))? { Self::open(path).map(Some) } else { Ok(None) }
     }
 
-    /// The folder.
+    /// Returns the directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the logs of all replicas lie.
+    /// Returns the directory of the Raft logs of all replicas.
     #[must_use]
     pub fn log_dir(&self) -> PathBuf {
         self.path.join("log")
     }
 
-    /// Where the data of all replicas lies.
+    /// Returns the directory of the data engine.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.path.join("data")
     }
 
-    /// Where the last known catalog lies.
+    /// Returns the path of the cached catalog.
     #[must_use]
     pub fn catalog_file(&self) -> PathBuf {
         self.path.join("catalog.bin")
     }
 
-    /// Where the starts on this folder are listed.
+    /// Returns the path of the history of process starts.
     #[must_use]
     pub fn starts_file(&self) -> PathBuf {
         self.path.join("starts.json")
     }
 
-    /// Where the identity lies.
+    /// Returns the path of the identity file.
     #[must_use]
     pub fn identity_file(&self) -> PathBuf {
         self.path.join(IDENTITY)
     }
 
-    /// None in a new folder; refuses a folder with data but without an identity.
+    /// Reads the identity; `None` in a new directory. Fails if the directory has data but no identity.
     pub fn read_identity(&self) -> Result<Option<Identity>, IdentityError> {
         let path = self.identity_file();
         let Some(bytes) = read_if_there(&path)? else {
@@ -241,7 +243,8 @@ impl DataFolder {
         write_atomically(&self.identity_file(), &text)
     }
 
-    /// Makes the folder of an engine this node's own if it is new; refuses that of another node. Before it is opened.
+    /// Marks a new engine directory as this node's, or verifies the owner of an existing one. Call before opening the
+    /// engine.
     pub fn claim(&self, engine: &Path, identity: &Identity) -> Result<(), IdentityError> {
         let path = engine.join(OWNER);
         let foreign = |theirs: String| IdentityError::Foreign {
@@ -269,7 +272,7 @@ impl DataFolder {
 
     fn leftover(&self) -> Result<Option<String>, IdentityError> {
         for part in [self.log_dir(), self.data_dir(), self.catalog_file()] {
-            if part.try_exists().map_err(fail(&part, "look at"))? {
+            if part.try_exists().map_err(fail(&part, "access"))? {
                 return Ok(Some(part.display().to_string()));
             }
         }
@@ -277,8 +280,8 @@ impl DataFolder {
     }
 }
 
-/// Whether an engine was opened in this folder. A crash may have left the folder itself, or the file that was to become
-/// OWNER.
+/// Whether an engine was ever opened in this directory. A crash may have left it empty, or with only the temporary file
+/// of `OWNER`.
 fn is_used(engine: &Path) -> Result<bool, IdentityError> {
     match fs::read_dir(engine) {
         Ok(mut content) => {
@@ -289,7 +292,7 @@ fn is_used(engine: &Path) -> Result<bool, IdentityError> {
     }
 }
 
-/// None if the file does not exist.
+/// Reads a file; `None` if it does not exist.
 pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     let mut bytes = Vec::new();
     match File::open(path) {
@@ -300,7 +303,7 @@ pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     Ok(Some(bytes))
 }
 
-/// Afterwards the file holds all of `bytes` or, after a crash, what it held before.
+/// Calls [`atomic_file::replace`] for a file of the data directory, and converts the error.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
     atomic_file::replace(path, bytes, atomic_file::DEFAULT_MODE).map_err(|error| IdentityError::Io {
         path: error.path,

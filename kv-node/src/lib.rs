@@ -1,8 +1,9 @@
-//! One node: hosts replicas of shards and answers requests.
+//! The server: one node of a cluster, which hosts shard replicas and serves gRPC, REST and Redis clients.
 //!
-//! Modules stand in the order a request meets them; each imports only modules below it.
+//! Modules are declared in the order in which a request passes through them. Each imports only modules declared after
+//! it.
 //!
-//! Not here: consensus and storage of one replica (kv-raft), how a client routes and retries (kv-client).
+//! Not here: consensus and storage of one replica (kv-raft), client-side routing and retries (kv-client).
 
 #[cfg(not(kv_sim))]
 pub mod run;

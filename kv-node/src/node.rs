@@ -1,9 +1,9 @@
-//! One running node: what its parts share, how they start, and the order in which they stop.
+//! A running node: its shared state, background jobs, startup and graceful shutdown.
 //!
-//! Invariants: a node whose data folder belongs elsewhere does not start and touches nothing; the shutdown order
-//! is written once, in [`stop`](crate::listen::stop) and, from the controller on, in [`Node::shutdown`].
+//! Invariants: a node refuses to start on another node's data directory and leaves it unchanged. The shutdown order is
+//! defined only in [`stop`](crate::listen::stop) and, from the controller on, in [`Node::shutdown`].
 //!
-//! Not here: what is listened on and served (listen, services).
+//! Not here: listeners and request handlers (`listen`, `services`).
 
 pub mod catch_up;
 pub mod clock;
@@ -37,7 +37,7 @@ use crate::identity::DataFolder;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
-/// A stop waits one part in so many of the time it may take for leaderships to be handed over.
+/// Leader transfers at shutdown may take `shutdown_timeout` divided by this.
 const HAND_OVER_PART: u32 = 3;
 
 /// A running node.
@@ -50,7 +50,7 @@ pub struct Node {
     background: Owned,
 }
 
-/// Tasks that end together.
+/// Tasks that are cancelled and awaited together.
 #[derive(Default)]
 struct Owned {
     tasks: TaskTracker,
@@ -79,13 +79,13 @@ impl Owned {
 }
 
 impl Node {
-    /// What services take.
+    /// Returns the state that the services share.
     #[must_use]
     pub fn shared(&self) -> &Arc<NodeShared> {
         &self.shared
     }
 
-    /// For the gRPC server: its service, and to see who is connected.
+    /// Returns the Raft transport, which provides its gRPC service and the connection state of peers.
     #[must_use]
     pub fn transport(&self) -> &Transport {
         &self.transport
@@ -96,22 +96,22 @@ impl Node {
         self.shared.host.context().failed().await
     }
 
-    /// Completes once the other nodes do not take this process for its node, with the reason. It takes part in nothing any more, and
-    /// must start again, which waits until they do.
+    /// Completes, with the reason, once peers reject this process's identity. The process is then excluded from the
+    /// cluster and must restart; startup waits until the peers accept it.
     pub async fn refused(&self) -> String {
         self.transport.outcast().await
     }
 
-    /// Hands leadership over while replicas and network still run, so that nobody waits for an election; after the caller
-    /// stopped accepting connections, before [`Node::shutdown`].
+    /// Transfers leadership while the replicas and network still run, so that clients need not wait for elections. Call
+    /// after the listeners stop accepting connections and before [`Node::shutdown`].
     pub(crate) async fn hand_over(&self) {
-        tracing::info!("stopping: handing leadership over");
+        tracing::info!("stopping: transferring leadership");
         failpoint!("stop.hand_over");
         self.shared.host.hand_over(self.shared.config.shutdown_timeout / HAND_OVER_PART).await;
     }
 
-    /// Stops everything after the last request was answered: the controller, the replicas, the network; last the engines
-    /// are flushed and closed.
+    /// Stops the controller, the replicas and the network, then flushes and closes the engines. Call after the last
+    /// request has completed.
     pub(crate) async fn shutdown(self) {
         let host = &self.shared.host;
         let context = host.context().clone();

@@ -1,31 +1,37 @@
-//! How many files this process may open, and for whom: every connection is one, and so is every table.
+//! Divides the process's file descriptor limit (`ulimit -n`) among storage, peers, HTTP and clients.
 //!
-//! Invariants: clients leave enough for the log, the tables and the other nodes.
+//! Invariants: client connections cannot use the descriptors that the Raft log, table files and peers need.
 //!
-//! Not here: who takes a place among the connections (places).
+//! Not here: enforcing the connection limits (`connections`).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// For the log, locks, snapshots on their way, what compactions write, and the runtime.
+/// Descriptors reserved for the Raft log, locks, snapshots in transit, compaction output and the runtime.
 const OWN: u64 = 128;
 
-/// A quarter for tables, up to what a few terabytes take.
-const TABLES: (u64, u64) = (4, 4096);
+/// A fraction of the descriptor limit, with an upper bound.
+struct Share {
+    divisor: u64,
+    max: u64,
+}
 
-/// An eighth for connections to and from other nodes: each takes three, and as many of ours.
-const NODES: (u64, u64) = (8, 1024);
+/// For the data engine's table files, up to the number that a few terabytes need.
+const TABLES: Share = Share { divisor: 4, max: 4096 };
 
-/// A sixteenth for those who ask over HTTP how the node is.
-const PROBES: (u64, u64) = (16, 256);
+/// For connections between nodes: three in each direction per peer.
+const NODES: Share = Share { divisor: 8, max: 1024 };
 
-/// The shares of the files that a process may open.
+/// For HTTP connections, such as health probes.
+const PROBES: Share = Share { divisor: 16, max: 256 };
+
+/// The shares of a process's file descriptor limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenFiles {
-    /// All of them.
+    /// The total limit.
     pub limit: u64,
     /// Tables that the data engine keeps open.
     pub tables: u32,
-    /// Connections that other nodes open here; as many are left for ours to them.
+    /// Incoming connections from peers. The same number is reserved for outgoing ones.
     pub nodes: u32,
     /// Connections over HTTP.
     pub probes: u32,
@@ -34,14 +40,14 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    /// Of this process, as it may open them now.
+    /// Divides this process's current limit.
     #[must_use]
     pub fn of_process() -> Self {
         Self::of(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
 
     fn of(limit: u64) -> Self {
-        let share = |(part, most): (u64, u64)| (limit / part).clamp(1, most);
+        let share = |Share { divisor, max }| (limit / divisor).clamp(1, max);
         let [tables, nodes, probes] = [TABLES, NODES, PROBES].map(share);
         let clients = limit.saturating_sub(OWN + tables + nodes + probes).max(1);
         let [tables, nodes, probes, clients] =
@@ -49,7 +55,7 @@ impl OpenFiles {
         Self { limit, tables, nodes, probes, clients }
     }
 
-    /// What to tell a person if fewer clients can connect than are let in.
+    /// Returns a warning if the limit allows fewer client connections than `connections_max`.
     #[must_use]
     pub fn too_few_for(&self, connections_max: u32) -> Option<String> {
         let Self { limit, clients, .. } = self;
@@ -62,12 +68,11 @@ impl OpenFiles {
     }
 }
 
-/// Lets this process open as many files as it may allow itself: shells and service managers begin with 1,024, for programs of
-/// another time.
+/// Raises the soft limit to the hard limit. Shells and service managers default to 1,024 for the sake of old programs.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, ?limit, "the number of files that may be open stays as it is");
+        tracing::warn!(%error, ?limit, "cannot raise the open file limit");
     }
 }
 

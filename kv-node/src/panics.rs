@@ -1,4 +1,4 @@
-//! What a panic does to a node: the panic hook, its metric, and the restart of background jobs.
+//! Panic handling: the panic hook, its metric, and the restart of background jobs.
 //!
 //! Invariants: every panic is logged. A contained panic is counted and fails its request or job. Any other panic aborts the process,
 //! and the next start replays the log.

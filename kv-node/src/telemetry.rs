@@ -1,8 +1,8 @@
-//! Log lines.
+//! Logging setup: text or JSON lines on standard error, with a filter that can be changed at runtime.
 //!
-//! Invariants: a storage failure is reported in one line.
+//! Invariants: a storage failure is logged once, not once per affected shard and request.
 //!
-//! Not here: metrics (http, metrics); what a panic does (panics).
+//! Not here: metrics (`observe::metrics`), the filter's syntax (`config::log_filter`), panic handling (`panics`).
 
 use std::fmt::Debug;
 use std::sync::OnceLock;
@@ -16,36 +16,35 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::config::{Config, LogFormat, log_filter};
 
-/// Why log lines cannot be written.
+/// Why logging could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter does not parse.
     #[error("log filter {filter:?}: {why}")]
     Filter {
-        /// As configured.
+        /// The configured filter.
         filter: String,
-        /// What is wrong with it.
+        /// The parse error.
         why: String,
     },
     /// The process already has a subscriber.
-    #[error("log lines are already being written")]
+    #[error("logging is already set up")]
     AlreadySet,
 }
 
-/// Naming it in the filter shows all that the consensus library says.
+/// The Raft library's log target. A filter that names it turns [`QUIET_CONSENSUS`] off.
 const CONSENSUS: &str = "openraft";
-/// It warns of every message to a node that is down, per shard and heartbeat, and its two outer parts call it an error
-/// when a replica ends while a request is on its way to it. What a person must know of either our own lines say; why a
-/// replica's core ended by itself the library says.
+/// Default filter for openraft. It warns per shard and heartbeat about a node that is down, and two of its modules log
+/// an error when a replica stops with a request in flight. The node logs the relevant part of both itself. Errors that
+/// explain why a Raft core stopped stay visible.
 const QUIET_CONSENSUS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat::worker=off";
 
-/// What errors begin with that tell of failed storage. Everything that was under way at that moment ends with one, for each shard
-/// and each request.
+/// Fragments of kv-raft's storage failure messages. After a failure, every shard and request in flight reports one.
 const STORAGE_FAILED: [&str; 2] = ["the log engine failed", "data engine failed"];
-/// Who tells of it.
+/// The log targets that may report a storage failure.
 const TELL_OF_STORAGE: [&str; 2] = ["kv_node", "kv_node::run::full_disk"];
 
-/// Leaves out lines that only repeat that storage failed.
+/// Drops log lines that only repeat a storage failure.
 struct WithoutEchoes;
 
 impl<S: Subscriber> Layer<S> for WithoutEchoes {
@@ -60,7 +59,7 @@ impl<S: Subscriber> Layer<S> for WithoutEchoes {
     }
 }
 
-/// Whether any field tells of failed storage.
+/// Detects whether any field of a log event mentions a storage failure.
 struct Echo(bool);
 
 impl Visit for Echo {
@@ -74,18 +73,18 @@ fn with_quiet_consensus(filter: &str) -> String {
     if filter.contains(CONSENSUS) { filter.to_owned() } else { format!("{filter},{QUIET_CONSENSUS}") }
 }
 
-/// Of the process, once log lines are written.
+/// The handle for changing the process's log filter; set once logging has started.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Changes which log lines are written.
+/// Replaces the log filter. An invalid filter is ignored.
 pub fn set_filter(directives: &str) {
     if let (Some(handle), Ok(targets)) = (FILTER.get(), log_filter::parse(&with_quiet_consensus(directives))) {
-        // It fails only where another subscriber writes the lines.
+        // Reloading fails only if another subscriber was installed instead.
         let _ = handle.reload(targets);
     }
 }
 
-/// Sends log lines to standard error from here on.
+/// Starts logging to standard error.
 pub fn start(config: &Config) -> Result<(), TelemetryError> {
     let targets = log_filter::parse(&with_quiet_consensus(&config.log))
         .map_err(|why| TelemetryError::Filter { filter: config.log.clone(), why })?;

@@ -1,7 +1,8 @@
-//! The node's time for code that has no access to the node: token expiry, audit records, catalog records.
+//! The node's current time, as confirmed against its peers' clocks, for token expiry, audit records and catalog
+//! records. It is process-wide, so callers need no handle to the node.
 //!
-//! Not here: timestamps and the expiry of data, which use [`Clock`] directly and wait while the node has no time; choosing the
-//! time (`host/clocks`).
+//! Not here: commit timestamps and TTLs, which use [`Clock`] directly and wait until the time is confirmed; choosing
+//! the time (`cluster::host::clocks`).
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Which build this is.
+//! The version string of this build.
 //!
-//! Not here: the formats it reads and writes, which have numbers of their own.
+//! Not here: storage and wire formats, which have their own version numbers.
 
-/// The released version and, behind a `+`, the commit that was built.
+/// The release version, followed by `+` and the commit that was built.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("KV_COMMIT"));

@@ -1,6 +1,6 @@
-//! Who may do what, as one version of the catalog says, indexed for every request.
+//! Role-based access control: the users, roles and API keys of one catalog version, indexed for per-request lookups.
 //!
-//! Not here: how callers prove who they are (access).
+//! Not here: verifying credentials (`security::access`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,20 +10,20 @@ use kv_proto::pb::access::v1::{Grant, Key, Role, SecurityMode, User};
 
 use super::rights::{Rights, VERBS};
 
-/// The role that may do everything, which every cluster has.
+/// Name of the built-in role that has all permissions.
 pub const ADMIN: &str = "admin";
 
 /// Set in the id of a subject that has its roles from an identity provider. The ids of the catalog's users count up from 1.
 const EXTERNAL_ID_BIT: u64 = 1 << 63;
 
-/// A user with what it may do.
+/// A user together with its effective permissions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Principal {
-    /// As the catalog has it.
+    /// The user's catalog record.
     pub user: User,
-    /// From all of its roles.
+    /// The union of the permissions of the user's roles.
     pub rights: Rights,
-    /// Mixed into the ids of its clients, so that nobody who learns of one can write under it.
+    /// Mixed into the user's client ids, so that another user who learns an id cannot write under it.
     pub mask: [u8; 16],
 }
 
@@ -35,7 +35,7 @@ impl Principal {
         Self { user, rights, mask }
     }
 
-    /// What somebody is who is known by another system, which says that it has these roles.
+    /// Returns the principal for an external user to whom an identity provider assigns the roles `names`.
     #[must_use]
     pub fn named(name: &str, names: &[String], access: &Access) -> Self {
         let digest = digest::digest(&digest::SHA256, name.as_bytes());
@@ -53,20 +53,20 @@ impl Principal {
     }
 }
 
-/// Users, their keys and whether they are asked for.
+/// The cluster's users, roles and API keys, and whether authentication is required.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Access {
     /// UNSPECIFIED before any catalog is known.
     pub mode: SecurityMode,
-    /// What each role allows.
+    /// Grants by role name.
     roles: BTreeMap<String, Vec<Grant>>,
     users: BTreeMap<u64, Arc<Principal>>,
     by_name: BTreeMap<String, u64>,
-    /// The user of each key.
+    /// User id by API key id.
     by_key: BTreeMap<String, u64>,
 }
 
-/// What the role that every cluster has allows.
+/// Returns the built-in [`ADMIN`] role.
 #[must_use]
 pub fn admin_role() -> Role {
     let all = Grant { verbs: VERBS.map(i32::from).into(), keyspace_id: 0, prefix: Default::default() };
@@ -74,7 +74,7 @@ pub fn admin_role() -> Role {
 }
 
 impl Access {
-    /// Of these records.
+    /// Builds the index from catalog records.
     #[must_use]
     pub fn new(mode: SecurityMode, users: &[User], roles: &[Role]) -> Self {
         let roles = roles.iter().cloned().chain([admin_role()]).map(|role| (role.name, role.grants));
@@ -95,19 +95,19 @@ impl Access {
         }
     }
 
-    /// Whether callers must say who they are.
+    /// Whether clients must authenticate.
     #[must_use]
     pub fn is_required(&self) -> bool {
         self.mode == SecurityMode::Required
     }
 
-    /// By id.
+    /// Looks up a user by id.
     #[must_use]
     pub fn user(&self, id: u64) -> Option<&Arc<Principal>> {
         self.users.get(&id)
     }
 
-    /// By name.
+    /// Looks up a user by name.
     #[must_use]
     pub fn user_by_name(&self, name: &str) -> Option<&Arc<Principal>> {
         self.user(*self.by_name.get(name)?)
@@ -123,7 +123,7 @@ impl Access {
         }
     }
 
-    /// A key with its user.
+    /// Looks up an API key and its user.
     #[must_use]
     pub fn key(&self, key_id: &str) -> Option<(&Arc<Principal>, &Key)> {
         let principal = self.user(*self.by_key.get(key_id)?)?;

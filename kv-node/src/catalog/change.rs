@@ -1,9 +1,9 @@
-//! A change of several records that applies as a whole or not at all.
+//! An atomic change of several catalog records, with optimistic concurrency control.
 //!
-//! Invariants: every record a change writes, and every one it was decided from ([`Change::watch`]), is a condition: it
-//! must still be as it was read. So a change is never applied to a catalog it was not planned from.
+//! Invariants: a change applies only if every record that it writes or depends on ([`Change::watch`]) is unchanged
+//! since it was read. So a change is never applied to a state that it was not planned from.
 //!
-//! Not here: what to change (edits, controller); how it is proposed (store).
+//! Not here: deciding on changes (`edits`, `cluster::controller`), proposing them to Raft (`store`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use kv_proto::timestamp::Timestamp;
 
 use super::records::{Record, RecordKey, Records};
 
-/// Records to write and delete, with what they depend on.
+/// Records to write and delete, and the records that the decision depends on.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Change {
     writes: BTreeMap<RecordKey, Option<Record>>,
@@ -19,7 +19,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Writes a record, new or not.
+    /// Creates or replaces a record.
     pub fn put(&mut self, record: Record) -> &mut Self {
         self.writes.insert(record.key(), Some(record));
         self
@@ -37,7 +37,7 @@ impl Change {
         self
     }
 
-    /// The same, depending on one more record.
+    /// Builder form of [`Change::watch`].
     #[must_use]
     pub fn with_watch(mut self, key: RecordKey) -> Self {
         self.watch(key);
@@ -50,12 +50,12 @@ impl Change {
         self.writes.is_empty()
     }
 
-    /// What is written, in key order; None deletes.
+    /// Returns the writes in key order; `None` is a deletion.
     pub fn writes(&self) -> impl Iterator<Item = (RecordKey, Option<&Record>)> {
         self.writes.iter().map(|(key, record)| (*key, record.as_ref()))
     }
 
-    /// What must hold: when each record was last written, or that it does not exist.
+    /// Returns the preconditions: each record's commit timestamp in `base`, or `None` if the record must not exist.
     #[must_use]
     pub fn conditions(&self, base: &Records) -> Vec<(RecordKey, Option<Timestamp>)> {
         let keys: BTreeSet<RecordKey> = self.writes.keys().chain(&self.watched).copied().collect();

@@ -1,9 +1,10 @@
-//! The newest catalog this node knows, kept across restarts.
+//! This node's copy of the newest known catalog (the cluster metadata), cached in a file across restarts.
 //!
-//! Invariants: the view never goes back to an older version; the file is written before the view is shown, so whatever
-//! a node did because of a view, it knows that view again after a crash.
+//! Invariants: the view never returns to an older version. The file is written before the view is published, so after a
+//! crash the node's view is at least as new as any that it has acted on.
 //!
-//! Not here: where newer catalogs come from (node, follow); who looks for nodes that moved (membership, members).
+//! Not here: fetching newer catalogs (`node::follow`), finding nodes whose address changed
+//! (`cluster::membership::members`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,23 +26,23 @@ use kv_raft::failpoint;
 /// Length of the checksum before the records.
 const CHECKSUM_BYTES: usize = 4;
 
-/// The view that everyone on this node reads, and its file.
+/// The node's shared catalog view and its cache file.
 pub struct CurrentCatalog {
     view: Arc<ArcSwap<CatalogView>>,
     version: watch::Sender<u64>,
     file: PathBuf,
-    /// One publication at a time.
+    /// Serializes the publication of new versions.
     publishing: tokio::sync::Mutex<()>,
-    /// Held while the view is replaced by one that follows from it. What changed up to its catalog.
+    /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
     showing: parking_lot::Mutex<Changes>,
 }
 
-/// Why the view stays as it is.
+/// Why a catalog was not published.
 #[derive(Debug, thiserror::Error)]
 enum NotTaken {
-    #[error("it is known already")]
+    #[error("this version is already known")]
     Known,
-    #[error("what changed does not fit the catalog that this node has")]
+    #[error("the delta does not apply to this node's catalog")]
     Misfit,
     #[error(transparent)]
     Unusable(#[from] ViewError),
@@ -51,7 +52,7 @@ enum NotTaken {
     Stopped(#[from] tokio::task::JoinError),
 }
 
-/// A newer catalog that is in the file.
+/// A newer catalog that has been written to the cache file.
 struct Kept {
     view: CatalogView,
     changed: Vec<RecordKey>,
@@ -59,7 +60,7 @@ struct Kept {
 }
 
 impl CurrentCatalog {
-    /// From the file, if there is a readable one. A damaged file is only a cache lost: the catalog itself is in shard 1.
+    /// Loads the cache file if it exists. A corrupt file is ignored, since the catalog itself is stored in shard 1.
     pub fn open(file: PathBuf, is_secured: bool) -> Result<Self, IdentityError> {
         let (view, checksum) = match read_if_there(&file)?.map(|bytes| decode(&bytes)) {
             Some(Ok(known)) => known,
@@ -75,7 +76,7 @@ impl CurrentCatalog {
         Ok(Self { view, version, file, publishing: tokio::sync::Mutex::default(), showing })
     }
 
-    /// To read from at any time.
+    /// Returns the shared pointer to the newest view.
     #[must_use]
     pub fn view(&self) -> &Arc<ArcSwap<CatalogView>> {
         &self.view
@@ -87,33 +88,33 @@ impl CurrentCatalog {
         self.view.load_full()
     }
 
-    /// Changes whenever the version does.
+    /// Returns a receiver that is notified of each new version.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
 
-    /// Takes in where a node is reached now, which the catalog may not say yet. It is forgotten with this process.
+    /// Records a node's current address, which the catalog may not have yet. The address is not persisted.
     pub fn found(&self, node: NodeId, address: &str) {
         let _alone = self.showing.lock();
         let Some(view) = self.view.load().with_moved(node, address) else { return };
         self.view.store(Arc::new(view));
-        tracing::info!(%node, address, "the node is elsewhere than the catalog says");
+        tracing::info!(%node, address, "found a node at a different address than the catalog lists");
     }
 
-    /// Takes in shards that were born here, until a catalog shows them.
+    /// Adds shards that local replicas have split off to the view, until the catalog lists them.
     pub fn born(&self, newborn: Vec<Newborn>) {
         {
             let _alone = self.showing.lock();
             let Some(view) = self.view.load().with_newborn(newborn) else { return };
             self.view.store(Arc::new(view));
         }
-        // Whoever follows the view looks again.
+        // Wake the view's subscribers, although the version is unchanged.
         self.version.send_modify(|_| {});
     }
 
-    /// What a node that asks is told of the catalog: nothing if it has the newest, what changed if it takes that and it is still
-    /// known here, else the whole.
+    /// Returns the response to another node's fetch: nothing if that node is up to date, a delta if it accepts one and
+    /// the changes are still known, and otherwise the full catalog.
     #[must_use]
     pub fn answer(&self, asked: &FetchCatalogRequest) -> FetchCatalogResponse {
         let (changes, view) = (self.showing.lock(), self.load());
@@ -126,19 +127,19 @@ impl CurrentCatalog {
         FetchCatalogResponse { catalog, difference, ..Default::default() }
     }
 
-    /// Takes in a catalog if it is newer; tells whether it was.
+    /// Publishes a catalog if it is newer. Returns whether it was published.
     pub async fn publish(&self, catalog: Catalog) -> bool {
         self.take_in(catalog.version, |_| Some(Encoded::new(catalog))).await.is_ok()
     }
 
-    /// Takes in what changed, if that is newer; tells whether it fits. If not, the whole catalog is needed.
+    /// Applies a delta if it is newer. Returns false if the delta does not apply, and the full catalog is needed.
     pub async fn advance(&self, difference: CatalogDifference) -> bool {
         let version = difference.changed.as_ref().map_or(u64::MAX, |changed| changed.version);
         let taken = self.take_in(version, |known| difference::apply(known, difference)).await;
         !matches!(taken, Err(NotTaken::Misfit))
     }
 
-    /// Takes in what is made of the catalog that is known, if its version is newer.
+    /// Publishes the catalog that `make` derives from the current one, if `version` is newer.
     async fn take_in<F>(&self, version: u64, make: F) -> Result<(), NotTaken>
     where
         F: FnOnce(&Catalog) -> Option<Encoded> + Send + 'static,
@@ -148,17 +149,17 @@ impl CurrentCatalog {
         if version <= known.version() {
             return Err(NotTaken::Known);
         }
-        // Not only the disk takes time: the rest grows with the number of shards.
+        // Encoding and indexing block too: their cost grows with the number of shards.
         let kept = kv_raft::blocking::spawn_blocking(move || {
             let newer = make(known.catalog()).ok_or(NotTaken::Misfit)?;
             keep(&file, known.catalog(), newer)
         });
         let kept = kept.await.map_err(NotTaken::from).and_then(|kept| kept);
         let Kept { view, changed, checksum } = kept.inspect_err(|error| match error {
-            NotTaken::Known | NotTaken::Misfit => tracing::debug!(version, %error, "a newer catalog is not taken"),
+            NotTaken::Known | NotTaken::Misfit => tracing::debug!(version, %error, "ignored a catalog update"),
             NotTaken::Unusable(_) => tracing::error!(%error, "a newer catalog cannot be used"),
             NotTaken::NotKept(_) | NotTaken::Stopped(_) => {
-                tracing::warn!(%error, "a newer catalog cannot be kept; this node stays with the one it has");
+                tracing::warn!(%error, "cannot save a newer catalog; this node keeps its current version");
             }
         })?;
         {

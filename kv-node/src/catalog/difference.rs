@@ -1,9 +1,8 @@
-//! What changed in the catalog since a version, so that only this crosses the wire. Pure.
+//! Deltas between catalog versions, so that nodes exchange only the metadata records that changed. No I/O.
 //!
-//! Invariants: a difference, applied to an older catalog, makes the one that it was taken from, or nothing: a checksum of the whole
-//! tells.
+//! Invariants: applying a delta either reproduces the sender's catalog, as verified by a checksum, or fails.
 //!
-//! Not here: who asks for it (node, follow); the catalog that it is taken of (current).
+//! Not here: fetching deltas (`node::follow`), holding the node's catalog (`current`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,10 +13,10 @@ use prost::Message as _;
 
 use super::records::RecordKey;
 
-/// So many changes of records are remembered: more than a node misses between two questions, and 100 KiB at most.
+/// Record changes to remember: more than a node misses between two fetches, and at most 100 KiB.
 const CHANGES_MAX: usize = 4096;
 
-/// A catalog with its bytes, by which it is kept and compared.
+/// A catalog with its encoding, which is used to store and compare it.
 pub(super) struct Encoded {
     pub(super) catalog: Catalog,
     pub(super) bytes: Vec<u8>,
@@ -32,22 +31,22 @@ impl Encoded {
     }
 }
 
-/// Which records changed lately, and the checksum of the catalog that they led to.
+/// The keys of recently changed records, and the checksum of the resulting catalog.
 pub(super) struct Changes {
-    /// Whatever changed after this version is here.
+    /// All changes after this version are listed.
     since: u64,
-    /// The oldest first, each with the version that this node learnt of it by, which may be later than its own.
+    /// Oldest first, each with the version at which this node saw the change, which may be later than its commit.
     changed: VecDeque<(u64, RecordKey)>,
     checksum: u32,
 }
 
 impl Changes {
-    /// None since this catalog.
+    /// Starts an empty history at this version.
     pub(super) fn none(version: u64, checksum: u32) -> Self {
         Self { since: version, changed: VecDeque::new(), checksum }
     }
 
-    /// Takes in the records in which a catalog differs from the one before it.
+    /// Records the keys in which a new version differs from the previous one.
     pub(super) fn note(&mut self, version: u64, changed: Vec<RecordKey>, checksum: u32) {
         self.checksum = checksum;
         self.changed.extend(changed.into_iter().map(|key| (version, key)));
@@ -56,7 +55,7 @@ impl Changes {
         }
     }
 
-    /// What leads from a version to the newest catalog, which is given; None if that is not known any more.
+    /// Returns the delta from `version` to `newest`, or `None` if the history no longer reaches back that far.
     pub(super) fn since(&self, version: u64, newest: &Catalog) -> Option<CatalogDifference> {
         if version < self.since {
             return None;
@@ -86,7 +85,7 @@ impl Changes {
     }
 }
 
-/// The catalog that a difference leads to; None if it does not lead there from this one.
+/// Applies a delta. Returns `None` if `base` is too old or the result has the wrong checksum.
 pub(super) fn apply(base: &Catalog, difference: CatalogDifference) -> Option<Encoded> {
     let CatalogDifference { since_version, changed, removed, checksum } = difference;
     let (changed, removed) = (changed?, removed.iter().filter_map(RecordKey::decode).collect());
@@ -107,7 +106,7 @@ pub(super) fn apply(base: &Catalog, difference: CatalogDifference) -> Option<Enc
     (newest.checksum == checksum).then_some(newest)
 }
 
-/// The records that are in one of two catalogs only, or not the same in both.
+/// Returns the keys of the records that were added, changed or removed.
 pub(super) fn compare(before: &Catalog, after: &Catalog) -> Vec<RecordKey> {
     [
         differing(&before.nodes, &after.nodes),
@@ -122,7 +121,7 @@ pub(super) fn compare(before: &Catalog, after: &Catalog) -> Vec<RecordKey> {
     .concat()
 }
 
-/// A record as a catalog lists it: in the order of the keys.
+/// A record type that a catalog lists in key order.
 trait Listed: Clone + PartialEq {
     fn key(&self) -> RecordKey;
 }
@@ -148,7 +147,7 @@ fn differing<T: Listed>(before: &[T], after: &[T]) -> Vec<RecordKey> {
     keys
 }
 
-/// The records that have one of the keys, which are taken out.
+/// Returns the records whose key is in `keys`, and removes those keys from the set.
 fn take<T: Listed>(keys: &mut BTreeSet<RecordKey>, records: &[T]) -> Vec<T> {
     records.iter().filter(|record| keys.remove(&record.key())).cloned().collect()
 }

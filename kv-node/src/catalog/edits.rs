@@ -1,12 +1,12 @@
-//! What people and nodes may change in the catalog: from the records and a request to a [`Change`](super::Change), or
-//! to the reason why not. Pure: no clock, no randomness, no I/O.
+//! Validates admin requests and turns each into a [`Change`](super::Change) of the cluster metadata, or a refusal.
+//! Deterministic: edits use no clock, randomness, disk or network.
 //!
 //! Invariants:
-//! - each change depends on every record it was decided from;
-//! - whatever would lose quorum or data is refused with the reason, unless forced by the name that the refusal gives;
-//! - at most one action runs on a shard.
+//! - each change is conditional on every record that the decision used;
+//! - a request that would lose quorum or data is refused, unless it forces the safety check that the refusal names;
+//! - at most one action (a multi-step operation, such as a replica move) runs on a shard.
 //!
-//! Not here: the steps of an action (controller, actions), which follow from what stands in the catalog.
+//! Not here: executing actions (`cluster::controller::actions`).
 
 pub mod access;
 pub mod actions;
@@ -27,19 +27,20 @@ use kv_proto::pb::admin::v1::{Cluster, Replica, ReplicaRole, Shard};
 
 use super::records::Records;
 
-/// Most replicas a shard has; more only cost.
+/// Maximum replication factor; more replicas only add cost.
 pub const REPLICAS_MAX: u32 = 7;
 
-/// Names the check that voters may be fewer than the keyspace asks for.
+/// Name of the safety check that a shard keeps as many voters as its keyspace's replication factor.
 pub const FORCE_QUORUM: &str = "quorum";
 
-/// Marks what a drain removed, which grows again once there are nodes; what a person removed does not.
+/// Marks a removal caused by a drain. Unlike after an operator's removal, the replica is added again once a node is
+/// available.
 pub const BY_DRAIN: &str = "drain";
 
-/// Among the checks an action was forced past: a replica was found wrong, and is replaced afterwards.
+/// Marks, in an action's `forced` list, the removal of a replica that failed a consistency check and will be replaced.
 pub const BY_CHECK: &str = "check";
 
-/// Names the check that a node must be drained before it is removed.
+/// Name of the safety check that a node is drained before it is removed.
 pub const FORCE_NOT_DRAINED: &str = "not-drained";
 
 fn cluster(records: &Records) -> Result<Cluster, ServiceError> {
@@ -48,13 +49,15 @@ fn cluster(records: &Records) -> Result<Cluster, ServiceError> {
     records.cluster.clone().ok_or_else(missing)
 }
 
-/// The cluster's record, if all nodes know what this feature level brought. Others would drop it from records that they change.
+/// Returns the cluster record if the feature level is at least `level`. Below it, older nodes would drop the new fields
+/// from records that they rewrite.
 fn needs(records: &Records, level: u32, what: &str) -> Result<Cluster, ServiceError> {
     let cluster = cluster(records)?;
     let (found, _) = levels::of_cluster(&cluster);
     if found < level {
         let why = format!(
-            "{what} take feature level {level}, the cluster is at {found}: `kvctl upgrade finish`, once every node runs this build"
+            "{what} require feature level {level}, but the cluster is at {found}: run `kvctl upgrade finish` \
+             once every node runs this build"
         );
         return Err(refused(why, ""));
     }
@@ -80,20 +83,20 @@ fn refused(why: impl Into<String>, force: &str) -> ServiceError {
     ServiceError::Refused { why: why.into(), force: force.to_owned() }
 }
 
-/// The replica on a node.
+/// Returns the shard's replica on a node.
 #[must_use]
 pub fn replica_on(shard: &Shard, node: u64) -> Option<&Replica> {
     shard.replicas.iter().find(|replica| replica.node_id == node)
 }
 
-/// Nodes of the voters, ascending.
+/// Returns the nodes of the shard's voters.
 #[must_use]
 pub fn voter_nodes(shard: &Shard) -> std::collections::BTreeSet<u64> {
     let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
     voters.map(|replica| replica.node_id).collect()
 }
 
-/// Nodes of the learners, ascending.
+/// Returns the nodes of the shard's learners.
 #[must_use]
 pub fn learner_nodes(shard: &Shard) -> std::collections::BTreeSet<u64> {
     let learners = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Learner);

@@ -1,9 +1,9 @@
-//! Who leads each shard, as far as this node has heard.
+//! This node's cache of each shard's Raft leader, used to route requests.
 //!
-//! Invariants: a record is only replaced by one of the same or a higher term, so news that come late do no harm.
-//! What stands here is a hint: only the leader itself knows that it leads.
+//! Invariants: an entry is replaced only by one with the same or a higher term, so delayed updates are harmless.
+//! Entries are hints: only the leader itself knows that it leads.
 //!
-//! Not here: the replicas of this node, which know their own leader (host).
+//! Not here: local replicas, which track their own leader (`cluster::host`).
 
 use std::collections::HashMap;
 
@@ -26,13 +26,13 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// The last leader heard of.
+    /// Returns the shard's last known leader.
     #[must_use]
     pub fn leader(&self, shard: ShardId) -> Option<LeaderRecord> {
         self.table.read().get(&shard).copied()
     }
 
-    /// Takes in what was heard; older terms change nothing.
+    /// Records a leader, unless one with a higher term is known.
     pub fn learn(&self, shard: ShardId, record: LeaderRecord) {
         if self.leader(shard).is_some_and(|known| known == record || known.term > record.term) {
             return;

@@ -1,4 +1,5 @@
-//! The lineage of a keyspace: which events make earlier watch positions invalid. Pure.
+//! Tracks the events after which a watcher cannot resume from an earlier position (like an etcd revision) in a
+//! keyspace. This record is the keyspace's lineage. No I/O.
 //!
 //! | event | generation | positions that name no generation | predecessor |
 //! |---|---|---|---|

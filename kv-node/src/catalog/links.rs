@@ -1,36 +1,39 @@
-//! Keyspaces that are tied to those of other clusters: which writes they take, and how a tie changes.
+//! Replication links between a keyspace and its counterpart in another cluster (primary and standby): which writes a
+//! linked keyspace accepts, and how a link changes.
 //!
-//! Invariants: of a keyspace that follows another one only writes under the number of its link are taken, and under any other number never: so
-//! whoever brings changes cannot go on after somebody has ended that, or begun anew. Whoever switches ends only links that it knows by their number.
+//! Invariants: the link number is a fencing token. A standby keyspace accepts only writes that carry its current link
+//! number, so a replicator cannot continue after the link was ended or recreated. A switchover ends only links whose
+//! number it knows.
 //!
-//! Not here: bringing the changes (kv-mirror).
+//! Not here: replicating the changes (kv-mirror).
 
 use std::collections::BTreeMap;
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceLink, LinkRole};
 
-/// Of all keyspaces that have one, by id.
+/// The links of all linked keyspaces, by keyspace id.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Links {
     by_keyspace: BTreeMap<u32, KeyspaceLink>,
 }
 
 impl Links {
-    /// Of these records.
+    /// Builds the index from catalog records.
     #[must_use]
     pub fn new(keyspaces: &[Keyspace]) -> Self {
         let link = |keyspace: &Keyspace| Some((keyspace.keyspace_id, keyspace.link.clone()?));
         Self { by_keyspace: keyspaces.iter().filter_map(link).collect() }
     }
 
-    /// Whether there are none.
+    /// Whether no keyspace is linked.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.by_keyspace.is_empty()
     }
 
-    /// Why a keyspace does not take a write that carries the number of a link, or 0; None if it does.
+    /// Returns why the keyspace refuses a write with this link number (0 for a client's write), or `None` if it accepts
+    /// it.
     #[must_use]
     pub fn refusal(&self, keyspace: u32, number: u64) -> Option<String> {
         match self.by_keyspace.get(&keyspace) {
@@ -41,32 +44,34 @@ impl Links {
 }
 
 fn ended() -> String {
-    "it does not follow another cluster any more, and this write is a change from there".to_owned()
+    "it no longer replicates another cluster, and this write is a replicated change".to_owned()
 }
 
-/// Why a write under this number is not taken.
+/// Returns why the link refuses a write with this link number.
 fn refusal(link: &KeyspaceLink, number: u64) -> Option<String> {
     let place = place(link);
     match link.role() {
         LinkRole::Follows | LinkRole::Merges if number == link.number => None,
         LinkRole::Unspecified | LinkRole::TookOver | LinkRole::Merges if number == 0 => None,
         LinkRole::Follows if number == 0 => Some(format!(
-            "it follows the one of {place}: write there, or have this one take over (`kvctl replicate switch` or `promote`)"
+            "it is a standby of {place}: write there, or make this cluster the primary (`kvctl replicate \
+             switchover` or `promote`)"
         )),
         LinkRole::HandedOver => Some(format!(
-            "the one of {place} has taken over: write there (`kvctl replicate promote` takes it back, if that one was not written to)"
+            "{place} has taken over: write there (`kvctl replicate promote` reverts the switchover if that \
+             cluster has accepted no writes)"
         )),
         LinkRole::Unspecified | LinkRole::TookOver | LinkRole::Merges | LinkRole::Follows => Some(ended()),
     }
 }
 
-/// The other cluster, for people.
+/// Describes the other cluster for messages.
 fn place(link: &KeyspaceLink) -> String {
     let KeyspaceLink { cluster_id, address, .. } = link;
     if address.is_empty() { format!("cluster {cluster_id}") } else { format!("cluster {cluster_id} at {address}") }
 }
 
-/// What becomes of a keyspace's link by a request; None: it has none any more.
+/// Returns the keyspace's link after a request to change it; `None` if the keyspace is then unlinked.
 pub fn tie(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<KeyspaceLink>, ServiceError> {
     let known = keyspace.link.clone().unwrap_or_default();
     let role = LinkRole::try_from(asked.role).map_err(|_| ServiceError::invalid("link.role", "is not known"))?;
@@ -74,19 +79,19 @@ pub fn tie(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<KeyspaceL
         return Ok(None);
     }
     if asked.number != 0 && asked.number != known.number {
-        let why = format!("keyspace {:?} was tied to another cluster anew, or is not any more", keyspace.name);
+        let why = format!("the replication link of keyspace {:?} was recreated or removed", keyspace.name);
         return Err(ServiceError::Refused { why, force: String::new() });
     }
     if role == LinkRole::Unspecified {
         return Ok(None);
     }
     if asked.cluster_id.is_empty() {
-        return Err(ServiceError::invalid("link.cluster_id", "is needed"));
+        return Err(ServiceError::invalid("is required", "is required"));
     }
     let is_same = known.cluster_id == asked.cluster_id;
     if is_copy(known.role()) && (!is_same || role == LinkRole::HandedOver) {
         let why = format!(
-            "keyspace {:?} follows the one of {}: `kvctl replicate promote` ends that",
+            "keyspace {:?} is a standby of {}: end the replication with `kvctl replicate promote`",
             keyspace.name,
             place(&known)
         );
@@ -96,8 +101,9 @@ pub fn tie(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<KeyspaceL
     Ok(Some(KeyspaceLink { number, ..asked.clone() }))
 }
 
-/// Whether the link goes on. Who asks for a copy again, without a number, is told the same one; but where others have written, nobody may go on as
-/// if they had not. Each time that a keyspace is handed over is another one.
+/// Whether the link keeps its number. A repeated request to replicate, without a number, gets the same number. But once
+/// clients may have written to the keyspace, a replicator must not resume as if they had not. Every switchover gets a
+/// new number.
 fn keeps_number(known: &KeyspaceLink, role: LinkRole, asked: u64) -> bool {
     match role {
         LinkRole::Merges => asked == 0 && is_copy(known.role()),
@@ -131,7 +137,7 @@ mod tests {
         let links = Links::new(&[keyspace(LinkRole::Follows, 5)]);
         assert!(links.refusal(3, 0).is_none() && links.refusal(3, 5).is_some(), "it is another keyspace's");
         let refused = links.refusal(2, 0).unwrap();
-        assert!(refused.contains("follows the one of cluster there at x:1"), "{refused}");
+        assert!(refused.contains("is a standby of cluster there at x:1"), "{refused}");
     }
 
     #[test]

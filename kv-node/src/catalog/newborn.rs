@@ -1,8 +1,9 @@
-//! Shards that were cut off others and that the catalog does not show yet: this node's replicas know first.
+//! Overlays the catalog view with shards that were just split off. A node's replicas apply a split before the catalog
+//! records it, and the node must route requests correctly in between.
 //!
-//! Invariants: once a catalog shows a change of the parent's range that is as new, it alone counts.
+//! Invariants: once the catalog's range epoch of the parent is at least that of the split, the catalog alone applies.
 //!
-//! Not here: cutting a shard (controller, split; kv-raft).
+//! Not here: performing a split (`cluster::controller::split`, kv-raft).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +15,21 @@ use kv_proto::pb::admin::v1::Shard;
 
 use super::view::ShardInfo;
 
-/// A shard that was born of another one.
+/// A shard that was created by a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newborn {
-    /// The shard.
+    /// The new shard.
     pub shard: ShardId,
-    /// The one that it was part of.
+    /// The shard that was split.
     pub parent: ShardId,
-    /// Where it begins, and the other one ends: an encoded key.
+    /// The encoded split key: the start of the child and the end of the parent.
     pub start: Bytes,
-    /// The range epoch of both since then.
+    /// The range epoch of both shards after the split.
     pub range_epoch: u64,
 }
 
 impl Newborn {
-    /// Both shards as they are now; None if the catalog knows, or knows more.
+    /// Returns the parent and the child after the split; `None` if the catalog has this or a later range change.
     fn halves(&self, shards: &BTreeMap<ShardId, Arc<ShardInfo>>) -> Option<[ShardInfo; 2]> {
         let parent = shards.get(&self.parent).filter(|parent| parent.descriptor.range_epoch < self.range_epoch)?;
         if shards.contains_key(&self.shard) {
@@ -38,7 +39,7 @@ impl Newborn {
         let right = KeyRange::new(self.start.clone(), parent.range.end().clone())?;
         let half = |id: ShardId, range: KeyRange| {
             let (start, end) = (range.start().clone(), range.end().clone());
-            // As the catalog will have it.
+            // The epochs that the catalog will record.
             let (epoch, range_epoch) = (parent.descriptor.epoch + 1, self.range_epoch);
             let descriptor = Shard { shard_id: id.0, start, end, epoch, range_epoch, ..parent.descriptor.clone() };
             ShardInfo { descriptor, range }
@@ -47,7 +48,7 @@ impl Newborn {
     }
 }
 
-/// Takes what was born into the shards of a catalog, and forgets of it what that shows.
+/// Applies the splits to `shards`, and drops from the list those that the catalog has recorded.
 pub(super) fn show(newborn: &mut Vec<Newborn>, shards: &mut BTreeMap<ShardId, Arc<ShardInfo>>) {
     newborn.retain(|newborn| {
         let Some(halves) = newborn.halves(shards) else { return false };

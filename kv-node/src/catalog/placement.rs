@@ -1,9 +1,11 @@
-//! Which nodes take the replicas of a shard, and which replica should lead it. Pure.
+//! Replica placement: chooses the nodes for a shard's replicas and its preferred leader. No I/O.
 //!
-//! Invariants: at most one replica of a shard per node, and per zone while there are enough; the same catalog gives the
-//! same answer; ties go to the smaller count of leaders, then the smaller node id; what a node carries counts by its weight.
+//! Invariants:
+//! - a shard has at most one replica per node, and per zone while there are enough zones;
+//! - a node's replica and leader counts are compared relative to its weight;
+//! - the result is deterministic: ties go to the node with fewer leaders, then to the smaller node id.
 //!
-//! Not here: when replicas move (controller, plan).
+//! Not here: deciding when replicas move (`cluster::controller::plan`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,60 +14,60 @@ use kv_proto::pb::admin::v1::{Node, NodeState, Replica, ReplicaRole, Shard};
 use super::records::Records;
 use super::zones::Zones;
 
-/// Of a node that names none.
+/// Default node weight.
 pub const WEIGHT: u32 = 100;
 
-/// The most a node may name.
+/// Maximum node weight.
 pub const WEIGHT_MAX: u32 = 10_000;
 
-/// So fine are shares that those of two weights are never equal by rounding.
+/// Fixed-point scale, large enough that rounding never makes the shares of two weights equal.
 const SHARE: u64 = 1_000_000_000;
 
-/// What a node carries.
+/// The numbers of replicas and preferred leaders on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Replicas the catalog wants there.
+    /// Replicas that the catalog assigns to the node.
     pub replicas: u64,
-    /// Shards that prefer a leader there.
+    /// Shards whose preferred leader is on the node.
     pub leaders: u64,
-    /// How much it takes beside others.
+    /// The node's capacity relative to other nodes.
     pub weight: u32,
 }
 
-/// Loads by node id: every node that takes replicas, even if it has none yet.
+/// The counts of every node that accepts replicas, including empty nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loads {
     nodes: BTreeMap<u64, Load>,
-    /// Nodes that will take replicas again soon.
+    /// Nodes that accept no replicas now but are expected back soon.
     away: BTreeSet<u64>,
-    /// Nodes that take replicas, and cannot begin a shard.
+    /// Unreachable nodes that get replicas of a new shard but cannot be its first leader.
     silent: BTreeSet<u64>,
     zones: Zones,
 }
 
-/// Replicas of a new shard.
+/// The placement of a new shard's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spread {
     /// Node ids, ascending; the replica on the first has id 1, and so on.
     pub nodes: Vec<u64>,
-    /// One of them.
+    /// The node of the preferred leader; one of `nodes`.
     pub leader: u64,
 }
 
-/// How much a node takes beside others.
+/// Returns the node's weight, or the default if none is set.
 #[must_use]
 pub fn weight(node: &Node) -> u32 {
     if node.weight == 0 { WEIGHT } else { node.weight }
 }
 
 impl Load {
-    /// How full the node is with so many more replicas, to be compared with other nodes.
+    /// Returns the replica count plus `more`, scaled by weight for comparison with other nodes.
     #[must_use]
     pub fn replicas_with(&self, more: u64) -> u64 {
         (self.replicas + more).saturating_mul(SHARE) / u64::from(self.weight.max(1))
     }
 
-    /// The same for leaders.
+    /// Returns the leader count plus `more`, scaled by weight for comparison with other nodes.
     #[must_use]
     pub fn leaders_with(&self, more: u64) -> u64 {
         (self.leaders + more).saturating_mul(SHARE) / u64::from(self.weight.max(1))
@@ -73,7 +75,7 @@ impl Load {
 }
 
 impl Loads {
-    /// What the catalog puts on each active node.
+    /// Counts the replicas and preferred leaders of each active node.
     #[must_use]
     pub fn of(records: &Records) -> Self {
         let active = records.nodes.values().filter(|node| node.state() == NodeState::Active);
@@ -90,19 +92,20 @@ impl Loads {
         Self { nodes, zones: Zones::of(records), ..Self::default() }
     }
 
-    /// By node id.
+    /// Iterates in order of node id.
     pub fn iter(&self) -> impl Iterator<Item = (u64, Load)> + '_ {
         self.nodes.iter().map(|(node, load)| (*node, *load))
     }
 
-    /// Only nodes that pass.
+    /// Keeps only the nodes that pass the filter.
     #[must_use]
     pub fn only(mut self, passes: impl Fn(u64) -> bool) -> Self {
         self.nodes.retain(|node, _| passes(*node));
         self
     }
 
-    /// The same, and as many others as so many replicas need beside a majority of those; the others lead nothing.
+    /// Keeps the nodes that pass the filter. If they are fewer than `replicas` but a majority, also keeps enough other
+    /// nodes, which get no leaders.
     #[must_use]
     pub fn enough_for(mut self, replicas: usize, passes: impl Fn(u64) -> bool) -> Self {
         let others: Vec<u64> = self.nodes.keys().copied().filter(|node| !passes(*node)).collect();
@@ -112,15 +115,15 @@ impl Loads {
         self.only(|node| passes(node) || silent.contains(&node))
     }
 
-    /// The same, where some take replicas soon, but not now.
+    /// Marks nodes as temporarily unavailable.
     #[must_use]
     pub fn without(mut self, away: impl Fn(u64) -> bool) -> Self {
         self.away = self.nodes.keys().copied().filter(|node| away(*node)).collect();
         self
     }
 
-    /// The node that takes one more replica of a shard that has others on these nodes: in the zone with the fewest of them the
-    /// emptiest. None if there is none, or if it is worth waiting for one that is away.
+    /// Chooses the node for another replica of a shard that has replicas on `beside`: the emptiest node in the zone
+    /// with the fewest of them. Returns `None` if no node qualifies, or if the best one is temporarily unavailable.
     #[must_use]
     pub fn least(&self, beside: &BTreeSet<u64>, excluded: &BTreeSet<u64>) -> Option<u64> {
         let free = self.nodes.iter().filter(|(node, _)| !beside.contains(node) && !excluded.contains(node));
@@ -132,14 +135,14 @@ impl Loads {
         best.filter(|node| !self.away.contains(node))
     }
 
-    /// Notes one more replica on a node.
+    /// Counts one more replica on a node.
     pub fn add_replica(&mut self, node: u64) {
         if let Some(load) = self.nodes.get_mut(&node) {
             load.replicas += 1;
         }
     }
 
-    /// Notes that a replica goes from one node to another.
+    /// Counts the move of a replica.
     pub fn move_replica(&mut self, from: u64, to: u64) {
         if let Some(load) = self.nodes.get_mut(&from) {
             load.replicas = load.replicas.saturating_sub(1);
@@ -147,7 +150,7 @@ impl Loads {
         self.add_replica(to);
     }
 
-    /// Notes that a shard prefers its leader on another node.
+    /// Counts the move of a preferred leader.
     pub fn move_leader(&mut self, from: u64, to: u64) {
         if let Some(load) = self.nodes.get_mut(&from) {
             load.leaders = load.leaders.saturating_sub(1);
@@ -157,7 +160,7 @@ impl Loads {
         }
     }
 
-    /// What a node carries; None of one that takes nothing.
+    /// Returns a node's counts; `None` if it accepts no replicas.
     #[must_use]
     pub fn get(&self, node: u64) -> Option<&Load> {
         self.nodes.get(&node)
@@ -179,15 +182,15 @@ impl Loads {
     }
 }
 
-/// Whether a node is where the keyspace of a shard wants leaders; everywhere if it names no zones.
+/// Whether a node is in a leader zone of the shard's keyspace. Always true if the keyspace has no leader zones.
 #[must_use]
 pub fn is_for_leaders(records: &Records, shard: &Shard, node: u64) -> bool {
     let zones = records.keyspaces.get(&shard.keyspace_id).map_or(&[][..], |keyspace| &keyspace.leader_zones);
     zones.is_empty() || records.nodes.get(&node).is_some_and(|node| zones.contains(&node.zone))
 }
 
-/// The voter that should lead a shard whose preferred one left: where its keyspace wants leaders, on the active node that is
-/// preferred least.
+/// Chooses a new preferred leader among a shard's voters: on an active node, in a leader zone, with the fewest
+/// preferred leaders.
 #[must_use]
 pub fn preferred_among(records: &Records, shard: &Shard) -> u64 {
     let loads = Loads::of(records);

@@ -1,4 +1,4 @@
-//! What keyspaces ask of every request, by keyspace, for those that ask anything.
+//! Index of the per-keyspace policies that apply to every request: owning tenant, audit level and maximum TTL.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,20 +7,20 @@ use kv_proto::limits::TTL_MS_MAX;
 use kv_proto::pb::access::v1::{AuditLevel, Tenant};
 use kv_proto::pb::admin::v1::Keyspace;
 
-/// Of one keyspace.
+/// The policy of one keyspace.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
-    /// Its name.
+    /// The keyspace's name.
     pub keyspace: String,
-    /// Whose it is.
+    /// The tenant that owns the keyspace.
     pub tenant: Option<Arc<Tenant>>,
-    /// What is recorded of reads and writes.
+    /// Which reads and writes go to the audit log.
     pub audit: AuditLevel,
     /// Milliseconds after which keys expire at the latest. It becomes the TTL of writes, so it is a valid TTL.
     pub max_age: Option<u64>,
 }
 
-/// Of all keyspaces, by id.
+/// The policies of all keyspaces that have one, and all tenants.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Policies {
     by_keyspace: BTreeMap<u32, Policy>,
@@ -28,7 +28,7 @@ pub struct Policies {
 }
 
 impl Policies {
-    /// Of these records.
+    /// Builds the index from catalog records.
     #[must_use]
     pub fn new(keyspaces: &[Keyspace], tenants: &[Tenant]) -> Self {
         let tenants: BTreeMap<u64, Arc<Tenant>> =
@@ -48,13 +48,13 @@ impl Policies {
         Self { by_keyspace: keyspaces.iter().filter_map(policy).collect(), tenants }
     }
 
-    /// Whether any keyspace asks anything.
+    /// Whether any keyspace has a policy.
     #[must_use]
     pub fn is_any(&self) -> bool {
         !self.by_keyspace.is_empty()
     }
 
-    /// That of a keyspace.
+    /// Returns a keyspace's policy.
     #[must_use]
     pub fn of(&self, keyspace: u32) -> Option<&Policy> {
         self.by_keyspace.get(&keyspace)
@@ -65,7 +65,7 @@ impl Policies {
         self.tenants.values()
     }
 
-    /// By id.
+    /// Looks up a tenant by id.
     #[must_use]
     pub fn tenant(&self, id: u64) -> Option<&Arc<Tenant>> {
         self.tenants.get(&id)

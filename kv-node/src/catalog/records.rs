@@ -1,11 +1,12 @@
-//! The records of the catalog as keys and values of the system keyspace.
+//! The storage format of the catalog: each metadata record is a key and value of the system keyspace.
 //!
-//! Key = the system keyspace's prefix, then `cluster`, `node/<id>`, `keyspace/<id>`, `shard/<id>`, `action/<id>`, `user/<id>`,
-//! `role/<id>`, `tenant/<id>` or `backup/<id>`, ids big endian. Value = the protobuf message of kv.admin.v1 or kv.access.v1. `Cluster.format` versions all of them together.
+//! A key is the system keyspace's prefix followed by `cluster`, `node/<id>`, `keyspace/<id>`, `shard/<id>`,
+//! `action/<id>`, `user/<id>`, `role/<id>`, `tenant/<id>` or `backup/<id>`, with big-endian ids. A value is a protobuf
+//! message of kv.admin.v1 or kv.access.v1. `Cluster.format` versions all of them together.
 //!
-//! Invariants: what is encoded decodes to the same record; a key of another form is an error, never skipped.
+//! Invariants: encoding round-trips; an unknown key is an error and is never skipped.
 //!
-//! Not here: how records change (change), how they are read and written (store).
+//! Not here: describing changes (`change`), reading and writing records (`store`).
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use prost::Message as _;
 /// The format of records this version reads and writes.
 pub const FORMAT: u32 = 1;
 
-/// Names a record.
+/// Identifies a catalog record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecordKey {
     /// Counters and settings of the cluster.
@@ -43,7 +44,7 @@ pub enum RecordKey {
     BackupSchedule(u64),
 }
 
-/// A record.
+/// A decoded catalog record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Record {
     /// Under `cluster`.
@@ -103,7 +104,7 @@ impl RecordKey {
         keys::encode(SYSTEM_KEYSPACE, Layout::Range, &user)
     }
 
-    /// From an encoded key.
+    /// Parses an encoded key; `None` if it is not a record's key.
     #[must_use]
     pub fn decode(encoded: &Bytes) -> Option<Self> {
         let user = keys::decode(Layout::Range, encoded)?;
@@ -128,7 +129,7 @@ impl RecordKey {
 }
 
 impl Record {
-    /// The key it lies under.
+    /// Returns the record's key.
     #[must_use]
     pub fn key(&self) -> RecordKey {
         match self {
@@ -144,7 +145,7 @@ impl Record {
         }
     }
 
-    /// Its value.
+    /// Returns the value to store.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
@@ -160,10 +161,10 @@ impl Record {
         }
     }
 
-    /// From a stored key and value; refuses a value that belongs under another key.
+    /// Decodes a stored key and value. Fails if the value belongs to another key.
     pub fn decode(encoded: &Bytes, value: &Bytes) -> Result<Self, RecordError> {
         let fail = |why: &str| RecordError { key: encoded.escape_ascii().to_string(), why: why.to_owned() };
-        let key = RecordKey::decode(encoded).ok_or_else(|| fail("not a key of this version"))?;
+        let key = RecordKey::decode(encoded).ok_or_else(|| fail("this version does not know the key"))?;
         let bytes = value.as_ref();
         let record = match key {
             RecordKey::Cluster => Cluster::decode(bytes).map(Self::Cluster),
@@ -184,35 +185,35 @@ impl Record {
     }
 }
 
-/// All records of one moment, each with the commit timestamp that left it, which is what changes are conditional on.
+/// A snapshot of all records, each with the commit timestamp of its last write, on which changes are conditional.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Records {
     /// Commit timestamp of the newest change.
     pub version: u64,
     /// Absent only before the bootstrap.
     pub cluster: Option<Cluster>,
-    /// By id.
+    /// Nodes by id.
     pub nodes: BTreeMap<u64, Node>,
-    /// By id.
+    /// Keyspaces by id.
     pub keyspaces: BTreeMap<u32, Keyspace>,
-    /// By id.
+    /// Shards by id.
     pub shards: BTreeMap<u64, Shard>,
-    /// By id.
+    /// Running and recently ended actions by id.
     pub actions: BTreeMap<u64, Action>,
-    /// By id.
+    /// Users by id.
     pub users: BTreeMap<u64, User>,
-    /// By id.
+    /// Roles by id.
     pub roles: BTreeMap<u64, Role>,
-    /// By id.
+    /// Tenants by id.
     pub tenants: BTreeMap<u64, Tenant>,
-    /// By id.
+    /// Backup schedules by id.
     pub backup_schedules: BTreeMap<u64, BackupSchedule>,
-    /// When each was written.
+    /// The commit timestamp of each record's last write.
     pub commits: BTreeMap<RecordKey, Timestamp>,
 }
 
 impl Records {
-    /// Takes in a record; replaces an earlier one under the same key.
+    /// Inserts or replaces a record.
     pub fn insert(&mut self, record: Record, commit: Timestamp) {
         self.commits.insert(record.key(), commit);
         match record {
@@ -228,7 +229,7 @@ impl Records {
         }
     }
 
-    /// Takes a record out.
+    /// Removes a record.
     pub fn remove(&mut self, key: RecordKey) {
         self.commits.remove(&key);
         match key {
@@ -244,7 +245,7 @@ impl Records {
         }
     }
 
-    /// As it crosses the wire.
+    /// Converts the records to their wire format.
     #[must_use]
     pub fn into_catalog(self) -> Catalog {
         let cluster = self.cluster.unwrap_or_default();

@@ -1,9 +1,10 @@
-//! What somebody may do: for each verb and keyspace, ranges of keys. Pure.
+//! A user's effective permissions: the allowed key ranges for each verb (read, write, …) and keyspace. No I/O.
 //!
-//! Invariants: what grants allow together is allowed, also a range that only several of them cover; an id is granted, not a name, so a
-//! keyspace that is made again under its old name inherits nothing.
+//! Invariants:
+//! - grants are additive, so a range is allowed even if only several grants together cover it;
+//! - grants refer to keyspace ids, so a keyspace that is recreated under the same name inherits none.
 //!
-//! Not here: who has which grants (access).
+//! Not here: which user has which grants (`access`).
 
 use std::collections::BTreeMap;
 
@@ -18,15 +19,15 @@ const EVERYWHERE: u32 = 0;
 /// Every verb.
 pub const VERBS: [Verb; 5] = [Verb::Read, Verb::Write, Verb::Observe, Verb::Operate, Verb::Manage];
 
-/// What somebody may do.
+/// The union of a user's grants.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rights {
-    /// Ascending ranges with gaps between them. What is allowed everywhere is in those of each keyspace.
+    /// Sorted, non-adjacent ranges by verb and keyspace. Each keyspace's entry includes the grants for all keyspaces.
     ranges: BTreeMap<(i32, u32), Vec<KeyRange>>,
 }
 
 impl Rights {
-    /// Of all grants together.
+    /// Returns the union of the grants.
     #[must_use]
     pub fn of<'a>(grants: impl IntoIterator<Item = &'a Grant>) -> Self {
         let mut ranges: BTreeMap<(i32, u32), Vec<KeyRange>> = BTreeMap::new();
@@ -48,32 +49,32 @@ impl Rights {
         Self { ranges }
     }
 
-    /// The keys of a keyspace that this may be done to.
+    /// Returns the key ranges of a keyspace in which the verb is allowed.
     #[must_use]
     pub fn ranges(&self, verb: Verb, keyspace: u32) -> &[KeyRange] {
         let of = |keyspace| self.ranges.get(&(i32::from(verb), keyspace));
         of(keyspace).or_else(|| of(EVERYWHERE)).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether this may be done to a key.
+    /// Whether the verb is allowed on a key.
     #[must_use]
     pub fn allow_key(&self, verb: Verb, keyspace: u32, key: &[u8]) -> bool {
         last_from(self.ranges(verb, keyspace), key).is_some_and(|range| range.contains(key))
     }
 
-    /// Whether this may be done to every key of a range.
+    /// Whether the verb is allowed on every key of a range.
     #[must_use]
     pub fn allow_range(&self, verb: Verb, keyspace: u32, range: &KeyRange) -> bool {
         last_from(self.ranges(verb, keyspace), range.start()).is_some_and(|own| own.covers(range))
     }
 
-    /// Whether this may be done to anything in a keyspace.
+    /// Whether the verb is allowed on any key of a keyspace.
     #[must_use]
     pub fn allow_some(&self, verb: Verb, keyspace: u32) -> bool {
         !self.ranges(verb, keyspace).is_empty()
     }
 
-    /// Whether this may be done to the cluster as a whole.
+    /// Whether the verb is allowed cluster-wide.
     #[must_use]
     pub fn allow_all(&self, verb: Verb) -> bool {
         self.allow_range(verb, EVERYWHERE, &KeyRange::all())
@@ -86,7 +87,7 @@ fn last_from<'r>(ranges: &'r [KeyRange], key: &[u8]) -> Option<&'r KeyRange> {
     ranges.get(after.checked_sub(1)?)
 }
 
-/// Sorts ranges, and makes one of those that overlap or touch.
+/// Sorts the ranges and merges those that overlap or touch.
 fn merge(ranges: &mut Vec<KeyRange>) {
     ranges.sort_by(|one, other| one.start().cmp(other.start()));
     let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
@@ -100,7 +101,7 @@ fn merge(ranges: &mut Vec<KeyRange>) {
     *ranges = merged;
 }
 
-/// One range of two, the first of which begins first; None if there is a gap.
+/// Returns the union of two ranges that are ordered by start; `None` if there is a gap between them.
 fn join(one: &KeyRange, other: &KeyRange) -> Option<KeyRange> {
     let touches = one.end().is_empty() || other.start() <= one.end();
     let is_open = one.end().is_empty() || other.end().is_empty();

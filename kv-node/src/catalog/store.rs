@@ -1,9 +1,10 @@
-//! Reads and changes the records through a replica of shard 1.
+//! Reads and writes the catalog's records through a local replica of shard 1, the Raft group that stores cluster
+//! metadata.
 //!
-//! Invariants: a change applies as a whole, or not at all because a record is no longer as it was read; the version of
-//! records read is never newer than the records.
+//! Invariants: a change applies atomically, or not at all if a record changed since it was read. The version returned
+//! with records is never newer than the records.
 //!
-//! Not here: which replica to ask (services, controller).
+//! Not here: finding the leader (`cluster::editor`, `cluster::controller`).
 
 use std::time::Duration;
 
@@ -19,20 +20,20 @@ use kv_raft::types::LeaderInfo;
 use super::change::Change;
 use super::records::{Record, RecordKey, Records};
 
-/// An election takes this long.
+/// Retry hint for clients: about the duration of an election.
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Why the catalog cannot be read or changed through this replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Ask there, or wait.
+    /// Retry at the given leader, or wait for an election.
     #[error("this replica does not lead shard 1")]
     NotLeader(Option<LeaderInfo>),
-    /// A record changed meanwhile: read again and decide again.
-    #[error("the catalog changed meanwhile")]
+    /// A record changed concurrently: read and decide again.
+    #[error("the catalog was changed concurrently")]
     Changed,
-    /// It may be changed, now or later.
-    #[error("whether the catalog was changed is not known")]
+    /// The change may have been applied, or may still be.
+    #[error("the outcome of the catalog change is unknown")]
     OutcomeUnknown,
     /// Nothing changed.
     #[error("{0}")]
@@ -40,7 +41,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// As a caller is told.
+    /// Converts the error for a client.
     #[must_use]
     pub fn into_service(self) -> ServiceError {
         let shard = SYSTEM_SHARD;
@@ -53,7 +54,7 @@ impl StoreError {
     }
 }
 
-/// All records as of now; only on the leader.
+/// Reads all records linearizably. Requires the leader.
 pub async fn read(replica: &Replica) -> Result<Records, StoreError> {
     let view = replica.read(ReadMode::Linearizable).await.map_err(read_error)?;
     kv_raft::blocking::spawn_blocking(move || load(&view))
@@ -61,7 +62,7 @@ pub async fn read(replica: &Replica) -> Result<Records, StoreError> {
         .map_err(|error| StoreError::Refused(error.to_string()))?
 }
 
-/// All records of a view. Blocking.
+/// Reads all records from a storage snapshot. Blocking.
 pub fn load(view: &ReadView) -> Result<Records, StoreError> {
     let mut records = Records { version: view.last_commit().0, ..Records::default() };
     let spec = ScanSpec {
@@ -81,7 +82,7 @@ pub fn load(view: &ReadView) -> Result<Records, StoreError> {
     Ok(records)
 }
 
-/// Applies a change that was decided from `base`; only on the leader. Returns the version of a catalog that shows it.
+/// Applies a change that was planned from `base`, and returns a catalog version that includes it. Requires the leader.
 pub async fn apply(replica: &Replica, base: &Records, change: &Change) -> Result<u64, StoreError> {
     if change.is_empty() {
         return Ok(base.version);

@@ -1,8 +1,8 @@
-//! One version of the catalog, indexed for the data path. Pure and immutable.
+//! An immutable version of the catalog, indexed so that a request can look up its keyspace, shard and permissions.
 //!
-//! Invariants: shards of a keyspace do not overlap; lookups never allocate but where they build an answer.
+//! Invariants: the shards of a keyspace do not overlap; lookups allocate only to build their result.
 //!
-//! Not here: who leads a shard now (leaders); where the records come from (store, sync).
+//! Not here: current shard leaders (`leaders`), loading the records (`store`, `current`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -29,39 +29,39 @@ use super::records::runs;
 /// A shard descriptor with its range decoded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShardInfo {
-    /// As the catalog holds it.
+    /// The shard's catalog record.
     pub descriptor: Shard,
-    /// Its encoded keys.
+    /// The shard's range of encoded keys.
     pub range: KeyRange,
 }
 
 impl ShardInfo {
-    /// Its id.
+    /// Returns the shard's id.
     #[must_use]
     pub fn id(&self) -> ShardId {
         ShardId(self.descriptor.shard_id)
     }
 
-    /// Its epoch.
+    /// Returns the version of the shard's descriptor.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         Epoch(self.descriptor.epoch)
     }
 
-    /// The keyspace it is part of.
+    /// Returns the shard's keyspace.
     #[must_use]
     pub fn keyspace(&self) -> KeyspaceId {
         KeyspaceId(self.descriptor.keyspace_id)
     }
 
-    /// The replica the catalog wants on a node; None if none.
+    /// Returns the replica that the catalog assigns to a node, if any.
     #[must_use]
     pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
         let replica = self.descriptor.replicas.iter().find(|replica| replica.node_id == node.0);
         replica.map(|replica| ReplicaId(replica.replica_id))
     }
 
-    /// The nodes of all its replicas.
+    /// Returns the nodes of all replicas.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.descriptor.replicas.iter().map(|replica| NodeId(replica.node_id))
     }
@@ -89,16 +89,16 @@ pub struct CatalogView {
     access: Access,
     policies: Policies,
     links: Links,
-    /// Where nodes are that are elsewhere than the catalog says.
+    /// Nodes that were found at another address than the catalog lists.
     moved: BTreeMap<NodeId, Moved>,
-    /// Shards that it does not show yet.
+    /// Shards from local splits that the catalog does not list yet.
     newborn: Vec<Newborn>,
 }
 
-/// Where a node said that it is, while the catalog says something else.
+/// An address that a node reported and that differs from the catalog's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Moved {
-    /// What the catalog said then. Once it says anything else that is newer.
+    /// The catalog's address at that time. Any other address in the catalog is newer and ends the override.
     from: String,
     to: String,
 }
@@ -124,7 +124,7 @@ impl CatalogView {
         Ok(Self { catalog: Arc::new(catalog), keyspaces, shards, by_start, access, policies, links, ..Self::default() })
     }
 
-    /// With what is known of nodes that moved, as far as this catalog does not say where they went since.
+    /// Carries over the previous view's address overrides and split children, unless this catalog supersedes them.
     #[must_use]
     pub fn following(mut self, before: &Self) -> Self {
         self.moved.clone_from(&before.moved);
@@ -142,7 +142,7 @@ impl CatalogView {
         }
     }
 
-    /// The same with shards that were born here; None if it shows them all.
+    /// Returns a copy that includes shards from local splits; `None` if nothing changes.
     #[must_use]
     pub fn with_newborn(&self, mut newborn: Vec<Newborn>) -> Option<Self> {
         newborn.retain(|newborn| !self.shards.contains_key(&newborn.shard));
@@ -150,13 +150,13 @@ impl CatalogView {
             return None;
         }
         let mut view = self.clone();
-        // They may have been born of each other.
+        // A child may have been split again, so apply the splits in order.
         newborn.sort_by_key(|newborn| newborn.range_epoch);
         view.take_in(newborn);
         (view.newborn != self.newborn).then_some(view)
     }
 
-    /// The same with a member that is reached at this address; None if that is known.
+    /// Returns a copy in which a member has this address; `None` if nothing changes.
     #[must_use]
     pub fn with_moved(&self, id: NodeId, to: &str) -> Option<Self> {
         let from = &self.node(id).filter(|node| is_member(node) && self.address(id) != Some(to))?.address;
@@ -169,12 +169,12 @@ impl CatalogView {
         Some(view)
     }
 
-    /// The members that are elsewhere than the catalog says, with where they are.
+    /// Returns the members whose address differs from the catalog's, with their current addresses.
     pub fn moved(&self) -> impl Iterator<Item = (NodeId, &str)> {
         self.moved.iter().map(|(id, moved)| (*id, moved.to.as_str()))
     }
 
-    /// The feature level in force, and the one that nodes note before it is; the same if none is on its way.
+    /// Returns the active and the pending feature level. They are equal unless an upgrade is being finished.
     #[must_use]
     pub fn feature_levels(&self) -> (u32, u32) {
         levels::of_catalog(self.catalog.feature_level, self.catalog.next_feature_level)
@@ -186,25 +186,26 @@ impl CatalogView {
         &self.catalog
     }
 
-    /// What keyspaces ask of every request.
+    /// Returns the per-keyspace request policies.
     #[must_use]
     pub fn policies(&self) -> &Policies {
         &self.policies
     }
 
-    /// Which keyspaces are tied to those of other clusters.
+    /// Returns the replication links to other clusters.
     #[must_use]
     pub fn links(&self) -> &Links {
         &self.links
     }
 
-    /// Who may do what.
+    /// Returns the users and their permissions.
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.access
     }
 
-    /// Before any catalog is known: whoever has a secret asks callers until it knows that the cluster does not.
+    /// Returns the view of a node without a catalog. With a cluster secret, it requires authentication until a catalog
+    /// says otherwise.
     #[must_use]
     pub fn unknown(is_secured: bool) -> Self {
         let mut view = Self::default();
@@ -212,7 +213,7 @@ impl CatalogView {
         view
     }
 
-    /// Rises with every change; 0 before any catalog is known.
+    /// Returns the version, which increases with every change; 0 before any catalog is known.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.catalog.version
@@ -224,26 +225,26 @@ impl CatalogView {
         &self.catalog.cluster_id
     }
 
-    /// By name.
+    /// Looks up a keyspace by name.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces.get(name)
     }
 
-    /// By id.
+    /// Looks up a keyspace by id.
     #[must_use]
     pub fn keyspace_by_id(&self, id: KeyspaceId) -> Option<&Keyspace> {
         self.catalog.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == id.0)
     }
 
-    /// By id.
+    /// Looks up a shard by id.
     #[must_use]
     pub fn shard(&self, id: ShardId) -> Option<&Arc<ShardInfo>> {
         self.shards.get(&id)
     }
 
-    /// Whether a shard existed and does no more: it was deleted, or its keys are another one's. The catalog's own shard is there before
-    /// any view is, and one that is being cut off another before the catalog shows it.
+    /// Whether a shard was deleted or merged away. False for the system shard and for the child of a running split,
+    /// which both exist before a view lists them.
     #[must_use]
     pub fn is_gone(&self, id: ShardId) -> bool {
         let is_being_born = |action: &Action| action.new_shard_id == id.0 && runs(action);
@@ -277,25 +278,25 @@ impl CatalogView {
         self.shards.values()
     }
 
-    /// By id, also one that is lost or removed.
+    /// Looks up a node, including lost and removed ones.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.catalog.nodes.iter().find(|node| node.node_id == id.0)
     }
 
-    /// Nodes that may answer: neither lost nor removed.
+    /// Returns the nodes that are neither lost nor removed.
     pub fn members(&self) -> impl Iterator<Item = &Node> {
         self.catalog.nodes.iter().filter(|node| is_member(node))
     }
 
-    /// Where a node can be reached; None if it is not known, lost or removed.
+    /// Returns a node's address; `None` if the node is unknown, lost or removed.
     #[must_use]
     pub fn address(&self, id: NodeId) -> Option<&str> {
         let node = self.node(id).filter(|node| is_member(node))?;
         Some(self.moved.get(&id).map_or(node.address.as_str(), |moved| moved.to.as_str()))
     }
 
-    /// What a client needs to reach a shard.
+    /// Returns a shard's routing information for clients.
     #[must_use]
     pub fn route(&self, shard: &ShardInfo, leaders: &Leaders) -> ShardRoute {
         let replicas = shard.descriptor.replicas.iter().filter_map(|replica| {
@@ -318,7 +319,7 @@ fn by_start(shards: &BTreeMap<ShardId, Arc<ShardInfo>>) -> BTreeMap<Bytes, Arc<S
     shards.values().map(|info| (info.range.start().clone(), Arc::clone(info))).collect()
 }
 
-/// Neither lost nor removed.
+/// Whether the node is neither lost nor removed.
 #[must_use]
 pub fn is_member(node: &Node) -> bool {
     match node.state() {
@@ -327,7 +328,7 @@ pub fn is_member(node: &Node) -> bool {
     }
 }
 
-/// How a keyspace lays out its keys.
+/// Returns the keyspace's key encoding.
 #[must_use]
 pub fn layout(keyspace: &Keyspace) -> Layout {
     match keyspace.kind() {
@@ -336,7 +337,7 @@ pub fn layout(keyspace: &Keyspace) -> Layout {
     }
 }
 
-/// Whether requests may name the keyspace: not once its deletion began.
+/// Whether the keyspace accepts requests. False once its deletion has begun.
 #[must_use]
 pub fn serves(keyspace: &Keyspace) -> bool {
     match keyspace.state() {

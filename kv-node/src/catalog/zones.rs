@@ -1,8 +1,8 @@
-//! What fails together: which nodes are in one zone. Pure.
+//! Failure domains (zones, such as racks or availability zones) over which a shard's replicas are spread. No I/O.
 //!
 //! Invariants: a node without a zone is a zone of its own.
 //!
-//! Not here: which node takes a replica (placement).
+//! Not here: choosing the node for a replica (`placement`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +11,15 @@ use kv_proto::pb::admin::v1::{Node, NodeState, Shard};
 
 use super::records::Records;
 
-/// Bytes of a zone's name.
+/// Maximum length of a zone's name.
 const ZONE_BYTES_MAX: usize = 64;
 
-/// The zone of each node, named by the first node that is in it.
+/// Maps each node to its zone, which is identified by the smallest node id in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zones(BTreeMap<u64, u64>);
 
 impl Zones {
-    /// Of all nodes, also those that left.
+    /// Indexes all nodes, including former members.
     #[must_use]
     pub fn of(records: &Records) -> Self {
         let mut first = BTreeMap::new();
@@ -30,21 +30,21 @@ impl Zones {
         Self(records.nodes.values().map(zone).collect())
     }
 
-    /// How many of these nodes are in the zone of a node.
+    /// Counts the nodes of `among` that are in the same zone as `node`.
     #[must_use]
     pub fn crowd(&self, node: u64, among: &BTreeSet<u64>) -> usize {
         let zone = self.0.get(&node);
         among.iter().filter(|other| self.0.get(other) == zone).count()
     }
 
-    /// Whether a shard would be in fewer zones, or less evenly, if its replica went from one node to another.
+    /// Whether moving a replica would spread the shard over fewer zones, or less evenly.
     #[must_use]
     pub fn would_crowd(&self, shard: &Shard, from: u64, to: u64) -> bool {
         let stay = others(shard, from);
         self.crowd(to, &stay) > self.crowd(from, &stay)
     }
 
-    /// Whether it would be in more zones, or more evenly.
+    /// Whether moving a replica would spread the shard over more zones, or more evenly.
     #[must_use]
     pub fn would_spread(&self, shard: &Shard, from: u64, to: u64) -> bool {
         let stay = others(shard, from);
@@ -52,20 +52,20 @@ impl Zones {
     }
 }
 
-/// The nodes that hold a shard beside one.
+/// Returns the nodes of the shard's replicas, except `node`.
 #[must_use]
 pub fn others(shard: &Shard, node: u64) -> BTreeSet<u64> {
     shard.replicas.iter().map(|replica| replica.node_id).filter(|other| *other != node).collect()
 }
 
-/// As people read it.
+/// Describes the node's zone for messages.
 #[must_use]
 pub fn name(node: &Node) -> String {
     if node.zone.is_empty() { format!("node {}", node.node_id) } else { format!("zone {:?}", node.zone) }
 }
 
-/// Refuses a move that a person asks for if it puts two replicas into one zone; the cluster would only take it back. A node that
-/// leaves may have been the last of its zone.
+/// Refuses an operator's move that puts two replicas in one zone, since the balancer would undo it. A move off a
+/// departing node is allowed: the node may be the last of its zone.
 pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Result<(), ServiceError> {
     let is_active = |id| records.nodes.get(&id).filter(|node| node.state() == NodeState::Active);
     let (Some(leaves), Some(takes)) = (is_active(from), is_active(to)) else { return Ok(()) };
@@ -73,7 +73,8 @@ pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Resul
         return Ok(());
     }
     let why = format!(
-        "shard {} has another replica in {}, and node {from} holds its only one in {}: name a node of that zone, or of one without any",
+        "shard {} has another replica in {}, and node {from} holds its only one in {}: choose a node in that \
+         zone, or in a zone without a replica",
         shard.shard_id,
         name(takes),
         name(leaves)
@@ -81,10 +82,10 @@ pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Resul
     Err(ServiceError::Refused { why, force: String::new() })
 }
 
-/// What is wrong with the name of a zone, if anything.
+/// Returns why a zone name is invalid, if it is.
 #[must_use]
 pub fn fault(zone: &str) -> Option<String> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     let is_sound = zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(allowed);
-    (!is_sound).then(|| format!("must be at most {ZONE_BYTES_MAX} of a-z, A-Z, 0-9, '-', '_' and '.'"))
+    (!is_sound).then(|| format!("must be at most {ZONE_BYTES_MAX} characters from a-z, A-Z, 0-9, '-', '_' and '.'"))
 }

@@ -1,14 +1,15 @@
-//! The placement controller: runs where shard 1's leader is and makes the cluster what the catalog wants.
+//! The placement controller: a reconciliation loop, like a Kubernetes controller, that repairs, balances, splits and
+//! merges shards. It runs on the node that leads shard 1, which stores the catalog (the cluster metadata).
 //!
-//! Each round reads the catalog, asks every node what it holds, plans, and executes the plan. It keeps nothing between
-//! rounds that another controller would miss: whoever leads shard 1 next resumes every action from the catalog.
+//! Each round reads the catalog, polls every node's status, makes a plan and executes it. All progress is stored in the
+//! catalog, so the next leader of shard 1 resumes every action.
 //!
 //! Invariants:
-//! - a plan is pure; each of its steps is conditional on the records, and the shard epoch, it was planned from;
-//! - membership of a group changes one safe step at a time: learner, catch up, joint consensus, removal;
-//! - a replica leaves the catalog, and so is destroyed, only after its group's committed membership dropped it.
+//! - planning does no I/O, and each step is conditional on the records and the shard epoch that it was planned from;
+//! - a Raft group's membership changes one safe step at a time: add a learner, catch up, joint consensus, remove;
+//! - a replica is removed from the catalog, and thus destroyed, only after its group has committed its removal.
 //!
-//! Not here: what people may ask for (catalog, edits); how a node creates and destroys replicas (host).
+//! Not here: validating admin requests (`catalog::edits`), creating and destroying replicas on a node (`host`).
 
 pub mod run;
 pub mod plan;

@@ -1,8 +1,9 @@
-//! Changes the catalog on behalf of services: reads, decides, applies, and decides again if somebody was faster.
+//! Applies admin requests to the catalog in an optimistic loop: read, decide, write conditionally, and retry on a
+//! conflict. A node that does not lead shard 1, which stores the catalog, forwards the request to the leader.
 //!
-//! Invariants: only where shard 1's leader is; a decision is applied to exactly the records it was made from.
+//! Invariants: only the leader of shard 1 decides, and a decision is applied to exactly the records it was made from.
 //!
-//! Not here: the decisions (catalog, edits); the controller's own changes (controller).
+//! Not here: the decisions (`catalog::edits`), the controller's own changes (`controller`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +19,10 @@ use crate::catalog::store::{self, StoreError};
 use crate::catalog::{CatalogView, Change, Leaders, Records};
 use crate::cluster::host::Host;
 
-/// Decisions that lost a race this often tell of a bug, not of a busy catalog.
+/// Maximum attempts per edit. More conflicts than this indicate a bug rather than a busy catalog.
 const TRIES: usize = 16;
 
-/// Between two looks for a leader.
+/// Delay between attempts to reach the leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Where shard 1's leader is.
@@ -29,36 +30,36 @@ const PAUSE: Duration = Duration::from_millis(50);
 enum Place {
     /// On this node.
     Here,
-    /// On another one.
+    /// On another node.
     There(NodeId),
 }
 
 /// Why a change was not made here.
 #[derive(Debug)]
 enum EditError {
-    /// Shard 1 is led elsewhere, or by nobody now.
+    /// This node does not lead shard 1.
     NotLeader,
-    /// To be told to the caller.
+    /// An error to return to the client.
     Service(ServiceError),
 }
 
-/// How far a request may still go.
+/// Options of a catalog edit.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Whether it may be sent on once more.
+    /// Whether the request may be forwarded once more.
     pub may_go_on: bool,
-    /// When its answer is due.
+    /// The request's deadline.
     pub until: Instant,
-    /// Whether only the decision is asked for: then nothing is written, and no version is told.
+    /// Whether this is a dry run, which writes nothing and returns version 0.
     pub is_dry: bool,
 }
 
-/// Why the leader that a request was sent on to did not make a change.
+/// Why a forwarded edit failed.
 #[derive(Debug)]
 pub enum SentOn {
-    /// There was no leader, or no way to it: whoever leads is asked again.
+    /// There was no reachable leader. The edit was not applied and is retried.
     NotMade(ServiceError),
-    /// To be told to the caller.
+    /// An error to return to the client.
     Failed(ServiceError),
 }
 
@@ -71,14 +72,14 @@ pub struct Editor {
 }
 
 impl Editor {
-    /// `changed` is told of every change made here, so that the view follows at once.
+    /// Creates an editor that notifies `changed` of each of its changes, so that the node's view is updated at once.
     #[must_use]
     pub fn new(host: Arc<Host>, leaders: Arc<Leaders>, changed: Arc<Notify>) -> Self {
         Self { host, leaders, changed }
     }
 
-    /// Changes the catalog where shard 1's leader is: decides here, or sends the request on. Tells also the version of a catalog
-    /// that shows the change.
+    /// Applies an edit if this node leads shard 1, and forwards it otherwise. Returns the result and a catalog version
+    /// that includes the change.
     pub async fn run_at_leader<'a, T>(
         &self,
         view: &ArcSwap<CatalogView>,
@@ -94,7 +95,7 @@ impl Editor {
                     Err(EditError::Service(error)) => return Err(error),
                     Err(EditError::NotLeader) => no_leader(),
                 },
-                // Whoever sent it here asks again, also others.
+                // The forwarding node retries, possibly at another node.
                 Some(Place::There(_)) if !may_go_on => return Err(no_leader()),
                 Some(Place::There(leader)) => match send_on(leader).await {
                     Ok(made) => return Ok(made),
@@ -109,7 +110,7 @@ impl Editor {
         }
     }
 
-    /// Where the catalog is changed; None while nobody is known to lead shard 1.
+    /// Locates the leader of shard 1; `None` if it is unknown.
     fn look(&self, view: &CatalogView) -> Option<Place> {
         if let Some(replica) = self.host.replica(SYSTEM_SHARD) {
             if replica.is_leader() {
@@ -118,17 +119,17 @@ impl Editor {
             return replica.leader().map(|leader| Place::There(leader.node));
         }
         let known = self.leaders.leader(SYSTEM_SHARD).map(|leader| leader.node);
-        // Any node that holds the shard knows better than this one.
+        // Any node with a replica of the shard knows its leader better than this node does.
         let holder = || view.shard(SYSTEM_SHARD).and_then(|info| info.nodes().next());
         known.or_else(holder).map(Place::There)
     }
 
-    /// Forgets a leader that does not answer.
+    /// Removes an unreachable leader from the cache.
     pub fn forget(&self, node: NodeId) {
         self.leaders.forget(SYSTEM_SHARD, node);
     }
 
-    /// Decides and applies.
+    /// Decides and applies an edit, retrying on conflicts.
     async fn edit<T>(
         &self,
         decide: impl Fn(&Records) -> Result<(Change, T), ServiceError>,

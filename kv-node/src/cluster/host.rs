@@ -1,12 +1,13 @@
-//! The replicas this node holds: opened at start, created and destroyed as the catalog says.
+//! Runs this node's shard replicas: reopens them at startup, and creates and destroys them to match the catalog, as a
+//! kubelet does with pods.
 //!
 //! Invariants:
-//! - a replica is destroyed only if a catalog that is newer than the one that wanted it no longer names it: views never
-//!   go back, not even over a restart, and an id that was dropped is never given again;
-//! - a shard's group is begun only by its preferred replica, only while the catalog says that it has never elected;
-//! - one reconciliation at a time.
+//! - a replica is destroyed only if a catalog newer than the one that assigned it no longer lists it. Views never go
+//!   back, even after a restart, and replica ids are never reused;
+//! - only a shard's preferred replica initializes its Raft group, and only while the catalog records no election;
+//! - reconciliations do not overlap.
 //!
-//! Not here: what the catalog should want (controller).
+//! Not here: deciding where replicas belong (`controller`).
 
 pub mod clocks;
 pub mod distance;
@@ -41,10 +42,10 @@ const AT_ONCE: usize = 16;
 /// Replicas reopened at once: each holds up to 64 entries of its log in memory while it applies them again.
 const REOPENED_AT_ONCE: usize = 4;
 
-/// What failed is tried again after this long.
+/// Delay before a failed reconciliation is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Longest wait for one leadership to be handed over when the node stops.
+/// Timeout of one leader transfer at shutdown.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
 /// The replicas of this node.
@@ -53,9 +54,9 @@ pub struct Host {
     context: RaftContext,
     leaders: Arc<Leaders>,
     replicas: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
-    /// Replicas that are being destroyed; what fails is tried again.
+    /// Replicas that are being destroyed. A failed destruction is retried.
     half_destroyed: Mutex<BTreeMap<ShardId, Arc<Replica>>>,
-    /// Held while replicas are told, so that the last word said is the last one they hear.
+    /// Why this node must not lead. Locked while replicas are updated, so that they see updates in order.
     refusals: Mutex<Refusals>,
     has_shard_ahead: AtomicBool,
     stopping: AtomicBool,
@@ -63,7 +64,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Holds nothing yet.
+    /// Creates a host without replicas.
     #[must_use]
     pub fn new(node: NodeId, context: RaftContext, leaders: Arc<Leaders>) -> Self {
         let (replicas, refusals) = (RwLock::default(), Mutex::default());
@@ -85,7 +86,7 @@ impl Host {
         self.replicas.read().values().cloned().collect()
     }
 
-    /// What the replicas share.
+    /// Returns the storage engines and transport that the replicas share.
     #[must_use]
     pub fn context(&self) -> &RaftContext {
         &self.context
@@ -97,11 +98,11 @@ impl Host {
         self.refusals.lock().reason()
     }
 
-    /// Starts every replica whose data lies here, many at a time; erases logs whose data is gone already, which a
-    /// destruction that was cut short leaves behind.
+    /// Starts all stored replicas concurrently. Deletes logs without data, which an interrupted destruction leaves
+    /// behind.
     pub async fn reopen(&self, view: &CatalogView) -> Result<(), StartError> {
         self.context.delete_left_over_logs().await?;
-        // Some are born of others that are reopened.
+        // Reopening a replica may replay a split, which creates another replica.
         loop {
             let specs: Vec<_> = self.stored().map(|record| spec(view, record)).collect();
             if specs.is_empty() {
@@ -114,13 +115,13 @@ impl Host {
         }
     }
 
-    /// Replicas whose data lies here and that neither run nor are being destroyed.
+    /// Returns the stored replicas that are neither running nor being destroyed.
     fn stored(&self) -> impl Iterator<Item = ReplicaRecord> {
         let held = self.held();
         self.context.data().replicas().into_iter().filter(move |record| !held.contains_key(&record.shard))
     }
 
-    /// Starts replicas as they are born of others here, and lets everybody on this node know of their shards.
+    /// Starts the replicas that local splits create and adds their shards to the node's view, until cancelled.
     pub async fn follow_births(&self, current: &CurrentCatalog, cancel: &CancellationToken) {
         let mut ranges = self.context.data().watch_ranges();
         loop {
@@ -128,7 +129,7 @@ impl Host {
             let born = self.stored().filter(|record| record.birth.is_some());
             for record in born.collect::<Vec<_>>() {
                 let (shard, birth, view) = (record.shard, record.birth, current.load());
-                // Who asks for the shard before it has a leader is sent to the one that will lead, and waits there.
+                // Requests that arrive before the first election are routed to the designated leader and wait there.
                 let named = birth.and_then(|birth| {
                     let replicas = &view.shard(birth.parent)?.descriptor.replicas;
                     replicas.iter().find(|replica| replica.replica_id == birth.leader.0)
@@ -137,7 +138,7 @@ impl Host {
                     self.leaders.learn(shard, LeaderRecord { term: 0, node: NodeId(leader.node_id) });
                 }
                 if let Err(error) = self.start(spec(&view, record)).await {
-                    tracing::error!(%shard, %error, "a shard that was cut off another one does not start here");
+                    tracing::error!(%shard, %error, "cannot start the replica of a shard that was split off");
                 }
             }
             self.tell_births(current);
@@ -147,7 +148,7 @@ impl Host {
         }
     }
 
-    /// Shows the shards that were born here, as far as the catalog does not.
+    /// Adds shards from local splits to the node's view, unless the catalog lists them.
     pub fn tell_births(&self, current: &CurrentCatalog) {
         let newborn = self.context.data().replicas().into_iter().filter_map(|record| {
             let Birth { parent, range_epoch, .. } = record.birth?;
@@ -164,16 +165,16 @@ impl Host {
         Ok(replica)
     }
 
-    /// Makes the replicas what the view says; what fails is left for the next time. Tells whether all succeeded.
+    /// Creates and destroys replicas to match the view. Returns false if a step failed and must be retried.
     pub async fn reconcile(&self, view: &CatalogView) -> bool {
         let _alone = self.reconciling.lock().await;
-        // A replica that replaces one of another era is created in the round after that one is destroyed.
+        // A replica that replaces an older one of the same shard is created in the pass after that one is destroyed.
         loop {
             let steps = plan(view, self.node, &self.held(), &self.context.data().replicas());
             if steps.is_empty() {
                 return true;
             }
-            // All of them to their end, also if one fails: half a destruction would be left otherwise.
+            // Finish all steps even if one fails, so that no destruction is interrupted.
             let done = stream::iter(steps).map(|step| self.take(step)).buffer_unordered(AT_ONCE);
             if done.collect::<Vec<bool>>().await.contains(&false) {
                 return false;
@@ -181,7 +182,7 @@ impl Host {
         }
     }
 
-    /// Every replica that is here, also in part.
+    /// Returns all running and partly destroyed replicas.
     fn held(&self) -> BTreeMap<ShardId, ReplicaId> {
         let mut held = BTreeMap::new();
         held.extend(self.half_destroyed.lock().iter().map(|(shard, replica)| (*shard, replica.replica())));
@@ -194,10 +195,10 @@ impl Host {
         let (shard, result) = match step {
             HostStep::Create(spec) => (spec.shard, self.start(spec).await.map(drop)),
             HostStep::Destroy { shard, replica } => {
-                tracing::info!(%shard, %replica, "the catalog no longer wants this replica: destroying it");
+                tracing::info!(%shard, %replica, "the catalog no longer assigns this replica to the node: destroying it");
                 let held = self.replicas.read().get(&shard).cloned();
                 let held = held.or_else(|| self.half_destroyed.lock().get(&shard).cloned());
-                // Until it is gone, lest it is started again.
+                // Track the replica until it is destroyed, so that it is not started again.
                 self.half_destroyed.lock().extend(held.clone().map(|held| (shard, held)));
                 self.replicas.write().remove(&shard);
                 (shard, self.destroy(held).await)
@@ -205,12 +206,12 @@ impl Host {
         };
         if let Err(error) = &result {
             let source = std::error::Error::source(error).map(ToString::to_string);
-            tracing::warn!(%shard, %error, source, "a replica was not brought to what the catalog says");
+            tracing::warn!(%shard, %error, source, "cannot create or destroy a replica as the catalog requires");
         }
         result.is_ok()
     }
 
-    /// Destroys a replica; one that resists stays for the next time.
+    /// Destroys a replica. On failure it stays tracked for the next reconciliation.
     async fn destroy(&self, replica: Option<Arc<Replica>>) -> Result<(), StartError> {
         let Some(replica) = replica else { return Ok(()) };
         let shard = replica.shard();
@@ -229,7 +230,7 @@ impl Host {
             let view = current.load();
             let (level, next) = view.feature_levels();
             if self.context.follow_level(level, next).await.is_err() {
-                // Whoever runs the node is told.
+                // The storage failure is reported to the node's main task separately.
                 return;
             }
             self.context.transport().set_members(view.members().map(|node| NodeId(node.node_id)));
@@ -245,13 +246,13 @@ impl Host {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(RETRY), if !done => {}
                 changed = version.changed() => if changed.is_err() { return },
-                // There may be place now for a replica that overlapped another one.
+                // A replica whose range overlapped another's may be possible to create now.
                 changed = ranges.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// Notes in the leaders table what the replicas here know.
+    /// Updates the leader cache from the local replicas.
     pub fn note_leaders(&self) {
         for replica in self.replicas.read().values() {
             if let Some(leader) = replica.leader() {
@@ -260,7 +261,7 @@ impl Host {
         }
     }
 
-    /// Refuses to lead because of the clock, or not any more.
+    /// Sets whether the node's clock allows it to lead.
     pub fn set_clock(&self, verdict: Verdict) {
         self.refuse(|refusals| refusals.clock = verdict);
     }
@@ -276,7 +277,8 @@ impl Host {
         self.has_shard_ahead.store(is_ahead, Ordering::Relaxed);
     }
 
-    /// Refuses to lead because of the disk, or not any more. Said again and again, since it depends on the disks of others.
+    /// Sets whether the node's disk allows it to lead. Called periodically, since the effect depends on other nodes'
+    /// disks.
     pub fn set_disk(&self, refusal: Option<String>) {
         self.refuse(|refusals| refusals.disk = refusal);
     }
@@ -296,17 +298,17 @@ impl Host {
         }
     }
 
-    /// Tells a replica whether it may lead now.
+    /// Updates whether a replica may lead.
     fn review(&self, refusals: &Refusals, replica: &Replica) {
         let voters = || replica.standing().voters.into_iter().map(|(_, node)| node);
-        // A replica that has just started may not tell of any voter yet.
+        // A replica that has just started may not report any voter yet.
         let is_alone = || voters().eq([self.node]);
         let has_heir = || voters().any(|node| node != self.node && self.context.transport().has_room(node));
         replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(is_alone, has_heir));
     }
 
-    /// Hands every leadership to another replica, as far as there is one that can take it, and waits for so long at most; is
-    /// elected no more from here on.
+    /// Transfers away the leadership of every shard that has a successor, waiting at most `within`. The node then
+    /// stands in no more elections.
     pub async fn hand_over(&self, within: Duration) {
         self.stopping.store(true, Ordering::Release);
         let led = self.replicas().into_iter().filter(|replica| replica.is_leader()).collect();
@@ -316,13 +318,13 @@ impl Host {
             let error = match result {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "it took too long".to_owned(),
+                Err(_) => "timed out".to_owned(),
             };
-            tracing::info!(shard = %replica.shard(), error, "leadership was not handed over");
+            tracing::info!(shard = %replica.shard(), error, "leader transfer failed");
         })
         .await;
         if left > 0 {
-            tracing::info!(shards = left, ?within, "the time to hand leadership over is up");
+            tracing::info!(shards = left, ?within, "leader transfers did not finish before the shutdown deadline");
         }
         for replica in self.replicas() {
             replica.set_may_lead(false);
@@ -339,14 +341,14 @@ impl Host {
     }
 }
 
-/// To open a replica whose data lies here.
+/// Returns the parameters for reopening a stored replica.
 fn spec(view: &CatalogView, record: ReplicaRecord) -> ReplicaSpec {
     let initialize = view.shard(record.shard).and_then(|info| initial_voters(info, record.replica));
     let ReplicaRecord { shard, replica, range, range_epoch, retention, .. } = record;
     ReplicaSpec { shard, replica, range, range_epoch, retention, initialize }
 }
 
-/// Acts on each, [`AT_ONCE`] at a time, until the time is up; how many are not done by then.
+/// Runs `act` on each item, [`AT_ONCE`] at a time, for at most `within`. Returns the number of unfinished items.
 async fn left_after<T, F: Future<Output = ()>>(within: Duration, items: Vec<T>, act: impl Fn(T) -> F) -> usize {
     let all = items.len();
     let done = stream::iter(items.into_iter().map(act)).buffer_unordered(AT_ONCE);

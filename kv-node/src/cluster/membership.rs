@@ -1,8 +1,9 @@
-//! A node asks a cluster to let it in, and tells it of a changed address.
+//! Joining a cluster, from the joining node's side. A member sends the same request to announce a new address.
 //!
-//! Invariants: asks again until it is let in or refused for good; the instance id makes asking twice harmless.
+//! Invariants: the node retries until it is admitted or permanently refused; its instance id makes the request
+//! idempotent.
 //!
-//! Not here: deciding (catalog, edits, nodes).
+//! Not here: admitting a node (`catalog::edits::nodes`).
 
 pub mod bootstrap;
 pub mod members;
@@ -23,27 +24,27 @@ use crate::security::keyring::Keyring;
 use crate::version::VERSION;
 use kv_raft::failpoint;
 
-/// One member's time to answer: it may have to wait for an election.
+/// Timeout of one join request. The member may have to wait for an election.
 const ASK: Duration = Duration::from_secs(5);
 
-/// Between two rounds over all members; small enough that a cluster started all at once forms at once.
+/// Delay between two passes over all members; short, so that nodes that start together form a cluster quickly.
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// Rounds between two log lines about waiting.
 const ROUNDS_QUIET: u32 = 20;
 
-/// Why a node was not let in.
+/// Why a node did not join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// For good.
-    #[error("the cluster does not let this node in: {0}")]
+    /// The cluster refused the node permanently.
+    #[error("the cluster refuses to admit this node: {0}")]
     Refused(ServiceError),
-    /// The process was asked to stop meanwhile.
-    #[error("stopped while waiting to be let in")]
+    /// The process was stopped first.
+    #[error("stopped while waiting to join")]
     Stopped,
 }
 
-/// Asks the members at these addresses in turn until one lets this node in.
+/// Sends a join request to each address in turn until a member admits this node.
 pub async fn join(
     peers: &Peers,
     addresses: &[String],
@@ -60,9 +61,9 @@ pub async fn join(
                 Ok(response) => return Ok(response),
                 Err(error) if is_final(&error) => return Err(JoinError::Refused(error)),
                 Err(error) if round.is_multiple_of(ROUNDS_QUIET) => {
-                    tracing::info!(address, %error, "waiting to be let into the cluster");
+                    tracing::info!(address, %error, "waiting to join the cluster");
                 }
-                Err(error) => tracing::debug!(address, %error, "not let in yet"),
+                Err(error) => tracing::debug!(address, %error, "join attempt failed"),
             }
         }
         if cancel.run_until_cancelled(tokio::time::sleep(PAUSE)).await.is_none() {
@@ -72,12 +73,12 @@ pub async fn join(
     Err(JoinError::Stopped)
 }
 
-/// A list with the addresses of each name that has several.
+/// Replaces each DNS name that has several addresses with those addresses.
 async fn expand(list: &[String]) -> Vec<String> {
     join_all(list.iter().map(|name| kv_net::names::expand(name))).await.into_iter().flatten().collect()
 }
 
-/// What a node says of itself.
+/// Builds this node's join request.
 #[must_use]
 pub fn request(identity: &Identity, config: &Config, keyring: &Keyring) -> JoinRequest {
     JoinRequest {
@@ -92,7 +93,7 @@ pub fn request(identity: &Identity, config: &Config, keyring: &Keyring) -> JoinR
     }
 }
 
-/// Whether asking again cannot help.
+/// Whether a join error is permanent, so that retrying cannot help.
 #[must_use]
 pub fn is_final(error: &ServiceError) -> bool {
     matches!(

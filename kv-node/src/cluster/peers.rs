@@ -1,8 +1,10 @@
-//! What a node asks other nodes besides Raft: to be let in, for the catalog, for a step, for their status.
+//! The client for node-to-node RPCs other than Raft: joining, fetching the catalog, controller steps, tenant keys and
+//! status.
 //!
-//! Invariants: every call has a time limit; a dead node costs one connect timeout, then its circuit refuses at once.
+//! Invariants: every call has a timeout. A dead node costs one connect timeout, after which a circuit breaker fails
+//! calls at once.
 //!
-//! Not here: answering (services, peer); data requests that are forwarded (pipeline).
+//! Not here: the server side (`services::peer`), forwarding data requests (`serve`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -37,10 +39,10 @@ use crate::config::Config;
 /// A catalog of a thousand keyspaces with a thousand shards each still fits.
 const CATALOG_BYTES_MAX: usize = 32 * MESSAGE_BYTES_MAX;
 
-/// Time for a node to say how it is: longer than a garbage-collecting disk stalls, shorter than people wait.
+/// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks other nodes; clones share connections.
+/// The client for other nodes. Clones share their connections.
 #[derive(Clone)]
 pub struct Peers {
     pool: NodePool,
@@ -49,7 +51,7 @@ pub struct Peers {
     tls: Connector,
 }
 
-/// Where this node reaches itself: the address that it tells others may lead there from outside only.
+/// This node's advertised and local addresses. The advertised one may be routable only from outside.
 struct Own {
     advertised: String,
     near: String,
@@ -68,20 +70,20 @@ impl Own {
 }
 
 impl Peers {
-    /// Over these connections, with addresses from the catalog.
+    /// Creates a client that uses this connection pool and the catalog's addresses.
     #[must_use]
     pub fn new(pool: NodePool, view: Arc<ArcSwap<CatalogView>>, (config, tls): (&Config, &Connector)) -> Self {
         Self { pool, view, own: Arc::new(Own::of(config)), tls: tls.clone() }
     }
 
-    /// Where a node is.
+    /// Returns a member's address.
     pub fn address(&self, node: NodeId) -> Result<String, ServiceError> {
         let view = self.view.load();
         let unknown = || ServiceError::NotFound { what: "node".into(), name: node.to_string() };
         view.address(node).map(str::to_owned).ok_or_else(unknown)
     }
 
-    /// Asks to be let in.
+    /// Sends a join request.
     pub async fn join(
         &self,
         address: &str,
@@ -93,8 +95,8 @@ impl Peers {
         Ok(client.join(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
     }
 
-    /// Asks who answers at an address; a member says who it is itself. Over a connection of its own: a pooled one begins with a
-    /// stream of requests, which a node without a cluster does not serve.
+    /// Identifies the node at an address; a member sends its own handshake as `hello`. Uses a new connection, because a
+    /// pooled one opens a request stream, which a node without a cluster does not serve.
     pub async fn introduce(
         &self,
         address: &str,
@@ -109,7 +111,7 @@ impl Peers {
         Ok(asked.map_err(|status| failure(&status))?.into_inner())
     }
 
-    /// Asks for a newer catalog; waits for one up to `request.wait_ms`.
+    /// Fetches a newer catalog, long-polling for up to `request.wait_ms`.
     pub async fn fetch_catalog(
         &self,
         node: NodeId,
@@ -121,7 +123,7 @@ impl Peers {
         Ok(client.fetch_catalog(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
     }
 
-    /// Has a shard's leader take a step.
+    /// Executes a controller step at a shard's leader.
     pub async fn replica_step(
         &self,
         node: NodeId,
@@ -133,48 +135,48 @@ impl Peers {
         Ok(client.replica_step(timed(request, within)).await.map_err(|status| failure(&status))?.into_inner())
     }
 
-    /// Gives a node keys of a tenant to keep.
+    /// Stores a tenant's encryption keys on a node.
     pub async fn keep_tenant_keys(&self, node: NodeId, keys: Vec<TenantKey>) -> Result<(), ServiceError> {
         let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
         let request = timed(KeepTenantKeysRequest { keys }, STATUS_TIMEOUT);
         client.keep_tenant_keys(request).await.map(drop).map_err(|status| failure(&status))
     }
 
-    /// Asks a node for the keys of a tenant.
+    /// Fetches a tenant's encryption keys from a node.
     pub async fn fetch_tenant_keys(&self, node: NodeId, tenant_id: u64) -> Result<Vec<TenantKey>, ServiceError> {
         let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
         let request = timed(FetchTenantKeysRequest { tenant_id }, STATUS_TIMEOUT);
         Ok(client.fetch_tenant_keys(request).await.map_err(|status| failure(&status))?.into_inner().keys)
     }
 
-    /// Asks a node for what the shards cost that it leads.
+    /// Fetches the load of the shards that a node leads.
     pub async fn fetch_loads(&self, node: NodeId, request: FetchLoadsRequest) -> Result<Vec<ShardLoad>, ServiceError> {
         let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
         let request = timed(request, STATUS_TIMEOUT);
         Ok(client.fetch_loads(request).await.map_err(|status| failure(&status))?.into_inner().shards)
     }
 
-    /// Has a node destroy the keys of a tenant.
+    /// Destroys a tenant's encryption keys on a node.
     pub async fn drop_tenant_keys(&self, node: NodeId, tenant_id: u64) -> Result<(), ServiceError> {
         let mut client = PeerServiceClient::new(self.channel(&self.address(node)?, STATUS_TIMEOUT).await?);
         let request = timed(DropTenantKeysRequest { tenant_id }, STATUS_TIMEOUT);
         client.drop_tenant_keys(request).await.map(drop).map_err(|status| failure(&status))
     }
 
-    /// A node's account of itself.
+    /// Fetches a node's status.
     pub async fn status(&self, node: NodeId, asked: GetNodeStatusRequest) -> Result<NodeStatus, ServiceError> {
         let mut client = self.admin(&self.address(node)?, STATUS_TIMEOUT).await?;
         let request = timed(asked, STATUS_TIMEOUT);
         let response = client.get_node_status(request).await.map_err(|status| failure(&status))?.into_inner();
         let status = response.status.unwrap_or_default();
         if status.node_id != node.0 {
-            let why = format!("node {} answers at the address of node {node}", status.node_id);
+            let why = format!("node {} responds at the address of node {node}", status.node_id);
             return Err(ServiceError::Internal { why, outcome: Outcome::NotApplied });
         }
         Ok(status)
     }
 
-    /// Any call whose answer can be done without; None if there is none in time.
+    /// Makes a best-effort call. Returns `None` on an error or timeout.
     pub async fn call<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Option<M::Response> {
         let asked = async {
             let mut grpc = Grpc::new(self.channel(&self.address(node).ok()?, within).await.ok()?);
@@ -184,13 +186,13 @@ impl Peers {
         Some(tokio::time::timeout(within, asked).await.ok()??.into_inner())
     }
 
-    /// To send an administrative request on.
+    /// Returns a client for forwarding admin requests.
     pub async fn admin(&self, address: &str, within: Duration) -> Result<AdminServiceClient<Channel>, ServiceError> {
         let client = AdminServiceClient::new(self.channel(address, within).await?);
         Ok(client.max_decoding_message_size(CATALOG_BYTES_MAX))
     }
 
-    /// A connection to whoever is at an address.
+    /// Returns a pooled connection to an address.
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
         let unreachable = |error: kv_client::connection::ConnectionError| ServiceError::NotReady {
             why: error.to_string(),
@@ -201,7 +203,7 @@ impl Peers {
     }
 }
 
-/// A request with its deadline, which the caller also keeps.
+/// Wraps a message in a request with a timeout, which the client side enforces too.
 pub fn timed<T>(message: T, within: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(within);

@@ -1,4 +1,4 @@
-//! How the values of a configuration must fit together. Pure.
+//! Validates a node's configuration: the range of each setting, and the constraints between settings. No I/O.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
 use super::layers::Fault;
 use super::{Config, Memory};
 
-/// More than any machine has cores: a slip of the pen.
+/// More threads than any machine has cores; a larger value is a typo.
 const WORKER_THREADS_MAX: u32 = 1024;
 
-/// Where collectors take OTLP over gRPC.
+/// The standard port of OTLP over gRPC.
 const OTLP_PORT: u16 = 4317;
 
-/// All faults between values; empty if there are none.
+/// Returns all validation errors.
 pub(super) fn check(config: &Config) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut need = |holds: bool, key: &str, why: String| {
@@ -27,12 +27,12 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     need(
         !config.data_dir.as_os_str().is_empty(),
         "data_dir",
-        "is needed: the folder of this node (--data-dir)".to_owned(),
+        "is required: pass this node's data directory with --data-dir".to_owned(),
     );
     need(
         config.backup_folder.as_os_str().is_empty() || config.backup_folder.is_absolute(),
         "backup_folder",
-        "must begin with /: wherever a node is started, it is the same folder".to_owned(),
+        "must be an absolute path, so that it does not depend on the node's working directory".to_owned(),
     );
     address(&mut need, "advertise", &config.advertise, PORT);
     address(&mut need, "http_advertise", &config.http_advertise, HTTP_PORT);
@@ -45,13 +45,13 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     for (at, (key, address)) in ports.into_iter().enumerate() {
         let Some(address) = address.filter(|address| address.port() != 0) else { continue };
         if let Some((other, _)) = ports.iter().take(at).find(|(_, other)| *other == Some(address)) {
-            need(false, key, format!("is {address}, as {other}: choose another port"));
+            need(false, key, format!("is {address}, the same as {other}: choose another port"));
         }
     }
     need(
         config.redis_notifications.chars().all(|letter| "KEAg$lshzxetmdn".contains(letter)),
         "redis_notifications",
-        "has other letters than K, E, and A or some of g$lshzxt".to_owned(),
+        "may contain only K, E, and either A or letters from g$lshzxt".to_owned(),
     );
     if !config.otlp_endpoint.is_empty() {
         address(&mut need, "otlp_endpoint", config.otlp_endpoint.trim_start_matches("http://"), OTLP_PORT);
@@ -60,7 +60,7 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
         need(
             !host.contains([':', '/', '*']),
             "http_hosts",
-            format!("{host:?} is more than a name, as in kv.example.org"),
+            format!("{host:?} is not a plain host name, as in kv.example.org"),
         );
     }
     for seed in &config.join {
@@ -80,16 +80,22 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     need(
         named(&config.tls_cert) == named(&config.tls_key),
         if named(&config.tls_cert) { "tls_key" } else { "tls_cert" },
-        "is needed as well: a certificate and its private key go together".to_owned(),
+        "is required too: a certificate and its private key must be set together".to_owned(),
     );
     for (key, value) in [("jwt_issuer", &config.jwt_issuer), ("jwt_audience", &config.jwt_audience)] {
         let is_said = !named(&config.jwks_file) || !value.is_empty();
-        need(is_said, key, "is needed with jwks_file: a token for another service must not open this one".to_owned());
+        need(
+            is_said,
+            key,
+            "is required with jwks_file, so that tokens issued for other services are refused".to_owned(),
+        );
     }
     need(
         !named(&config.tls_cert) || named(&config.cluster_secret_file),
         "cluster_secret_file",
-        "is needed for tls_cert: nodes know each other by the cluster's secret (kvctl cluster-secret)".to_owned(),
+        "is required with tls_cert: nodes authenticate each other with the cluster secret (kvctl \
+         cluster-secret)"
+            .to_owned(),
     );
 
     for (key, value) in [
@@ -121,12 +127,12 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     need(
         tripled <= config.election_timeout_min,
         "election_timeout_min",
-        "must be at least three heartbeat_interval, or one lost heartbeat starts an election".to_owned(),
+        "must be at least three times heartbeat_interval, or one lost heartbeat starts an election".to_owned(),
     );
     need(
         config.election_timeout_min < config.election_timeout_max,
         "election_timeout_max",
-        "must be above election_timeout_min, or votes split".to_owned(),
+        "must be above election_timeout_min, to avoid split votes".to_owned(),
     );
 
     for (key, value) in [
@@ -141,7 +147,7 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     need(
         config.stream_bytes_max >= message,
         "stream_bytes_max",
-        "must be at least 8MiB, one largest message".to_owned(),
+        "must be at least 8MiB, the maximum message size".to_owned(),
     );
     need(
         config.worker_threads <= WORKER_THREADS_MAX,
@@ -150,12 +156,12 @@ pub(super) fn check(config: &Config) -> Vec<Fault> {
     );
     memory(&mut need, config);
     if let Err(fault) = super::log_filter::parse(&config.log) {
-        need(false, "log", format!("is no filter: {fault}"));
+        need(false, "log", format!("is not a valid log filter: {fault}"));
     }
     faults
 }
 
-/// Shares too small to work with, and shares that exceed the budget.
+/// Checks that each memory share is large enough, and that their sum fits the budget.
 fn memory(need: &mut impl FnMut(bool, &str, String), config: &Config) {
     let shares = config.memory();
     need(
@@ -188,5 +194,9 @@ fn address(need: &mut impl FnMut(bool, &str, String), key: &str, address: &str, 
         return need(false, key, fault.to_string());
     }
     let unspecified = address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
-    need(!unspecified, key, format!("{address} means every interface: give the address others reach"));
+    need(
+        !unspecified,
+        key,
+        format!("{address} means every interface: give an address that other machines can connect to"),
+    );
 }

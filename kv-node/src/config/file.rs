@@ -1,21 +1,23 @@
-//! The text of a configuration file as editors save it, and what is wrong with one that is no TOML.
+//! Reads the TOML configuration file in the encodings and line endings that editors produce, and explains syntax
+//! errors.
 //!
-//! Invariants: nothing is guessed: what is not marked, and not plain text either, is refused with its line.
+//! Invariants: legacy encodings are not guessed. A file that is neither UTF-16 nor valid UTF-8 is refused with a line
+//! number.
 //!
-//! Not here: what the keys mean (layers, settings).
+//! Not here: the meaning of the keys (`layers`, `settings`).
 
 use std::path::Path;
 
-/// Marks at the begin of a file, with the encoding they tell. Editors on Windows write them.
+/// Byte order marks, which Windows editors write at the start of a file.
 const UTF_8_MARK: &[u8] = &[0xEF, 0xBB, 0xBF];
 const LITTLE_ENDIAN_MARK: [u8; 2] = [0xFF, 0xFE];
 const BIG_ENDIAN_MARK: [u8; 2] = [0xFE, 0xFF];
 
-/// What word processors, chats and web pages make of quotes and blanks, with what TOML knows.
+/// Typographic quotes and spaces that pasted text may contain, each with the replacement to suggest.
 const TYPOGRAPHY: [(&[char], &str); 3] = [
-    (&['“', '”', '„', '‟', '«', '»', '″'], "\" in its place"),
-    (&['‘', '’', '‚', '‛', '′'], "' in its place"),
-    (&['\u{a0}', '\u{2007}', '\u{202f}', '\u{200b}', '\u{2060}', '\u{feff}'], "an ordinary blank or none in its place"),
+    (&['“', '”', '„', '‟', '«', '»', '″'], "\" instead"),
+    (&['‘', '’', '‚', '‛', '′'], "' instead"),
+    (&['\u{a0}', '\u{2007}', '\u{202f}', '\u{200b}', '\u{2060}', '\u{feff}'], "an ordinary space or none instead"),
 ];
 
 /// Reads the keys of a file.
@@ -25,7 +27,7 @@ pub(super) fn read(file: &Path) -> Result<toml::Table, String> {
 }
 
 fn parse(bytes: &[u8]) -> Result<toml::Table, String> {
-    // Old Macs ended lines by a return alone.
+    // Classic Mac OS ends lines with a carriage return alone.
     let text = decode(bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     text.parse().map_err(|error: toml::de::Error| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or(&text);
@@ -38,7 +40,7 @@ fn parse(bytes: &[u8]) -> Result<toml::Table, String> {
 fn typography(line: &str) -> Option<String> {
     TYPOGRAPHY.iter().find_map(|(found, instead)| {
         let found = line.chars().find(|character| found.contains(character))?;
-        Some(format!("; the line holds {found:?} (U+{:04X}): write {instead}", u32::from(found)))
+        Some(format!("; the line contains {found:?} (U+{:04X}): write {instead}", u32::from(found)))
     })
 }
 
@@ -47,12 +49,12 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
         let units = bytes.chunks_exact(2).filter_map(|pair| pair.try_into().ok()).map(from);
         let is_whole = bytes.len().is_multiple_of(2);
         let text = String::from_utf16(&units.collect::<Vec<_>>()).ok().filter(|_| is_whole);
-        text.ok_or_else(|| "is cut short or damaged: it begins as UTF-16 and does not go on so".to_owned())
+        text.ok_or_else(|| "is truncated or damaged: it starts as UTF-16 but is not valid UTF-16".to_owned())
     };
     match bytes {
         [first, second, rest @ ..] if [*first, *second] == LITTLE_ENDIAN_MARK => units(u16::from_le_bytes, rest),
         [first, second, rest @ ..] if [*first, *second] == BIG_ENDIAN_MARK => units(u16::from_be_bytes, rest),
-        // No key begins with a zero, nor has one.
+        // TOML contains no NUL, so a zero byte indicates UTF-16 without a byte order mark.
         [_, 0, ..] => units(u16::from_le_bytes, bytes),
         [0, _, ..] => units(u16::from_be_bytes, bytes),
         _ => utf_8(bytes.strip_prefix(UTF_8_MARK).unwrap_or(bytes)),
@@ -102,11 +104,11 @@ mod tests {
         for (text, told) in [
             (&b"log = 'info'\r\n\r\ndata_dir = /data\r\n"[..], "is not TOML at line 3: "),
             ("log = 'info'\ndata_dir = “/data”\n".as_bytes(), "line 2: "),
-            ("data_dir = “/data”\n".as_bytes(), "'“' (U+201C): write \" in its place"),
-            ("data_dir\u{a0}= '/data'\n".as_bytes(), "(U+00A0): write an ordinary blank"),
+            ("data_dir = “/data”\n".as_bytes(), "'“' (U+201C): write \" instead"),
+            ("data_dir\u{a0}= '/data'\n".as_bytes(), "(U+00A0): write an ordinary space"),
             (b"# Gr\xf6\xdfe\n", "is not UTF-8 at line 1: save it"),
             (b"log = 'info'\n# \xff\n", "is not UTF-8 at line 2: save it"),
-            (b"\xff\xfea\0b", "cut short"),
+            (b"\xff\xfea\0b", "truncated"),
         ] {
             let what = parse(text).unwrap_err();
             assert!(what.contains(told), "{told:?} is not in {what}");

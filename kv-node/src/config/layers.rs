@@ -1,4 +1,5 @@
-//! Defaults < file < environment < flags, and the faults found on the way.
+//! Defines the node's command line and merges its configuration sources: defaults, then the file, environment variables
+//! and flags. Collects all errors, each with its source.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +14,7 @@ use super::file;
 use super::settings::{SETTINGS, Setting};
 use crate::version::VERSION;
 
-/// One thing wrong.
+/// An error in one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub(super) key: String,
@@ -32,13 +33,13 @@ impl Fault {
     }
 }
 
-/// Everything wrong, one line each.
+/// All errors of a configuration, displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct Faults(Vec<Fault>);
 
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the configuration has {} fault{}:", self.0.len(), if self.0.len() == 1 { "" } else { "s" })?;
+        write!(f, "the configuration has {} error{}:", self.0.len(), if self.0.len() == 1 { "" } else { "s" })?;
         for Fault { key, origin, what } in &self.0 {
             write!(f, "\n  {key}: {what}")?;
             if !origin.is_empty() {
@@ -49,24 +50,28 @@ impl fmt::Display for Faults {
     }
 }
 
-/// The command line without subcommands.
+/// Returns the definition of the node's command line.
 #[must_use]
 pub fn command() -> Command {
     let file = Arg::new("config").long("config").value_name("FILE").global(true);
-    let file = file.help("Configuration file (TOML); variables and flags override it [env: KV_CONFIG]");
-    let command = Command::new("kv-node").version(VERSION).about("One node of a key-value cluster");
+    let file = file.help("Configuration file (TOML); environment variables and flags override it [env: KV_CONFIG]");
+    let command = Command::new("kv-node").version(VERSION).about("Run one node of a key-value cluster");
     let command = command.subcommand_negates_reqs(true).arg(file);
-    let command = command.subcommand(Command::new("config").about("Prints the configuration in effect and ends"));
+    let command = command.subcommand(Command::new("config").about("Print the effective configuration and exit"));
     let shard = Arg::new("shard").long("shard").value_name("NUMBER").required(true);
-    let shard = shard.value_parser(clap::value_parser!(u64)).help("The shard that lost its majority for good");
+    let shard = shard.value_parser(clap::value_parser!(u64)).help("The shard that permanently lost its quorum");
     let accept = Arg::new("accept").long("accept-data-loss").required(true).num_args(0);
-    let accept = accept.help("Writes that only the lost replicas held are gone for ever");
+    let accept = accept.help("Confirm that writes stored only on the lost replicas are lost permanently");
     let keep = Arg::new("keep-nodes").long("keep-nodes").value_name("NUMBER,...").value_delimiter(',');
     let keep = keep.value_parser(clap::value_parser!(u64)).help(
-        "Nodes with another voter of it that are not gone; all others are given up, and not let in again with their old data",
+        "Surviving nodes with another voter of the shard; its other voters' nodes are excluded and cannot \
+         rejoin with their old data",
     );
     let recover = Command::new(RECOVER)
-        .about("LAST RESORT, on a stopped node: makes its replica the only voter of a shard whose majority is gone for good")
+        .about(
+            "LAST RESORT, on a stopped node: make its replica the only voter of a shard that permanently lost its \
+         quorum",
+        )
         .arg(shard)
         .arg(accept)
         .arg(keep);
@@ -88,7 +93,7 @@ fn argument(setting: &Setting) -> Arg {
     }
 }
 
-/// Name of the subcommand that forces a shard to go on without its majority.
+/// Name of the subcommand that recovers a shard from a permanent loss of quorum.
 pub const RECOVER: &str = "unsafe-recover-shard";
 
 /// The subcommand given, if any, with its arguments.
@@ -97,7 +102,7 @@ pub fn subcommand_of(matches: &ArgMatches) -> Option<(&str, &ArgMatches)> {
     matches.subcommand()
 }
 
-/// Puts the layers together; `variable` looks an environment variable up.
+/// Merges and validates the configuration sources. `variable` looks up an environment variable.
 pub fn load(matches: &ArgMatches, variable: impl Fn(&str) -> Option<String>) -> Result<Config, Faults> {
     load_with_warnings(matches, variable).map(|(config, _)| config)
 }
@@ -107,7 +112,7 @@ pub fn load_with_warnings(
     matches: &ArgMatches,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<(Config, Vec<String>), Faults> {
-    // What starts containers and services passes variables on that nobody set, as empty ones.
+    // Container runtimes and service managers pass unset variables as empty ones.
     let variable = |name: &str| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
     let mut config = Config::default();
     let mut faults = Vec::new();
@@ -140,9 +145,9 @@ pub fn load_with_warnings(
     if config.http_advertise.is_empty() {
         config.http_advertise = config.http_listen.to_string();
     }
-    // A value that could not be read kept its default, which would only bring faults that are not there.
+    // A value that failed to parse kept its default, so validating it would report spurious errors.
     let unread: Vec<String> = faults.iter().map(|fault| fault.key.clone()).collect();
-    // Of what a file says that was not read nothing is known.
+    // If the file could not be read, any setting may be missing.
     let is_known = !unread.iter().any(|key| key == "config");
     faults.extend(check(&config).into_iter().filter(|fault| is_known && !unread.contains(&fault.key)));
     if faults.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(Faults(faults)) }
@@ -169,7 +174,7 @@ fn apply_file(
     values.into_iter().filter_map(apply).collect()
 }
 
-/// Keys less alike than this were hardly meant.
+/// Minimum Jaro-Winkler similarity for a "did you mean" suggestion.
 const ALIKE: f64 = 0.9;
 
 pub(super) fn unknown_key(key: &str) -> String {
@@ -197,12 +202,12 @@ fn value_text(value: &toml::Value) -> Result<String, String> {
     }
 }
 
-/// The configuration in effect, as a file that would give it.
+/// Formats the configuration as a TOML file that reproduces it.
 #[must_use]
 pub fn print(config: &Config) -> String {
     let line = |setting: &Setting| {
         let value = (setting.show)(config);
-        // A number may be larger than those of TOML.
+        // A u64 may exceed TOML's integer range, and is quoted then.
         let bare = !setting.quoted && (value.parse::<i64>().is_ok() || value.parse::<bool>().is_ok());
         let value = if bare { value } else { toml::Value::String(value).to_string() };
         format!("# {}\n{} = {value}\n", setting.help, setting.key)

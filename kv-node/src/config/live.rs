@@ -1,8 +1,9 @@
-//! The settings that change while nodes run: what the catalog says of them stands above all that a node was started with. Pure.
+//! Cluster-wide settings that can be changed at runtime, like Redis's `CONFIG SET`. They are stored in the catalog and
+//! override each node's flags, environment and file. No I/O.
 //!
-//! Invariants: whether a value is good does not depend on the node; none can keep the cluster from taking it back.
+//! Invariants: a value's validity does not depend on the node, and no accepted value prevents its own reset.
 //!
-//! Not here: what a change does (node, settings).
+//! Not here: applying a change to a running node (`node::settings`).
 
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::pb::admin::v1::{Setting, SettingChange, SettingListing, UpdateSettingsRequest};
@@ -12,9 +13,9 @@ use super::check::check;
 use super::layers::unknown_key;
 use super::settings::{self, SETTINGS};
 
-/// Every catalog that is sent carries the values.
+/// Maximum length of a value. Every catalog update carries all values.
 const VALUE_BYTES_MAX: usize = 1024;
-/// Below it the wait for one chunk outlasts the correction of the mistake.
+/// Minimum rate limit in bytes per second. Below it, the wait for one chunk would outlast correcting the setting.
 const RATE_MIN: u64 = 1 << 20;
 
 fn find(name: &str) -> Result<&'static settings::Setting, String> {
@@ -28,18 +29,18 @@ fn find(name: &str) -> Result<&'static settings::Setting, String> {
     }
 }
 
-/// What a node goes by.
+/// Returns a node's effective configuration: its own, overridden by the cluster settings.
 #[must_use]
 pub fn apply(own: &Config, of_cluster: &[Setting]) -> Config {
     let mut config = own.clone();
     for Setting { name, value } in of_cluster {
-        // It was checked before it was stored.
+        // The value was validated before it was stored.
         let _ = find(name).and_then(|setting| (setting.set)(&mut config, value));
     }
     config
 }
 
-/// All settings of a node.
+/// Lists all settings with their effective and default values.
 #[must_use]
 pub fn list(own: &Config, of_cluster: &[Setting]) -> Vec<SettingListing> {
     let (config, defaults) = (apply(own, of_cluster), Config::default());
@@ -54,7 +55,7 @@ pub fn list(own: &Config, of_cluster: &[Setting]) -> Vec<SettingListing> {
     SETTINGS.iter().map(listing).collect()
 }
 
-/// A value as it is stored.
+/// Validates a value and returns its canonical form.
 fn checked(setting: &settings::Setting, value: &str) -> Result<String, String> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(format!("is {} bytes; at most {VALUE_BYTES_MAX}", value.len()));
@@ -75,7 +76,7 @@ fn checked(setting: &settings::Setting, value: &str) -> Result<String, String> {
     Ok((setting.show)(&config))
 }
 
-/// The cluster's settings after a request, and what that changes on a node.
+/// Returns the cluster settings after a request, and the resulting changes on a node configured with `own`.
 pub fn update(
     own: &Config,
     before: &[Setting],

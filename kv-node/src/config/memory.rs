@@ -1,11 +1,11 @@
-//! How the memory budget of the process is divided.
+//! Divides the node's memory budget among caches, write buffers and requests in flight.
 //!
-//! The parts that grow with load are given away here; the rest of the budget is for what does not: the program itself,
-//! consensus of idle shards, buffers of connections, files being compacted, and what an allocator keeps.
+//! These are the parts that grow with load. The rest of the budget covers the program itself, idle Raft groups,
+//! connection buffers, compactions and allocator overhead.
 //!
-//! Invariants: parts that are not set add up to six eighths of the budget.
+//! Invariants: the default shares add up to three quarters of the budget.
 //!
-//! Not here: how the engines divide their parts (kv-raft, log_store and data_engine, options).
+//! Not here: how the storage engines subdivide their shares (`kv_raft::log_store`, `kv_raft::data_engine`).
 
 use super::Config;
 
@@ -14,16 +14,16 @@ use super::Config;
 pub struct Memory {
     /// Recent entries and write buffers of the log of all shards.
     pub log: u64,
-    /// What the data engine read: blocks with their indexes and filters, and rows.
+    /// The data engine's read caches: blocks with their indexes and filters, and rows.
     pub data_cache: u64,
     /// Writes the data engine has not flushed.
     pub data_write_buffer: u64,
-    /// Requests at work, and as much again of answers not read yet; what waits in queues holds slices of them.
+    /// Requests in flight; the same amount again is for unread responses. Queued work holds slices of the requests.
     pub requests: u64,
 }
 
 impl Memory {
-    /// Below it a node has no room to work in.
+    /// The smallest budget with which a node can work.
     pub const BUDGET_MIN: u64 = 128 << 20;
 
     pub(super) fn of(config: &Config) -> Self {
@@ -37,7 +37,7 @@ impl Memory {
         }
     }
 
-    /// All of them.
+    /// Returns the sum of all shares, including unread responses.
     #[must_use]
     pub fn total(&self) -> u64 {
         [self.log, self.data_cache, self.data_write_buffer, self.requests, self.requests]

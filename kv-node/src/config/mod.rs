@@ -1,13 +1,14 @@
-//! What a node is told before it starts: one struct, filled from defaults < file < environment < flags.
+//! A node's configuration: one struct, filled from defaults, a file, environment variables and flags, in increasing
+//! priority.
 //!
 //! Invariants:
-//! - a [`Config`] that [`load`] returns is complete and its values fit together;
-//! - every fault is reported, not only the first;
-//! - an empty variable says nothing;
-//! - unknown keys of the file and unknown flags are refused. Unknown `KV_*` variables are not: container platforms
-//!   inject such names for services they know.
+//! - a [`Config`] that [`load`] returns is complete and valid;
+//! - all errors are reported together;
+//! - an empty environment variable counts as unset;
+//! - unknown keys and flags are refused. Unknown `KV_*` variables are ignored, because container platforms inject such
+//!   names for their services.
 //!
-//! Not here: what a data folder remembers of its node (identity).
+//! Not here: the node's persistent ids (`identity`).
 
 mod check;
 mod file;
@@ -24,28 +25,27 @@ pub use layers::{Faults, RECOVER, command, load, load_with_warnings, print, subc
 pub use memory::Memory;
 pub use settings::Config;
 
-/// Threads of all nodes that one busy shard employs: the leader about two, the followers as much between them.
+/// Threads that one busy shard uses across the cluster: about two on the leader, and two on the followers together.
 const THREADS_PER_SHARD: u32 = 4;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
 }
 
 impl Config {
-    /// How the memory budget is divided.
+    /// Returns the shares of the memory budget.
     #[must_use]
     pub fn memory(&self) -> Memory {
         Memory::of(self)
     }
 
-    /// Threads that serve requests and consensus, with the default worked out. The log's writer, flushes, compactions and
-    /// what reads from disk have threads of their own, so half of the cores is left to them; and the fewer threads share
-    /// the tasks, the less each of them costs.
+    /// Returns the effective number of worker threads. The default leaves half of the cores to the log writer, flushes,
+    /// compactions and disk reads, which have their own threads. Fewer workers also lower the overhead per task.
     #[must_use]
     pub fn worker_threads(&self) -> usize {
         if self.worker_threads == 0 {
@@ -56,8 +56,8 @@ impl Config {
         }
     }
 
-    /// Shards of a hash keyspace whose creator names no number, with the default worked out: few, since what waits
-    /// together costs less (`docs/adr/0018`), but enough of them to keep all threads of the bootstrap nodes at work.
+    /// Returns the effective default shard count of a hash keyspace. It is small, because larger batches are cheaper
+    /// (`docs/adr/0018`), but sufficient to use all worker threads of the bootstrap nodes.
     #[must_use]
     pub fn default_shards(&self) -> u32 {
         if self.default_shards != 0 {
@@ -67,7 +67,7 @@ impl Config {
         (threads / THREADS_PER_SHARD).clamp(1, KEYSPACE_SHARDS_MAX)
     }
 
-    /// Nodes that make a cluster complete, with the default worked out.
+    /// Returns the effective number of nodes that a new cluster waits for.
     #[must_use]
     pub fn bootstrap_nodes(&self) -> u32 {
         let named = u32::try_from(self.join.len()).unwrap_or(u32::MAX);

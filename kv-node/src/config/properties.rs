@@ -1,6 +1,6 @@
-//! Whatever a configuration is told, it is a value or a fault that is named; what is printed loads again.
+//! Property tests: any input yields a configuration or an error, and a printed configuration loads back unchanged.
 //!
-//! Not here: examples (tests); the same with coverage as a guide (fuzz, config).
+//! Not here: example tests (`tests`), coverage-guided fuzzing (`tests/fuzz`).
 
 use std::io::Write as _;
 
@@ -10,7 +10,7 @@ use proptest::sample::select;
 use super::settings::SETTINGS;
 use super::{Config, Faults, command, load, print};
 
-/// Anything, and what looks nearly right.
+/// Generates arbitrary strings and nearly valid values.
 fn value() -> impl Strategy<Value = String> {
     prop_oneof![
         any::<String>(),
@@ -34,7 +34,7 @@ fn load_file(text: &str) -> Result<Config, Faults> {
 }
 
 proptest! {
-    /// One at a time, or one fault would hide whether the others load again.
+    /// Sets one variable at a time, since one error would hide whether the other values round-trip.
     #[test]
     fn any_value_of_a_variable_is_refused_by_name_or_loads_again_from_what_is_printed(key in key(), value in value()) {
         let matches = command().try_get_matches_from(["kv-node", "--data-dir", "/data"]).unwrap();

@@ -77,16 +77,16 @@ fn every_fault_is_reported_at_once_with_where_it_came_from() {
         "data_dirr: is not a known key; did you mean data_dir",
         "log-format: is not a known key; did you mean log_format",
         "log_cache: is a float",
-        "election_timeout_min: must be at least three heartbeat_interval",
+        "election_timeout_min: must be at least three times heartbeat_interval",
         "join: names 10.0.0.1:7001 twice",
         "connections_max: \"many\" is not a whole number (--connections-max)",
         "disk_free_min: \"lots\" is not a size as in 64MiB (KV_DISK_FREE_MIN)",
         "advertise: 0.0.0.0:7001 means every interface",
-        "data_dir: is needed",
+        "data_dir: is required",
     ] {
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
-    assert!(text.starts_with("the configuration has 9 faults:"), "{text}");
+    assert!(text.starts_with("the configuration has 9 errors:"), "{text}");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_file_that_is_no_toml_is_named() {
     let file = file("data_dir = \n");
     let text = load_from(&["--config", file.path().to_str().unwrap()], &[]).unwrap_err().to_string();
     assert!(text.contains(&format!("{} is not TOML", file.path().display())), "{text}");
-    assert!(!text.contains("is needed"), "nobody knows what else it says: {text}");
+    assert!(!text.contains("is required"), "nobody knows what else it says: {text}");
     assert!(load_from(&["--config", "/nowhere"], &[]).unwrap_err().to_string().contains("cannot read /nowhere"));
 }
 

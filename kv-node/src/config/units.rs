@@ -1,6 +1,6 @@
-//! How each kind of value is read from text and shown as text again.
+//! Parses and formats the value types of settings, such as durations, sizes and addresses.
 //!
-//! Invariants: what `show` gives, `parse` takes and returns the same value.
+//! Invariants: `parse(show(value))` returns `value`.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ pub(super) fn parse<T: FromStr>(text: &str, expected: &str) -> Result<T, String>
     text.trim().parse().map_err(|_| format!("{text:?} is not {expected}"))
 }
 
-/// A value that prints as it is read.
+/// Values that use their `FromStr` and `Display` implementations.
 pub(super) mod plain {
     use super::{Display, FromStr};
 
@@ -30,7 +30,7 @@ pub(super) mod plain {
     }
 }
 
-/// The address of an interface of this machine, with a port.
+/// A local IP address and port.
 pub(super) mod socket {
     use std::net::SocketAddr;
 
@@ -49,7 +49,7 @@ pub(super) mod socket {
     }
 }
 
-/// The same, or nothing.
+/// A local IP address and port, or the empty string for none.
 pub(super) mod optional_socket {
     use std::net::SocketAddr;
 
@@ -82,7 +82,7 @@ pub(super) mod size {
         size.map(|size| size.as_u64()).map_err(|_| format!("{text:?} is not a size as in 64MiB"))
     }
 
-    /// Exact: the largest unit that divides it.
+    /// Formats the size exactly, in the largest unit that divides it.
     pub(in super::super) fn show(value: &u64) -> String {
         let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
         let unit = units.iter().find(|(bytes, _)| *value != 0 && value.is_multiple_of(*bytes));
@@ -101,12 +101,12 @@ pub(super) mod list {
     }
 }
 
-/// Folders.
+/// Paths of files and directories.
 pub(super) mod path {
     use std::path::{Path, PathBuf};
 
     pub(in super::super) fn parse(text: &str) -> Result<PathBuf, String> {
-        // What stands where a variable held other bytes; another folder would be made.
+        // A variable with invalid UTF-8 was converted lossily, and would name the wrong directory.
         if text.contains(char::REPLACEMENT_CHARACTER) {
             return Err(format!("{text:?} is not UTF-8"));
         }

@@ -1,10 +1,11 @@
-//! `starts.json`: the processes that ran on this data folder, and the newest that were met of each other node.
+//! `starts.json`: the history of process starts on this data directory, and the latest known start of each peer. Peers
+//! use it to detect a node that was restored from an old disk snapshot and has forgotten votes or writes.
 //!
-//! It stands beside `identity.json`, which earlier builds refuse with fields that they do not know.
+//! It is separate from `identity.json`, in which earlier builds refuse unknown fields.
 //!
-//! Invariants: a start is in the file before anybody hears of it; the file is replaced as a whole.
+//! Invariants: a start is durable before any peer learns of it; the file is replaced atomically.
 //!
-//! Not here: what follows from a start that is not in the list (kv-raft, transport).
+//! Not here: rejecting a node whose history lacks a known start (`kv_raft::transport`).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -24,15 +25,15 @@ use super::{IdentityError, read_if_there, write_atomically};
 
 const FORMAT: u32 = 1;
 
-/// A peer that was away while a node started more often than this takes its word for the starts before.
+/// Length of the history. A peer that missed more starts than this cannot verify the node, and trusts it.
 const STARTS_KEPT: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     format: u32,
-    /// On this folder, the latest last.
+    /// The starts on this directory, oldest first.
     starts: Vec<Line>,
-    /// The newest start that was met of each other node, and how far its log had come.
+    /// Each peer's latest known start and log position.
     peers: BTreeMap<u64, Line>,
 }
 
@@ -55,7 +56,7 @@ impl From<Line> for Start {
     }
 }
 
-/// Notes, durably, that a process begins whose log is this far on the disk.
+/// Durably records a new start at the log's current durable position.
 pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityError> {
     let Content { mut starts, peers, .. } = read(&path)?;
     let number = starts.last().map_or(0, |last| last.number) + 1;
@@ -69,9 +70,9 @@ pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityEr
         if !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return Err(error);
         }
-        // Peers are told of no list, as by a build that keeps none: a later process without this start would be taken for one
-        // on an older copy.
-        tracing::warn!(%error, "this start is not noted");
+        // Report no history, like a build that keeps none. Otherwise a later process, whose history lacks this start,
+        // would appear to run on an outdated copy.
+        tracing::warn!(%error, "cannot record this start");
         told = Vec::new();
     }
     let file =
@@ -79,8 +80,8 @@ pub fn begin(path: PathBuf, position: Arc<AtomicU64>) -> Result<Past, IdentityEr
     Ok(Past { starts: told, position, known, memory: Some(Arc::new(file)) })
 }
 
-/// Notes, durably, that no process on the data of these nodes is taken for them any more, and that `kept` were not meant. Nobody
-/// uses the folder.
+/// Durably excludes `nodes` from rejoining with their old data, and lifts an earlier exclusion of `kept`. The node must
+/// be stopped.
 pub fn give_up(path: &Path, nodes: &[NodeId], kept: &[NodeId]) -> Result<(), IdentityError> {
     let mut content = read(path)?;
     let was_given_up = |node: u64, line: Line| kept.contains(&NodeId(node)) && Start::from(line) == GIVEN_UP;
@@ -105,14 +106,14 @@ fn write(path: &Path, content: &Content) -> Result<(), IdentityError> {
     write_atomically(path, &serde_json::to_vec(content).expect("numbers become JSON"))
 }
 
-/// The file while the process runs, which alone writes it.
+/// The running process's handle to `starts.json`, and its only writer.
 #[derive(Debug)]
 struct File {
     path: PathBuf,
     starts: Vec<Line>,
     has_failed: Arc<AtomicBool>,
     asked: AtomicU64,
-    /// Which turn wrote last; held while the file is written, since whoever asked for that may be gone.
+    /// The sequence number of the last write. Locked during a write, which may outlive the task that requested it.
     written: Arc<Mutex<u64>>,
 }
 
@@ -134,7 +135,7 @@ impl Memory for File {
             if let Err(error) = &written
                 && !failed_before
             {
-                tracing::warn!(%error, "what this node knows of others is not kept; it is tried again");
+                tracing::warn!(%error, "cannot save the start history of peers; retrying");
             }
             written.is_ok()
         });

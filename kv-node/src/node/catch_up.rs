@@ -1,10 +1,12 @@
-//! Keeps a node that has just started from being ready until its voters hold what was committed while it was away. Whoever restarts one node
-//! after the other goes by that: with the next one stopped, writes would wait for this one.
+//! A readiness check that fails after a restart until the node's voters have the entries committed in their absence.
+//! Rolling restarts rely on it: if the next node stopped earlier, writes would wait for this one.
 //!
-//! Invariants: once caught up, the node waits only for a new cluster to form (redundancy); only a leader that answers is waited for, so that nodes that start together, or
-//! without a majority, do not wait for each other; no shard is woken.
+//! Invariants:
+//! - once caught up, the node waits only for a new cluster to form (`redundancy`);
+//! - only reachable leaders are waited for, so nodes that start together or without a quorum do not deadlock;
+//! - no hibernated shard is woken.
 //!
-//! Not here: catching up itself (kv-raft).
+//! Not here: log replication (kv-raft).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,16 +24,17 @@ use crate::observe::readiness::Check;
 
 const CHECK: &str = "replicas";
 
-/// Between two rounds, from the first to the longest: most restarts are over at once, and each round has all nodes list their replicas.
+/// Bounds of the exponential backoff between polls. Most restarts catch up at once, and each poll makes all nodes list
+/// their replicas.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// A shard whose leader has answered is waited for through an election, but not for ever.
+/// Polls for which a shard is still waited for after its leader disappears, to bridge an election.
 const SILENT_ROUNDS_MAX: u64 = 10;
 
-/// Fails the check now; what it returns passes it.
+/// Fails the readiness check immediately, and returns a future that passes it once the node has caught up.
 pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<Output = ()> {
-    shared.readiness.set(CHECK, Check::Failed("it asks the leaders what it has missed".to_owned()));
+    shared.readiness.set(CHECK, Check::Failed("it is checking whether its replicas are up to date".to_owned()));
     async move {
         let waits = async {
             caught_up(&shared).await;
@@ -45,7 +48,7 @@ pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<
 
 async fn caught_up(shared: &NodeShared) {
     let (mut goals, mut pause) = (Goals::default(), PAUSE_MIN);
-    // With a full disk it cannot catch up, and is of use for reads all the same.
+    // A node with a full disk cannot catch up, but can still serve reads.
     while shared.host.context().takes_entries() {
         let view = shared.view.load_full();
         let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());
@@ -70,12 +73,13 @@ fn own(shared: &NodeShared, shard: ShardId) -> Option<Own> {
     match shared.host.replica(shard).map(|replica| replica.standing()) {
         Some(state) if state.quarantined => None,
         Some(state) => Some(Own { replica_id: state.replica.0, index: state.last.max(state.applied) }),
-        // The shard may have been cut off another one meanwhile.
+        // The shard may have been split off while this node was down.
         None => Some(Own { replica_id: shared.view.load().shard(shard)?.replica_on(shared.node())?.0, index: 0 }),
     }
 }
 
-/// What others had when they first answered. A goal that moved on with the writes might never be met.
+/// The versions and commit indexes that peers first reported. A target that advanced with new writes might never be
+/// reached.
 #[derive(Debug, Default)]
 struct Goals {
     /// An older catalog may lack shards, and the nodes that lead them.
@@ -88,16 +92,16 @@ struct Goals {
 struct Goal {
     index: u64,
     voters: Vec<u64>,
-    /// The last round in which a leader answered.
+    /// The last round in which a leader responded.
     heard: u64,
 }
 
 impl Goals {
-    /// Takes in the answers of one round.
+    /// Records the responses of one round.
     fn learn<'a>(&mut self, others: impl Iterator<Item = &'a NodeStatus> + Clone) {
         self.round += 1;
         let newest = others.clone().map(|node| node.catalog_version).max();
-        // No more than somebody can still tell.
+        // Never wait for a version that no reachable node has.
         self.catalog_version = self.catalog_version.or(newest).min(newest);
         for leader in others.flat_map(|node| &node.replicas).filter(|replica| replica.role == Role::Leader.as_str()) {
             let index = self.shards.get(&leader.shard_id).map_or(leader.committed_index, |goal| goal.index);
@@ -107,10 +111,10 @@ impl Goals {
         self.shards.retain(|_, goal| self.round - goal.heard <= SILENT_ROUNDS_MAX);
     }
 
-    /// What this node still lacks, for people; None if nothing.
+    /// Describes how far this node is behind; `None` if it has caught up.
     fn missing(&self, catalog_version: u64, own: impl Fn(ShardId) -> Option<Own>) -> Option<String> {
         if Some(catalog_version) < self.catalog_version {
-            return Some("other nodes know a newer catalog".to_owned());
+            return Some("other nodes have a newer catalog".to_owned());
         }
         let lack = |(shard, goal): (&u64, &Goal)| {
             let own = own(ShardId(*shard)).filter(|own| goal.voters.contains(&own.replica_id))?;
@@ -118,7 +122,7 @@ impl Goals {
         };
         let behind: Vec<_> = self.shards.iter().filter_map(lack).collect();
         let (entries, shard) = behind.iter().max()?;
-        Some(format!("{} still catching up; that of shard {shard} lacks {entries} entries", behind.len()))
+        Some(format!("{} still catching up; the replica of shard {shard} lacks {entries} entries", behind.len()))
     }
 }
 
@@ -146,10 +150,13 @@ mod tests {
     #[test]
     fn a_voter_has_to_reach_what_was_committed_when_it_first_asked() {
         let goals = after(&[(Role::Leader, 100), (Role::Leader, 150)]);
-        assert_eq!(goals.missing(5, at(3, 40)).unwrap(), "1 still catching up; that of shard 7 lacks 60 entries");
+        assert_eq!(
+            goals.missing(5, at(3, 40)).unwrap(),
+            "1 still catching up; the replica of shard 7 lacks 60 entries"
+        );
         assert_eq!(goals.missing(5, at(3, 100)), None);
         assert_eq!(goals.missing(5, at(4, 0)), None, "a learner");
-        assert_eq!(goals.missing(4, at(3, 100)).unwrap(), "other nodes know a newer catalog");
+        assert_eq!(goals.missing(4, at(3, 100)).unwrap(), "other nodes have a newer catalog");
     }
 
     #[test]

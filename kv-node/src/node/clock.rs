@@ -63,7 +63,7 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// The nodes whose clocks can be compared. Nodes that `unsafe-recover-shard` gave up never answer again.
+/// Counts the nodes whose clocks can be compared. Nodes that `unsafe-recover-shard` excluded never respond again.
 fn members(shared: &NodeShared) -> usize {
     let given_up = shared.host.context().transport().given_up();
     shared.view.load().members().filter(|node| !given_up.contains(&NodeId(node.node_id))).count()
@@ -90,7 +90,7 @@ fn set_basis(clock: &Clock, basis: TimeBasis, max_offset: Duration) {
     }
     match basis {
         TimeBasis::Unknown => tracing::info!("the node has no time until its peers confirm one"),
-        TimeBasis::Assumed(_) => tracing::info!("no peer answers: the node uses its unconfirmed wall clock"),
+        TimeBasis::Assumed(_) => tracing::info!("no peer is reachable: the node uses its unconfirmed wall clock"),
         TimeBasis::SingleNode(_) => {}
         TimeBasis::Wall(_) => tracing::info!("the wall clock is confirmed"),
         TimeBasis::Monotonic(_) => tracing::info!("the wall clock is off: the node uses the cluster's time"),

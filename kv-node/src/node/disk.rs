@@ -1,10 +1,10 @@
-//! Watches the free space under the data folder, so that the node stops filling it before the engines fail.
+//! Monitors the free space and inodes of the data directory, so that the node refuses writes before the disk is full.
 //!
-//! Invariants: each level is left at a higher threshold than it is entered at, so that it does not flap; a disk is looked at
-//! again before it can be filled from here down to the next level.
+//! Invariants: the thresholds have hysteresis, so the state does not flap; the disk is polled again before writes could
+//! fill it to the next threshold.
 //!
-//! Not here: what a level means for a request (admission, local), for leadership (host, leading) and for entries from
-//! other nodes (kv-raft, replica); what happens once it is full all the same (full_disk).
+//! Not here: the effect on requests (`admission`), leadership (`cluster::host::leading`) and replication (kv-raft);
+//! recovering from a disk that filled up anyway (`run::full_disk`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,27 +16,27 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Config;
 use crate::observe::readiness::{Check, Readiness};
 
-/// More bytes in a second than the log, flushes and compactions together write to any disk.
+/// Upper bound on the bytes per second that the log, flushes and compactions write together.
 const FILLS_PER_SECOND: u64 = 4 << 30;
 
-/// Between looks at a disk that is about to pass a threshold. What is written meanwhile is a part of the room that is left.
+/// Poll interval near a threshold. The writes of one interval use only part of the remaining space.
 const LOOK_MIN: Duration = Duration::from_millis(10);
 
-/// Files that must be free to be made, on a file system that has a limit (inodes). The node has some hundred in all.
+/// Minimum number of free inodes, on file systems that limit them. A node has a few hundred files.
 const FILES_MIN: u64 = 256;
 
-/// What a file system still takes.
+/// The capacity and free space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     /// Bytes that unprivileged processes may still write.
     pub free: u64,
-    /// All bytes of it.
+    /// Total size in bytes.
     pub total: u64,
-    /// Files they may still make; None if only the bytes limit them.
+    /// Free inodes; `None` if the file system does not limit them.
     pub files: Option<u64>,
 }
 
-/// Asks the file system a folder lies on.
+/// Queries the file system that holds a directory.
 pub fn space(folder: &Path) -> std::io::Result<Space> {
     let stats = rustix::fs::statvfs(folder)?;
     let files = (stats.f_files > 0).then_some(stats.f_favail);
@@ -44,8 +44,8 @@ pub fn space(folder: &Path) -> std::io::Result<Space> {
     Ok(Space { free: bytes(stats.f_bavail), total: bytes(stats.f_blocks), files })
 }
 
-/// How much the disk takes: below the minimum it is low, below half of it there is no room. A level is left only once
-/// there is an eighth more.
+/// Classifies the free space: low below `free_min`, and exhausted below half of it. A level is left only at an eighth
+/// above its threshold.
 #[must_use]
 fn level(was: Room, free: u64, free_min: u64) -> Room {
     let is_below = |min: u64, was_below: bool| free < if was_below { min.saturating_add(min / 8) } else { min };
@@ -58,7 +58,7 @@ fn level(was: Room, free: u64, free_min: u64) -> Room {
     }
 }
 
-/// How long a disk need not be looked at.
+/// Returns the time until the next poll.
 #[must_use]
 fn pause(room: Room, free: u64, free_min: u64, interval: Duration) -> Duration {
     let next = match room {
@@ -70,12 +70,12 @@ fn pause(room: Room, free: u64, free_min: u64, interval: Duration) -> Duration {
     if next == 0 { interval } else { left.max(LOOK_MIN).min(interval) }
 }
 
-/// What is scarce, for people.
+/// Describes the shortage of space or inodes.
 fn scarcity(space: Space, free_min: u64, files: Room, folder: &Path) -> String {
     let folder = folder.display();
     match space.files {
         Some(left) if files != Room::Plenty => {
-            format!("{left} more files can be made under {folder} (inodes), {FILES_MIN} are needed")
+            format!("{left} more files can be created under {folder} (inodes), {FILES_MIN} are needed")
         }
         Some(_) | None => {
             format!("{} MiB of disk are free under {folder}, {} MiB are needed", space.free >> 20, free_min >> 20)
@@ -83,7 +83,7 @@ fn scarcity(space: Space, free_min: u64, files: Room, folder: &Path) -> String {
     }
 }
 
-/// Watches until cancelled; `tell` is told at every look, with the reason unless there is plenty of room.
+/// Polls the disk until cancelled. Calls `tell` after every poll, with a reason if space is short.
 pub async fn watch(
     config: Arc<Config>,
     readiness: Arc<Readiness>,
@@ -99,7 +99,7 @@ pub async fn watch(
         let space = match kv_raft::blocking::spawn_blocking(move || space(&folder)).await {
             Ok(Ok(space)) => space,
             Ok(Err(error)) => {
-                tracing::warn!(folder = %config.data_dir.display(), %error, "cannot tell the free disk space");
+                tracing::warn!(folder = %config.data_dir.display(), %error, "cannot determine the free disk space");
                 continue;
             }
             Err(_) => continue,
@@ -112,9 +112,9 @@ pub async fn watch(
         if room != was {
             let why = why.as_deref().unwrap_or_default();
             match room {
-                Room::Plenty => tracing::info!("the disk has room again: the node takes writes"),
-                Room::Low => tracing::error!(why, "the disk is nearly full: the node takes no writes"),
-                Room::None => tracing::error!(why, "the disk is full: the node takes no entries either"),
+                Room::Plenty => tracing::info!("the disk has free space again: the node accepts writes"),
+                Room::Low => tracing::error!(why, "the disk is nearly full: the node refuses writes"),
+                Room::None => tracing::error!(why, "the disk is full: the node also refuses replicated entries"),
             }
         }
         if room != was || room != Room::Plenty {
@@ -159,7 +159,7 @@ mod tests {
         let told = |space, files| scarcity(space, 256 << 20, files, Path::new("/data"));
         let space = Space { free: 10 << 20, total: 1 << 30, files: Some(3) };
         assert_eq!(told(space, Room::Plenty), "10 MiB of disk are free under /data, 256 MiB are needed");
-        assert_eq!(told(space, Room::None), "3 more files can be made under /data (inodes), 256 are needed");
+        assert_eq!(told(space, Room::None), "3 more files can be created under /data (inodes), 256 are needed");
     }
 
     #[tokio::test]

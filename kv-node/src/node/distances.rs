@@ -1,8 +1,8 @@
-//! Says aloud which nodes are too far away for the election timeouts.
+//! Logs a warning when the round-trip time to a peer is too long for the Raft election timeouts.
 //!
-//! Invariants: a distance is told once, when it has lasted, and again when it is gone.
+//! Invariants: a slow link is logged once after it has persisted, and once when it recovers.
 //!
-//! Not here: how far is too far (host, distance).
+//! Not here: the threshold (`cluster::host::distance`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,12 @@ use tokio_util::sync::CancellationToken;
 use super::shared::NodeShared;
 use crate::cluster::host::distance::too_far;
 
-/// Between looks.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A distance is told after so many looks in a row: a machine that is busy for seconds is not far away.
+/// Consecutive slow polls before a warning, so that a briefly busy machine causes none.
 const LASTS: u32 = 5;
 
-/// Looks until cancelled.
+/// Polls the round-trip times until cancelled.
 pub async fn watch_distances(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut seen = BTreeMap::new();
     while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
@@ -29,16 +28,18 @@ pub async fn watch_distances(shared: Arc<NodeShared>, cancel: CancellationToken)
             let problem = too_far(&shared.config, round_trip);
             match (told(&mut seen, node, problem.is_some()), problem) {
                 (true, Some(problem)) => {
-                    tracing::warn!(peer = %node, ?round_trip, problem, "the way to a node and back is too long");
+                    tracing::warn!(peer = %node, ?round_trip, problem, "the round-trip time to a peer is too long");
                 }
-                (true, None) => tracing::info!(peer = %node, ?round_trip, "the way to a node is short enough again"),
+                (true, None) => {
+                    tracing::info!(peer = %node, ?round_trip, "the round-trip time to a peer is acceptable again")
+                }
                 (false, _) => {}
             }
         }
     }
 }
 
-/// Whether what is seen of a node is to be told now; counts how often it was seen.
+/// Counts a peer's consecutive slow polls, and returns whether its state should be logged now.
 fn told(seen: &mut BTreeMap<NodeId, u32>, node: NodeId, is_far: bool) -> bool {
     let looks = seen.entry(node).or_default();
     let before = std::mem::replace(looks, if is_far { looks.saturating_add(1) } else { 0 });

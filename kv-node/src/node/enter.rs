@@ -1,9 +1,10 @@
-//! What a node waits for before it takes part in a cluster: to begin one or be let in, or to be taken for the member that it
-//! says it is.
+//! The startup phase in which a new node creates or joins a cluster, and a restarting member waits for its peers to
+//! accept its identity.
 //!
-//! Invariants: it answers who it is while it waits, and why it is not ready; a new folder gets its ids once, durably.
+//! Invariants: while it waits, the node identifies itself to peers and reports why it is not ready. A new data
+//! directory receives its ids once, durably.
 //!
-//! Not here: asking others (membership); the rest of a start (start).
+//! Not here: the requests to other nodes (`cluster::membership`), the rest of startup (`start`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +30,7 @@ use crate::identity::{DataFolder, Identity, random_id};
 use crate::observe::readiness::{Check, Readiness};
 use crate::security::keyring::Keyring;
 
-/// What the way into a cluster takes.
+/// The parts of a starting node that are needed to join or rejoin a cluster.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     pub(super) config: &'a Config,
@@ -41,14 +42,14 @@ pub(super) struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// A new node begins a cluster or is let into one.
+    /// Creates or joins a cluster, and returns the new node's identity.
     pub(super) async fn begin(
         &self,
         identity: Identity,
         folder: &DataFolder,
         port: Option<Port>,
     ) -> Result<Identity, StartError> {
-        self.waits("waiting to be let into the cluster");
+        self.waits("waiting to join the cluster");
         let list = Arc::new(Mutex::new(if self.config.bootstrap { self.config.join.clone() } else { Vec::new() }));
         let own = IntroduceResponse { instance_id: identity.instance_bytes().into(), ..IntroduceResponse::default() };
         let told = Arc::clone(&list);
@@ -56,32 +57,34 @@ impl Entry<'_> {
         self.answering(port, Box::new(introduce), self.enter(identity, folder, &list)).await
     }
 
-    /// A member that comes back is taken for the node that it is, by all that answer.
+    /// Waits until all reachable peers accept this process as the member that it claims to be.
     pub(super) async fn come_back(
         &self,
         identity: &Identity,
         transport: &Transport,
         port: Option<Port>,
     ) -> Result<(), StartError> {
-        self.waits("asking the other nodes whether they know it");
+        self.waits("verifying its identity with the other nodes");
         let Self { config, peers, current, .. } = *self;
         let members = Members { identity, config, peers, current, transport };
-        // Clients that come now wait for the node, as they do while it reads its log. Only others that start need an answer.
+        // Clients that connect now wait, as they do during log replay. Only other starting nodes need an early
+        // response.
         let asked = members.ask_all(self.cancel).await?;
         if asked.is_welcome() {
             return Ok(());
         }
-        // The node that refuses this process last; 0 if none does.
+        // The node that last rejected this process; 0 if none has.
         let refused_by = Arc::<AtomicU64>::default();
         let (own, speaks, refuser) = (identity.clone(), transport.clone(), Arc::clone(&refused_by));
         let introduce = move |request: &IntroduceRequest| {
             let mut answer = members::answer(&own, &speaks, request);
             let refuser = refuser.load(Ordering::Relaxed);
-            // Of two processes of one node that only have each other's word, one goes on refusing the other.
+            // If two processes with the same node id only reject each other, the incarnation decides which keeps
+            // rejecting.
             let rival = request.hello.as_ref().filter(|hello| hello.from_node_id == own.node().0);
             let is_later = rival.is_some_and(|rival| rival.incarnation > speaks.introduction().incarnation);
             if refuser != 0 && !(refuser == own.node().0 && is_later) {
-                // Whoever looks for the node does not find it here.
+                // Hide the node id, so that peers do not record this address for it.
                 answer.hello = Some(Hello::default());
             }
             answer
@@ -98,7 +101,7 @@ impl Entry<'_> {
         self.readiness.set("node", Check::Failed(format!("it is {what}")));
     }
 
-    /// Answers who it is until something is done.
+    /// Runs the startup server, which responds to introductions, until `done` completes.
     async fn answering<T>(
         &self,
         port: Option<Port>,
@@ -124,22 +127,23 @@ impl Entry<'_> {
             return Err(StartError::WhichCluster(folder.path().display().to_string()));
         }
         if config.bootstrap {
-            let waits = |why: &str| self.waits(&format!("waiting for the other nodes of its list: {why}"));
+            // `kvctl doctor` recognizes this state by the words "waiting for".
+            let waits = |why: &str| self.waits(&format!("waiting for the other nodes in its join list: {why}"));
             if seeds::meet(peers, &identity, (config, list), waits, cancel).await? == Way::Begin {
                 let identity = identity.into_first(random_id(), FIRST_NODE);
                 folder.write_identity(&identity)?;
-                tracing::info!(cluster = identity.cluster_id, "every node of the list is new: beginning a cluster");
+                tracing::info!(cluster = identity.cluster_id, "every node in the join list is new: creating a cluster");
                 return Ok(identity);
             }
         }
-        self.waits("waiting to be let into the cluster");
+        self.waits("waiting to join the cluster");
         let answer = membership::join(peers, &config.join, &identity, (config, keyring), cancel).await?;
         if answer.cluster_id.is_empty() || answer.node_id == 0 {
-            let why = "the cluster answered without ids".to_owned();
+            let why = "the join response has no cluster id or node id".to_owned();
             return Err(JoinError::Refused(ServiceError::Foreign { code: tonic::Code::Unknown, message: why }).into());
         }
         if !answer.cluster_secret.is_empty() {
-            // Before it is a member: after a crash it asks again with the same token.
+            // Store the secret before the identity: after a crash in between, the node joins again with the same token.
             keyring.adopt(config, &answer.cluster_secret)?;
         }
         let identity = identity.into_member(answer.cluster_id, NodeId(answer.node_id));

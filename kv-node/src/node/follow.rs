@@ -1,11 +1,11 @@
-//! Keeps this node's view of the catalog, and of who leads what, up to date.
+//! Keeps this node's cached catalog (the cluster metadata) and its cache of shard leaders up to date.
 //!
-//! A node with a replica of shard 1 reads its own applied state; any other one asks a member to answer as soon as
-//! there is something newer. All ask each other now and then which shards they lead.
+//! A node with a replica of shard 1, which stores the catalog, reads its own applied state. Other nodes long-poll a
+//! member. All nodes also poll each other for the shards they lead.
 //!
-//! Invariants: nothing here waits for shard 1 to have a leader; nothing here wakes a hibernated shard.
+//! Invariants: nothing here waits for shard 1 to have a leader or wakes a hibernated shard.
 //!
-//! Not here: the file and the order of versions (catalog, current).
+//! Not here: the cache file and version ordering (`catalog::current`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,19 +22,19 @@ use crate::catalog::current::CurrentCatalog;
 use crate::catalog::{CatalogView, LeaderRecord, store};
 use crate::observe::readiness::Check;
 
-/// Between looks at the local state of shard 1; a look costs microseconds.
+/// Interval between polls of the local replica of shard 1. A poll takes microseconds.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// How long a member may hold the answer until there is something newer.
+/// How long a member may delay its response while it has no newer catalog.
 const LONG_POLL: Duration = Duration::from_secs(5);
 
-/// Between rounds of asking everyone what they lead; redirects tell the rest.
+/// Interval between polls of all peers for the shards they lead. Redirects cover changes in between.
 const GOSSIP: Duration = Duration::from_secs(1);
 
-/// After a member did not answer.
+/// Delay after a failed fetch.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Follows until cancelled. `changed` tells of changes made on this node.
+/// Updates the catalog view until cancelled. `changed` signals changes made on this node.
 pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cancel: CancellationToken) {
     let mut applied = None;
     let mut turn: usize = 0;
@@ -58,23 +58,25 @@ pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cance
     }
 }
 
-/// Without a catalog no request can be routed. A node that was taken out sends requests on, but must not look alive.
+/// Returns the `catalog` readiness check. Routing needs a catalog. A removed node still forwards requests, but must not
+/// appear ready.
 fn knowledge(view: &CatalogView, node: NodeId) -> Check {
     if view.version() == 0 {
-        return Check::Failed("it knows no catalog yet".to_owned());
+        return Check::Failed("it has not received the catalog yet".to_owned());
     }
     match view.node(node).map(Node::state) {
         Some(NodeState::Active | NodeState::Draining | NodeState::Drained) => Check::Passed,
         Some(NodeState::Removed) => Check::Failed("removed from the cluster: stop it".to_owned()),
         Some(NodeState::Lost) => {
-            let why = "given up by the cluster: stop it, and start it with an empty data folder to join again";
+            let why = "declared lost by the cluster: stop it, and start it with an empty data directory to join again";
             Check::Failed(why.to_owned())
         }
-        Some(NodeState::Unspecified) | None => Check::Warned("the catalog it knows does not name it yet".to_owned()),
+        Some(NodeState::Unspecified) | None => Check::Warned("its copy of the catalog does not list it yet".to_owned()),
     }
 }
 
-/// A replica whose content differs from its peers' serves nothing; the node's others do.
+/// Returns the `content` readiness check. A quarantined replica is only a warning, since the other replicas still
+/// serve.
 fn content(shared: &NodeShared) -> Check {
     let wrong = shared.host.replicas().into_iter().filter(|replica| replica.is_quarantined());
     let wrong: Vec<String> = wrong.map(|replica| replica.shard().to_string()).collect();
@@ -84,7 +86,7 @@ fn content(shared: &NodeShared) -> Check {
     Check::Warned(format!("the replicas of shards {} differ from the majority: quarantined", wrong.join(", ")))
 }
 
-/// Sets the check, and says it aloud when it is not a member any more.
+/// Updates the `catalog` readiness check, and logs once if the node is no longer a member.
 fn note_knowledge(shared: &NodeShared, said: &mut bool) {
     let check = knowledge(&shared.view.load(), shared.node());
     if let Check::Failed(why) = &check
@@ -115,7 +117,7 @@ async fn read_local(shared: &Arc<NodeShared>, applied: &mut Option<u64>) {
     }
 }
 
-/// Asks one member, another one each time; tells whether it answered.
+/// Long-polls the next member in round-robin order. Returns whether it responded.
 async fn fetch(shared: &Arc<NodeShared>, turn: usize) -> bool {
     let members = others(shared);
     let Some(node) = members.get(turn % members.len().max(1)) else { return false };
@@ -123,7 +125,7 @@ async fn fetch(shared: &Arc<NodeShared>, turn: usize) -> bool {
     ask(shared, *node, wait_ms).await
 }
 
-/// Asks everyone now and then, and notes what the replicas here know.
+/// Updates the leader cache from local replicas and from all peers, until cancelled.
 pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) {
     while cancel.run_until_cancelled(tokio::time::sleep(GOSSIP)).await.is_some() {
         shared.host.note_leaders();
@@ -139,7 +141,7 @@ pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) 
     }
 }
 
-/// Asks a node for what is new; tells whether it answered.
+/// Fetches catalog updates and gossip from a node. Returns whether it responded.
 async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
     let request = FetchCatalogRequest {
         cluster_id: shared.cluster_id().to_owned(),
@@ -156,7 +158,7 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
     };
     match take_in(&shared.current, request, fetch).await {
         Ok(response) => {
-            // Second hand: of a node that is heard of here its own word counts.
+            // Use second-hand addresses only for nodes that this node cannot reach.
             let transport = shared.host.context().transport();
             for NodeAddress { node_id, address } in response.moved {
                 if !transport.alive(NodeId(node_id)) {
@@ -166,13 +168,13 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
             true
         }
         Err(error) => {
-            tracing::debug!(%node, %error, "did not tell its catalog");
+            tracing::debug!(%node, %error, "catalog fetch failed");
             false
         }
     }
 }
 
-/// What a node tells beside the catalog.
+/// Records the gossip in a response: audit log position, tenant usage and shard leaders.
 fn note(shared: &NodeShared, node: NodeId, response: &FetchCatalogResponse) {
     if let Some(mark) = &response.audit {
         shared.audit.saw(node.0, mark);
@@ -184,7 +186,7 @@ fn note(shared: &NodeShared, node: NodeId, response: &FetchCatalogResponse) {
     }
 }
 
-/// Brings the catalog up to date with a node's; by the whole, which is fetched then, if what changed does not fit.
+/// Fetches and applies a catalog delta. Falls back to the full catalog if the delta does not apply.
 async fn take_in<F, E>(
     current: &CurrentCatalog,
     request: FetchCatalogRequest,
@@ -250,7 +252,7 @@ mod tests {
         };
         let check = |state| knowledge(&view(state), NodeId(4));
         assert_eq!(check(NodeState::Removed), Check::Failed("removed from the cluster: stop it".to_owned()));
-        assert!(matches!(check(NodeState::Lost), Check::Failed(why) if why.contains("empty data folder")));
+        assert!(matches!(check(NodeState::Lost), Check::Failed(why) if why.contains("empty data directory")));
         for state in [NodeState::Active, NodeState::Draining, NodeState::Drained] {
             assert_eq!(check(state), Check::Passed);
         }

@@ -1,8 +1,8 @@
-//! When the disk will be full: its use is noted each hour, and what it did is taken to go on.
+//! Predicts when the disk will be full, by extrapolating hourly samples of its use.
 //!
-//! Invariants: the file is advice. Lines that cannot be read are passed over, and a node runs as well without it.
+//! Invariants: the history file is advisory. Unreadable lines are skipped, and the node runs without the file.
 //!
-//! Not here: a disk that is nearly full now (disk).
+//! Not here: a disk that is nearly full now (`disk`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use crate::atomic_file;
 use crate::config::Config;
 use crate::time::now_ms;
 
-/// In the data folder; a line holds hours since 1970 and bytes in use.
+/// The history file in the data directory. Each line has the hours since the Unix epoch and the bytes in use.
 const FILE: &str = "disk-history";
-/// Four weeks: each day of the week counts alike.
+/// Four full weeks, so that all weekdays have equal weight.
 const HOURS_KEPT: u64 = 28 * 24;
-/// Less than a day says more of the time of day than of growth.
+/// Samples of less than a day reflect the daily cycle rather than growth.
 const SAMPLES_MIN: usize = 24;
 const LOOK: Duration = Duration::from_secs(600);
 
-/// Until cancelled.
+/// Samples the disk and updates the forecast until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    // What a disk holds right after a start is not what it usually does.
+    // Skip the first sample: disk use just after a start is not typical.
     let mut notes = false;
     loop {
         let config = Arc::clone(&shared.config);
         match kv_raft::blocking::spawn_blocking(move || look(&config, now_ms() / 3_600_000, notes)).await {
             Ok(Ok(found)) => *shared.forecast.lock() = found,
-            failed => tracing::debug!(?failed, "the use of the disk was not noted"),
+            failed => tracing::debug!(?failed, "cannot record the disk usage"),
         }
         notes = true;
         if cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_none() {
@@ -56,7 +56,8 @@ fn look(config: &Config, now: u64, notes: bool) -> io::Result<Option<DiskForecas
     Ok(forecast(&samples, space.free.saturating_sub(config.disk_free_min)))
 }
 
-/// By the quartiles of the slopes between samples a fifth of all apart: one import, or one compaction, is in less than a quarter.
+/// Estimates growth from the quartiles of the slopes between samples that are a fifth of the history apart. A single
+/// import or compaction affects less than a quarter of these slopes.
 fn forecast(samples: &[(u64, u64)], room: u64) -> Option<DiskForecast> {
     if samples.len() < SAMPLES_MIN {
         return None;

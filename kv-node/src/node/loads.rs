@@ -1,6 +1,6 @@
-//! What shards cost this node: measures it every few seconds, and tells it of those that are led here.
+//! Measures the load of this node's replicas every few seconds, and reports the busiest shards that it leads.
 //!
-//! Not here: how the processor time is shared among them (kv-raft, replica/load); the answer for people (services, admin/loads).
+//! Not here: attributing CPU time to replicas (kv-raft), the cluster-wide report (`services::admin`).
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::shared::NodeShared;
 use super::status::processor_time;
 use crate::cluster::host::report::replica_load;
 
-/// Between measurements: far below the minute that averages go by, and the kernel's hundredths of a second are nothing beside it.
+/// Measurement interval: well below the one-minute average, and well above the kernel's 10 ms resolution.
 const TICK: Duration = Duration::from_secs(5);
 
 /// Measures until cancelled.
@@ -30,14 +30,14 @@ pub async fn follow_loads(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// The busier first, otherwise in the order of their ids.
+/// Orders shards by descending CPU use, then by id.
 #[must_use]
 pub fn by_load(left: &ShardLoad, right: &ShardLoad) -> Ordering {
     let cores = |shard: &ShardLoad| shard.load.as_ref().map_or(0.0, |load| load.cores);
     cores(right).total_cmp(&cores(left)).then(left.shard_id.cmp(&right.shard_id))
 }
 
-/// The busiest shards that are led here, with encoded keys. Blocking: asks the engines for sizes.
+/// Returns the busiest shards that this node leads, with their encoded hot keys. Blocking: queries sizes from storage.
 #[must_use]
 pub fn led_here(shared: &NodeShared, asked: &FetchLoadsRequest) -> Vec<ShardLoad> {
     let view = shared.view.load();

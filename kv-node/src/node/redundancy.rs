@@ -26,7 +26,7 @@ const VOTERS_MIN: usize = SYSTEM_REPLICAS as usize;
 /// After this time the node is ready with a warning: other nodes may be unable to reach it until it is ready.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The same while too few members answer for the catalog to get its voters.
+/// Replaces [`WAIT_MAX`] while too few members are reachable for the catalog to get its voters.
 const WAIT_FOR_SILENT_MAX: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,11 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How far a cluster has formed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Formation {
-    /// It tolerates one failure, or it is too small to.
+    /// The cluster tolerates one failure, or is too small to.
     Complete,
-    /// It waits for first nodes that may be started only after this node is ready.
+    /// The cluster waits for initial nodes that may be started only after this node is ready.
     AwaitsNodes,
-    /// It advances by itself; this is what it lacks.
+    /// The cluster is forming without operator action. The text names the missing part.
     InProgress(&'static str),
 }
 

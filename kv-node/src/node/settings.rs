@@ -1,6 +1,6 @@
-//! Has a running node go by the cluster's settings.
+//! Applies changes of the cluster-wide runtime settings (`kvctl settings`) to this node.
 //!
-//! Not here: the controller and the exporter of spans, which look at them in each round.
+//! Not here: the controller and the trace exporter, which read the settings in each of their rounds.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::shared::NodeShared;
 use crate::config::live;
 use crate::telemetry;
 
-/// Until cancelled.
+/// Applies the settings of each new catalog version until cancelled.
 pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let (mut version, mut applied) = (shared.current.watch(), Vec::new());
     loop {
@@ -22,7 +22,7 @@ pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             shared.host.context().set_rates(config.snapshot_bytes_per_second, config.check_bytes_per_second);
             shared.activity.configure(&config);
             let said: Vec<_> = settings.iter().map(|setting| format!("{}={}", setting.name, setting.value)).collect();
-            tracing::info!(settings = said.join(" "), "going by the cluster's settings");
+            tracing::info!(settings = said.join(" "), "applied the cluster settings");
             applied = settings;
         }
         if !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {

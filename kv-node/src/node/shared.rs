@@ -1,6 +1,6 @@
-//! What every service of a node needs: one `Arc` of this is all they take.
+//! The state that all services and background jobs of a node share through one `Arc`.
 //!
-//! Not here: who makes these parts and stops them (node).
+//! Not here: creating and stopping these parts (`start`, `node`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,73 +41,73 @@ use crate::security::tenants::ring::Ring;
 use crate::security::tenants::sealer::Sealer;
 use crate::time::now_ms;
 
-/// Reads that wait for the disk at once. Far fewer than the threads of the runtime's pool (512), since consensus must
-/// always find one there.
+/// Maximum number of concurrent disk reads. Well below the runtime's 512 blocking threads, so that Raft always finds
+/// one.
 pub(super) const DISK_READS_MAX: usize = 128;
 
-/// Another connection may end soon.
+/// Retry hint for a tenant at its connection limit: another connection may close soon.
 const CONNECTION: Duration = Duration::from_secs(1);
 
-/// A node that lacks a tenant's key asks others for it at once.
+/// Retry hint while a tenant's encryption key is missing. The node fetches it from peers at once.
 const KEYS: Duration = Duration::from_millis(200);
 
 /// The shared parts of a running node.
 pub struct NodeShared {
-    /// Who this node is.
+    /// The node's persistent ids.
     pub identity: Identity,
-    /// As it was started.
+    /// The configuration at startup, without cluster settings.
     pub config: Arc<Config>,
     /// When this process began.
     pub started: Instant,
     /// The catalog as this node knows it.
     pub view: Arc<ArcSwap<CatalogView>>,
-    /// The same, to wait for newer versions.
+    /// The owner of `view`, which also signals new versions.
     pub current: Arc<CurrentCatalog>,
-    /// Who leads each shard, as far as this node knows.
+    /// The cache of shard leaders.
     pub leaders: Arc<Leaders>,
     /// The replicas of this node.
     pub host: Arc<Host>,
     /// Connections to other nodes.
     pub pool: NodePool,
-    /// What this node takes on.
+    /// Admission control for requests.
     pub admission: Arc<Admission>,
-    /// Whose turn it is among transactions that had to begin again.
+    /// The queue of transactions that retry after a conflict.
     pub turns: Turns,
-    /// Keys that are held for them.
+    /// Keys reserved for retrying transactions.
     pub reservations: Reservations,
     /// Transactions that wait for locks at shards led here.
     pub lock_queue: LockQueue,
-    /// Places for reads that wait for the disk.
+    /// Permits for reads that need the disk.
     pub disk_reads: Arc<Semaphore>,
-    /// Questions to other nodes.
+    /// The client for RPCs to other nodes.
     pub peers: Peers,
-    /// Changes of the catalog.
+    /// Applies changes to the catalog.
     pub editor: Editor,
     /// This node's clock.
     pub clock: Clock,
-    /// What it answered lately.
+    /// Records of recent requests.
     pub activity: Activity,
-    /// What becomes of its disk.
+    /// The prediction of when the disk will be full.
     pub forecast: Mutex<Option<DiskForecast>>,
-    /// Who did what here.
+    /// This node's audit log.
     pub audit: Audit,
-    /// The keys of sealed tenants.
+    /// The keys of encrypted tenants.
     pub ring: Ring,
-    /// What tenants have left here.
+    /// Tenants' usage and rate limits.
     pub quotas: Quotas,
-    /// What it proves itself with.
+    /// The cluster secret and TLS credentials.
     pub keyring: Arc<Keyring>,
-    /// Who called lately without saying who it is.
+    /// Clients that recently connected without credentials.
     pub strangers: Strangers,
-    /// What keeps this node from being ready.
+    /// The readiness checks.
     pub readiness: Arc<Readiness>,
-    /// What the placement controller observes while it runs here.
+    /// The placement controller's latest observation, while it is active on this node.
     pub sight: Sight,
-    /// Shards whose changes are followed here.
+    /// Shards that this node's watchers follow.
     pub followed: Mutex<Vec<u64>>,
 }
 
-/// A connection among those of a tenant, while it lasts.
+/// Counts a connection towards its tenant's limit until dropped.
 pub struct Counted {
     shared: Arc<NodeShared>,
     tenant: u64,
@@ -119,37 +119,37 @@ impl Drop for Counted {
     }
 }
 
-/// What a tenant's keys make, if they are here and may be used.
+/// Returns the tenant's cipher, or an error if the tenant was erased or its keys have not arrived yet.
 fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
     if tenant.is_erased {
-        let why = format!("tenant {:?} was erased: nobody can read its keys any more", tenant.name);
+        let why = format!("tenant {:?} was erased: its data can no longer be read", tenant.name);
         return Err(ServiceError::Refused { why, force: String::new() });
     }
     made.ok_or_else(|| {
-        let why = format!("it asks other nodes for the key of tenant {:?}", tenant.name);
+        let why = format!("it is fetching the encryption key of tenant {:?} from other nodes", tenant.name);
         ServiceError::NotReady { why, retry_after: KEYS }
     })
 }
 
 impl NodeShared {
-    /// What requests are routed by, with this catalog.
+    /// Returns the input for routing a request with this catalog view.
     #[must_use]
     pub fn situation<'a>(&'a self, view: &'a CatalogView) -> Situation<'a> {
         Situation { view, leaders: &self.leaders, node: self.node() }
     }
 
-    /// What a client is told that it has seen; 0 if that is the time of a wild clock, which nobody follows.
+    /// Returns the timestamp to send to the client, or 0 if it is too far ahead of this node's clock.
     #[must_use]
     pub fn told(&self, seen: Timestamp) -> u64 {
         if self.clock.observe(seen).is_ok() { seen.0 } else { 0 }
     }
 
-    /// Notes whose changes are followed here, which other nodes are told.
+    /// Records the shards that this node's watchers follow, to be gossiped to other nodes.
     pub fn note_followed(&self, shards: impl Iterator<Item = ShardId>) {
         *self.followed.lock() = shards.map(|shard| shard.0).collect();
     }
 
-    /// What opens the values of a keyspace; None if they are not sealed.
+    /// Returns the cipher for a keyspace's values; `None` if they are not encrypted.
     pub fn sealer(&self, keyspace: u32) -> Result<Option<Arc<Sealer>>, ServiceError> {
         let view = self.view.load();
         let tenant = view.policies().of(keyspace).and_then(|policy| policy.tenant.as_ref());
@@ -157,15 +157,15 @@ impl NodeShared {
         ready(tenant, self.ring.sealer(tenant.tenant_id, &tenant.key_ids, keyspace)).map(Some)
     }
 
-    /// What seals keys of files for a sealed tenant, and opens them.
+    /// Returns the cipher that wraps and unwraps the file keys of an encrypted tenant.
     pub fn sealer_of_files(&self, tenant: &Tenant) -> Result<Sealer, ServiceError> {
         ready(tenant, self.ring.sealer_of_files(tenant.tenant_id, &tenant.key_ids))
     }
 
-    /// The caller's permissions, for a request that a client can repeat at another node.
+    /// Returns the caller's permissions, for a request that a client can retry at another node.
     ///
-    /// A node that is cut off from the catalog cannot tell new credentials from deleted ones. It answers `NOT_READY`, because clients
-    /// take `UNAUTHENTICATED` as final.
+    /// A node that is partitioned from the catalog cannot distinguish new credentials from deleted ones. It returns
+    /// `NOT_READY`, because clients treat `UNAUTHENTICATED` as final.
     pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<Standing, ServiceError> {
         caller.standing(view.access(), now_ms).map_err(|refusal| {
             let answers = |node| self.host.context().transport().alive(node);
@@ -178,15 +178,18 @@ impl NodeShared {
         })
     }
 
-    /// Counts a connection among those of its user's tenant, if it has one; refuses it if there are too many.
+    /// Counts a connection towards the limit of its user's tenant, if any. Fails if the limit is reached.
     pub fn count_connection(self: &Arc<Self>, caller: &Caller) -> Result<Option<Counted>, ServiceError> {
         let view = self.view.load();
         let Ok(Standing::Bound(principal)) = caller.standing(view.access(), now_ms) else { return Ok(None) };
         let Some(tenant) = view.policies().tenant(principal.user.tenant_id) else { return Ok(None) };
         let now = Instant::now();
         if tenant.connections > 0 && self.quotas.streams(tenant.tenant_id, now) >= tenant.connections {
-            let queue = format!("tenant {:?} has {} connections, which", tenant.name, tenant.connections);
-            return Err(ServiceError::Overloaded { queue, retry_after: CONNECTION });
+            let message = format!(
+                "tenant {:?} reached its limit of {} connections: close a connection or retry later",
+                tenant.name, tenant.connections
+            );
+            return Err(ServiceError::quota_exceeded(message, CONNECTION));
         }
         self.quotas.note_stream(tenant.tenant_id, true);
         Ok(Some(Counted { shared: Arc::clone(self), tenant: tenant.tenant_id }))
@@ -204,7 +207,8 @@ impl NodeShared {
         &self.identity.cluster_id
     }
 
-    /// An error told with what this node knows of its cause; `asked` is the shard that was asked, where the error names none.
+    /// Adds the cause, as far as this node knows it, to an error. `asked` is the request's shard, for errors that name
+    /// none.
     #[must_use]
     pub fn explain(&self, error: ServiceError, asked: Option<ShardId>) -> Explained {
         let named = if let ServiceError::NoLeader { shard, .. } | ServiceError::OutcomeUnknown { shard, .. } = &error {
@@ -223,7 +227,7 @@ impl NodeShared {
         error.because(cause.unwrap_or_default())
     }
 
-    /// Whether this node takes no writes for lack of disk space.
+    /// Whether this node refuses writes for lack of disk space.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.admission.read_only().is_some()

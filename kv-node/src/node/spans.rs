@@ -1,8 +1,8 @@
-//! Sends the spans of sampled requests to an OpenTelemetry collector.
+//! Exports the spans of sampled requests to an OpenTelemetry collector.
 //!
-//! Invariants: no request waits for the collector; what it does not take is dropped, and one line says so.
+//! Invariants: no request waits for the collector. Spans that cannot be sent are dropped, with one warning per outage.
 //!
-//! Not here: which requests are sampled, and what their spans hold (activity).
+//! Not here: sampling requests and building spans (`observe::activity`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::observe::activity::otlp::{self, Export};
 const EVERY: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Until cancelled.
+/// Exports batches of spans until cancelled.
 pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let (mut collector, mut fails) = (None, false);
     while cancel.run_until_cancelled(sleep(EVERY)).await.is_some() {
@@ -41,7 +41,7 @@ pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
         match sent.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(channel) => collector = Some((address, channel)),
             Err(why) if !fails => {
-                tracing::warn!(address, why, "the collector takes no spans: they are dropped until it does")
+                tracing::warn!(address, why, "cannot export spans: they are dropped until the collector accepts them")
             }
             Err(_) => {}
         }

@@ -1,9 +1,10 @@
-//! From a data folder and a configuration to a running node.
+//! Node startup.
 //!
-//! Order: folder and identity; the way into a cluster, if the folder is new; engines; transport; whether the others take this
-//! process for its node; the replicas held here; then what runs in the background.
+//! In order: lock the data directory and read the identity; create or join a cluster if the directory is new; open the
+//! storage engines and the Raft transport; verify the identity with peers; reopen the replicas; start the background
+//! jobs.
 //!
-//! Not here: the opposite order (node).
+//! Not here: shutdown (`node`).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -63,70 +64,75 @@ use crate::security::tenants::ring::{Ring, RingError};
 use crate::time::now_ms;
 use crate::version::VERSION;
 
-/// Why a node does not start.
+/// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder does not fit.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A new folder and nothing said about a cluster, or too much.
-    #[error("the data folder {0} is new: say either --bootstrap to begin a cluster or --join with addresses of one")]
-    WhichCluster(String),
-    /// A new folder, and whoever reaches the node could do everything.
+    /// The data directory is new, and the configuration does not say which cluster to create or join.
     #[error(
-        "the data folder is new, and {0} can be reached by others, who could do everything: give all nodes the cluster's secret with --cluster-secret-file (`kvctl cluster-secret` makes one), or say --open-to-the-network"
+        "the data directory {0} is new: pass --bootstrap to create a cluster, or --join with the addresses of an \
+     existing one"
+    )]
+    WhichCluster(String),
+    /// A new node would be reachable from the network without authentication.
+    #[error(
+        "the data directory is new, and any client that reaches {0} over the network would have full access: \
+         give all nodes a cluster secret with --cluster-secret-file (`kvctl cluster-secret` creates one), or \
+         pass --open-to-the-network"
     )]
     Open(SocketAddr),
-    /// Not let in.
+    /// Joining the cluster failed.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The audit log does not open.
-    #[error("the audit log does not open: {0}")]
+    /// Opening the audit log failed.
+    #[error("cannot open the audit log: {0}")]
     Audit(#[from] std::io::Error),
-    /// The keys of tenants.
+    /// Opening the tenant key store failed.
     #[error(transparent)]
     Ring(#[from] RingError),
-    /// The cluster's secret was not taken.
+    /// The cluster secret could not be stored or loaded.
     #[error(transparent)]
     Keyring(#[from] KeyringError),
-    /// The log does not open.
-    #[error("the log does not open: {}", chain(.0))]
+    /// Opening the Raft log failed.
+    #[error("cannot open the Raft log: {}", chain(.0))]
     Log(#[from] LogOpenError),
-    /// The data does not open.
-    #[error("the data does not open: {}", chain(.0))]
+    /// Opening the data engine failed.
+    #[error("cannot open the data engine: {}", chain(.0))]
     Data(#[from] DataOpenError),
-    /// The cluster was not made.
-    #[error("the cluster cannot be made: {}", chain(.0))]
+    /// Creating the cluster failed.
+    #[error("cannot create the cluster: {}", chain(.0))]
     Bootstrap(#[from] BootstrapError),
-    /// A replica does not start.
-    #[error("a replica does not start: {}", chain(.0))]
+    /// A replica failed to start.
+    #[error("cannot start a replica: {}", chain(.0))]
     Replica(#[from] kv_raft::replica::StartError),
-    /// Something is contradictory, or a task was lost.
+    /// Parameters are inconsistent, or a startup task failed.
     #[error("{0}")]
     Other(String),
 }
 
-/// What a node is started with.
+/// The inputs of [`Node::start`].
 pub struct StartParts {
-    /// As loaded.
+    /// The validated configuration.
     pub config: Arc<Config>,
-    /// Filled in while starting; shown while it does.
+    /// The readiness checks, which report the progress of startup.
     pub readiness: Arc<Readiness>,
-    /// Registered by the caller.
+    /// Raft metrics, registered by the caller.
     pub raft_metrics: Arc<RaftMetrics>,
-    /// Registered by the caller.
+    /// Log engine metrics, registered by the caller.
     pub log_metrics: Arc<LogMetrics>,
-    /// What this node takes on.
+    /// Admission control for requests.
     pub admission: Arc<Admission>,
-    /// What secures its connections.
+    /// The cluster secret and TLS credentials.
     pub keyring: Arc<Keyring>,
-    /// Where a node that waits for a cluster answers; without one it answers nobody until it is a member.
+    /// The port to serve while the node waits to join. Without it, the node serves nothing until it is a member.
     pub early: Option<Port>,
-    /// Ends a start that waits for a cluster.
+    /// Cancels a start that is waiting for the cluster.
     pub cancel: CancellationToken,
 }
 
-/// Addresses from the view.
+/// Resolves node addresses for the Raft transport from the catalog view.
 struct ViewDirectory(Arc<CurrentCatalog>);
 
 impl Directory for ViewDirectory {
@@ -139,11 +145,11 @@ impl Directory for ViewDirectory {
     }
 }
 
-/// Both engines of a node.
+/// The two storage engines of a node.
 pub struct Engines {
     /// The logs of all replicas.
     pub log: LogEngine,
-    /// Their data.
+    /// The data of all replicas.
     pub data: DataEngine,
 }
 
@@ -154,7 +160,7 @@ impl Node {
         let started = Instant::now();
         let StartParts { config, readiness, raft_metrics, log_metrics, admission, keyring, early, cancel } = parts;
         let starting = |what: &str| readiness.set("node", Check::Failed(format!("it is {what}")));
-        starting("opening its data folder");
+        starting("opening its data directory");
         let folder = DataFolder::open(&config.data_dir)?;
         let mut identity = identity(&folder, &config)?;
         let current = Arc::new(CurrentCatalog::open(folder.catalog_file(), !keyring.secrets().is_empty())?);
@@ -202,7 +208,7 @@ impl Node {
         let (timing, metrics) = (timing(&config), raft_metrics);
         let parts = ContextParts { log, data, transport: transport.clone(), clock: clock.clone(), metrics, timing };
         let context = RaftContext::new(parts).map_err(StartError::Other)?;
-        // Before any replica takes part in anything.
+        // The feature level must be set before any replica starts.
         let (level, next) = current.load().feature_levels();
         context.follow_level(level, next).await.map_err(StartError::Other)?;
         let host = Arc::new(Host::new(identity.node(), context, Arc::clone(&leaders)));
@@ -220,7 +226,7 @@ impl Node {
         // The simulation has no threads.
         let audit =
             if cfg!(kv_sim) { Audit::default() } else { Audit::open(&folder.path().join("audit"), identity.node().0)? };
-        // Before anything is routed.
+        // Local splits must be in the view before any request is routed.
         host.tell_births(&current);
         let changed = Arc::new(Notify::new());
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&leaders), Arc::clone(&changed));
@@ -264,7 +270,7 @@ impl Node {
         Ok(node)
     }
 
-    /// What runs until shutdown.
+    /// Spawns the background jobs.
     fn begin(&self, changed: Arc<Notify>) {
         let shared = &self.shared;
         self.controller.supervise("controller", (Arc::clone(shared), Arc::clone(&changed)), run_controller);
@@ -299,7 +305,7 @@ async fn run_controller((shared, changed): (Arc<NodeShared>, Arc<Notify>), cance
     controller.configured(Arc::clone(&shared.config)).showing(&shared.sight).run(cancel).await;
 }
 
-/// Has the node's connections follow whether the cluster is closed.
+/// Updates the node's connection security whenever authentication is enabled or disabled.
 async fn follow_mode(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut version = shared.current.watch();
     while matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {
@@ -307,7 +313,7 @@ async fn follow_mode(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// Finds members that are elsewhere than the catalog says.
+/// Finds members whose address differs from the catalog's.
 async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let members = Members {
         identity: &shared.identity,
@@ -319,11 +325,11 @@ async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
     members.follow(&cancel).await;
 }
 
-/// Before the cluster is told again.
+/// Minimum interval between two announcements.
 const TOLD_AGAIN: Duration = Duration::from_secs(1);
 
-/// Tells the cluster this node's address and version, in case they changed while it was stopped; and again if it is told others: a copy of the
-/// data folder may have been taken for this node before it was refused.
+/// Announces this node's addresses and version whenever the catalog has others. They may have changed while the node
+/// was stopped, or a process on a copy of the data directory may have announced its own before it was rejected.
 async fn announce(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let is_known = || {
         let (view, config) = (shared.view.load(), &shared.config);
@@ -332,7 +338,7 @@ async fn announce(shared: Arc<NodeShared>, cancel: CancellationToken) {
         })
     };
     let mut version = shared.current.watch();
-    // A node that lost its last view and holds nothing of shard 1 knows nobody to ask but the members it once joined by.
+    // A node with no cached catalog and no replica of shard 1 can contact only its `join` addresses.
     let asks_seeds = || shared.host.replica(SYSTEM_SHARD).is_none() && !shared.config.join.is_empty();
     while shared.view.load().version() == 0 && !asks_seeds() {
         if cancel.run_until_cancelled(version.changed()).await.is_none() {
@@ -351,7 +357,7 @@ async fn announce(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// Whether the cluster was told.
+/// Sends one announcement. Returns whether the cluster accepted it.
 async fn tell(shared: &NodeShared, cancel: &CancellationToken) -> bool {
     let addresses: Vec<String> = {
         let view = shared.view.load();
@@ -365,7 +371,7 @@ async fn tell(shared: &NodeShared, cancel: &CancellationToken) -> bool {
             if let Some(catalog) = answer.catalog {
                 shared.current.publish(catalog).await;
             }
-            tracing::info!(address = shared.config.advertise, "the cluster knows this node's address");
+            tracing::info!(address = shared.config.advertise, "announced this node's address to the cluster");
             true
         }
         Err(JoinError::Stopped) => false,
@@ -394,7 +400,7 @@ fn identity(folder: &DataFolder, config: &Config) -> Result<Identity, StartError
     Ok(identity)
 }
 
-/// Refuses a folder put together from two.
+/// Refuses a data directory whose cached catalog and identity come from different nodes or clusters.
 fn check_catalog(folder: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
     let view = current.load();
     if view.version() == 0 || identity.stage != Stage::Member {
@@ -412,8 +418,8 @@ fn check_catalog(folder: &DataFolder, identity: &Identity, current: &CurrentCata
     }))
 }
 
-/// Refuses a folder that lost both of its engines: a voter that forgot its votes and its log would help to forget writes
-/// that were acknowledged. A node that never ran its engines is no voter.
+/// Refuses a voter's data directory that lost both engines: a voter without its votes and log could cause the loss of
+/// acknowledged writes. A node that never opened its engines is not a voter.
 fn check_engines(folder: &DataFolder, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
     let is_there = |engine: PathBuf| std::fs::read_dir(engine).is_ok_and(|mut files| files.next().is_some());
     let view = current.load();
@@ -428,7 +434,7 @@ fn check_engines(folder: &DataFolder, identity: &Identity, current: &CurrentCata
     Err(IdentityError::Missing { path: folder.log_dir(), found }.into())
 }
 
-/// Opens both engines of a data folder.
+/// Opens both storage engines of a data directory.
 pub async fn open_engines(
     folder: &DataFolder,
     config: &Config,
@@ -446,7 +452,8 @@ pub async fn open_engines(
         ..DataOptions::default()
     };
     let opened = kv_raft::blocking::spawn_blocking(move || -> Result<Engines, StartError> {
-        // First: it tells whether this build knows all that the log may hold. It is changed only if the log opens, too.
+        // Check the data engine first: it records whether this build supports everything in the log. Modify it only
+        // after the log has opened too.
         let data = DataEngine::check(&data_dir, &data_options)?;
         let log = LogEngine::open(&log_dir, log_options)?;
         let data = data.open()?;
@@ -472,7 +479,7 @@ fn timing(config: &Config) -> Timing {
     }
 }
 
-/// The way to other nodes, with all that this process says of itself.
+/// Creates the Raft transport, with the identity that this process presents to peers.
 fn transport(
     identity: &Identity,
     (config, keyring): (&Config, &Keyring),
@@ -494,7 +501,7 @@ fn transport(
     Transport::new(config, directory, Registry::new(), clock.clone(), Arc::clone(metrics))
 }
 
-/// An error with its causes, on one line.
+/// Formats an error and its causes on one line.
 fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut line = error.to_string();
     let mut cause = error.source();

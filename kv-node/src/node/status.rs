@@ -1,6 +1,6 @@
-//! The node's own account of itself.
+//! Builds this node's status report for the admin API and the controller: resources, peers, clock and replicas.
 //!
-//! Not here: one replica's (host, report); the disk watch that makes a node read-only (disk).
+//! Not here: the status of one replica (`cluster::host::report`), the disk monitor (`disk`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::cluster::host::report::replica_status;
 use crate::config::Config;
 use crate::version::VERSION;
 
-/// A peer not heard of for this long tells nothing about clocks.
+/// A peer's clock sample is ignored once it is this old.
 pub(super) const CLOCK_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Clock ticks per second in /proc, fixed on every Linux that matters.
@@ -24,7 +24,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 const PAGE_BYTES: u64 = 4096;
 
-/// What is asked for. Blocking: reads /proc and asks the engines for sizes.
+/// Returns the node's status. Blocking: reads /proc and queries sizes from storage.
 #[must_use]
 pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> NodeStatus {
     let view = shared.view.load();
@@ -64,7 +64,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
     }
 }
 
-/// What each replica here says of itself.
+/// Returns the status of each local replica.
 #[must_use]
 pub fn replica_statuses(shared: &Arc<NodeShared>, sizes: bool) -> Vec<ReplicaStatus> {
     let view = shared.view.load();
@@ -72,7 +72,7 @@ pub fn replica_statuses(shared: &Arc<NodeShared>, sizes: bool) -> Vec<ReplicaSta
     let transport = shared.host.context().transport();
     let status = |replica: &Arc<kv_raft::replica::Replica>| {
         let mut state = if sizes { replica.status() } else { replica.standing() };
-        // What a replica had is void once its node was put back to an older copy.
+        // A follower's progress is invalid once its node was restored from an older copy.
         state.followers.retain(|follower| !transport.is_refused(follower.node));
         replica_status(&state, shared.node().0, epoch(replica.shard()))
     };
@@ -109,19 +109,20 @@ fn disk(folder: &Path) -> (u64, u64) {
     }
 }
 
-/// The processor time that this process has taken, if the kernel tells. A simulation goes by what is simulated alone.
+/// Returns the CPU time that this process has used, if available. `None` in the simulation, which must be
+/// deterministic.
 pub(super) fn processor_time() -> Option<Duration> {
     let seconds = if cfg!(kv_sim) { 0.0 } else { Process::read().processor_seconds };
     (seconds > 0.0).then(|| Duration::from_secs_f64(seconds))
 }
 
-/// The memory that this process takes.
+/// Returns the resident set size of this process.
 #[must_use]
 pub fn resident_bytes() -> u64 {
     Process::read().resident_bytes
 }
 
-/// What the kernel says of this process; zeros where it says nothing.
+/// This process's resource use from /proc; zero where unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Process {
     resident_bytes: u64,
@@ -136,7 +137,7 @@ impl Process {
 
     fn parse(statm: &str, stat: &str) -> Self {
         let pages: u64 = statm.split_whitespace().nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
-        // The name may hold anything, also brackets and blanks: fields are counted after its closing bracket.
+        // The process name may contain parentheses and spaces, so fields are counted from the last closing parenthesis.
         let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
         let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|ticks| ticks.parse().ok()).unwrap_or(0_u32);
         let (user, system) = (ticks(11), ticks(12));

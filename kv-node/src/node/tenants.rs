@@ -1,4 +1,5 @@
-//! Keeps what this node knows of tenants as the catalog wants it: their keys, and what their data takes.
+//! A background job that fetches and destroys tenants' encryption keys to match the catalog, and measures their storage
+//! use for quotas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,23 +12,23 @@ use tokio_util::sync::CancellationToken;
 use super::shared::NodeShared;
 use crate::catalog::CatalogView;
 
-/// Between two looks; a new catalog is looked at sooner.
+/// Interval between passes. A new catalog version triggers one sooner.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A node may hear of a tenant's keys before it hears of the tenant; those of one that is unknown for longer are of none.
+/// How long the keys of an unknown tenant are kept: they may arrive before the catalog that lists the tenant.
 const UNKNOWN: Duration = Duration::from_secs(600);
 
-/// Sizes are estimated from tables: every so many looks.
+/// Passes between two size estimates, which come from the storage engine's tables.
 const SIZES_EVERY: u32 = 10;
 
-/// Until cancelled.
+/// Runs the job until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut version = shared.current.watch();
     let mut unknown = BTreeMap::new();
     for round in 0_u32.. {
         shared.quotas.tick();
         if let Err(error) = shared.ring.follow(&shared.keyring.secrets()) {
-            tracing::error!(%error, "the keys of tenants are still sealed by the secret before");
+            tracing::error!(%error, "the tenant keys are still encrypted with the previous cluster secret");
         }
         let view = shared.view.load_full();
         drop_unknown(&shared, &view, &mut unknown);
@@ -48,7 +49,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// Destroys the keys of tenants that were deleted, also while this node was away.
+/// Destroys the keys of deleted tenants, including those deleted while this node was down.
 fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) {
     let mut tenants = shared.ring.tenants();
     tenants.retain(|tenant| view.version() > 0 && view.policies().tenant(*tenant).is_none());
@@ -62,7 +63,7 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
     }
 }
 
-/// Destroys the keys of a tenant that was erased, and asks others for those that are missing.
+/// Destroys an erased tenant's keys, or fetches a live tenant's missing keys from peers.
 async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
     let secrets = shared.keyring.secrets();
     if tenant.is_erased {
@@ -80,12 +81,12 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
         match shared.ring.keep(&keys, &secrets) {
             Ok(()) if shared.ring.has(tenant.tenant_id, &tenant.key_ids) => return,
             Ok(()) => {}
-            Err(error) => tracing::error!(%error, tenant = tenant.name, "the tenant's keys cannot be kept"),
+            Err(error) => tracing::error!(%error, tenant = tenant.name, "cannot store the tenant's encryption keys"),
         }
     }
 }
 
-/// What the shards led here hold, by tenant.
+/// Measures each tenant's bytes in the shards that this node leads.
 pub(super) async fn measure(shared: &Arc<NodeShared>) {
     let (node, view) = (Arc::clone(shared), shared.view.load_full());
     let sizes = move || {

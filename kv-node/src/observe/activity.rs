@@ -1,8 +1,10 @@
-//! What this node answered lately: a record of each request, more of those that were slow or came with a name, and sums over time.
+//! An in-memory log of this node's recent requests, like Redis's `SLOWLOG`: a short record of each, details of slow and
+//! traced ones, and a time series of totals.
 //!
-//! Invariants: memory is bounded; no key and no value is kept; an ordinary request costs one lock and no allocation.
+//! Invariants: memory is bounded; no keys or values are stored; an ordinary request costs one lock and no allocation.
 //!
-//! Not here: what is known of a request (serve, record); asking other nodes (services, activity); histograms for Prometheus (metrics).
+//! Not here: producing the records (`serve`), querying all nodes (`services::activity`), Prometheus metrics
+//! (`metrics`).
 
 pub mod attempts;
 pub mod explain;
@@ -22,32 +24,32 @@ use self::record::{Detailed, Record, RequestId};
 use self::series::{Counted, HEAT_ONE_IN, Series, TICK_MS, Tally};
 use crate::config::Config;
 
-/// A mebibyte at most, which stays in the processor's cache.
+/// Number of short records kept: at most 1 MiB, which fits in the CPU cache.
 const RECENT_MAX: usize = 16_384;
-/// Of slow requests, of named ones, and of those whose spans wait to be sent.
+/// Capacity of each list of detailed records: slow, traced, and awaiting export.
 const DETAILED_MAX: usize = 4096;
-/// For how long a slow request is listed.
+/// How long a slow request is listed.
 const LISTED: Duration = Duration::from_secs(3600);
-/// One for each tick of that time.
+/// One slowest request for each tick of [`LISTED`].
 const WORST_MAX: usize = (LISTED.as_secs() * 1000 / TICK_MS) as usize;
 
-/// One for each node.
+/// A node's log of recent requests.
 pub struct Activity {
     recent: Mutex<Recent>,
     kept: Mutex<Kept>,
-    /// Sums over time.
+    /// The time series of request totals.
     pub series: Mutex<Series>,
 }
 
-/// What every request changes.
+/// The state that every request updates.
 #[derive(Default)]
 struct Recent {
     records: VecDeque<Record>,
-    /// Of the last record. It begins with the time in microseconds, so that no id comes again after a restart.
+    /// The last record's number. It starts at the time in microseconds, so that ids are not reused after a restart.
     number: u64,
     tally: Tally,
     slow_us: u64,
-    /// Whether there is a collector.
+    /// Whether a trace collector is configured.
     exports: bool,
     heat: Sampler,
     traces: Sampler,
@@ -56,16 +58,16 @@ struct Recent {
 #[derive(Default)]
 struct Kept {
     slow: VecDeque<Detailed>,
-    /// The slowest of each tick, which no flood of slow requests pushes out.
+    /// The slowest request of each tick, which a flood of slow requests cannot evict.
     worst: VecDeque<Detailed>,
     named: VecDeque<Detailed>,
     unsent: VecDeque<Detailed>,
     retried: Retried,
-    /// As in [`Recent`], whose lock is not to be taken twice for a request.
+    /// A copy of the threshold in [`Recent`], so that a request takes that lock only once.
     slow_us: u64,
 }
 
-/// Chooses one in so many, at gaps of random length: callers have rhythms.
+/// Samples one in N requests, at random gaps so that periodic workloads do not bias the sample.
 #[derive(Default)]
 struct Sampler {
     one_in: u32,
@@ -87,23 +89,23 @@ impl Sampler {
     }
 }
 
-/// What else is to be noted of a request.
+/// The reasons to record more about a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// That of its record.
+    /// The number of the request's record.
     pub number: u64,
-    /// It took long.
+    /// The request took at least `slow_request`.
     pub is_slow: bool,
-    /// It stands for others in the heat map.
+    /// The request is sampled for the heat map.
     pub for_heat: bool,
-    /// Its spans are sent, unless its caller decides that.
+    /// The request is sampled for tracing, unless the client made that decision.
     pub for_trace: bool,
-    /// Whether any are.
+    /// Whether a trace collector is configured.
     pub exports: bool,
 }
 
 impl Activity {
-    /// With nothing yet.
+    /// Creates an empty log.
     #[must_use]
     pub fn new(config: &Config) -> Self {
         let recent = Recent { number: now_us(), heat: Sampler::new(HEAT_ONE_IN), ..Recent::default() };
@@ -112,7 +114,7 @@ impl Activity {
         activity
     }
 
-    /// Goes by these settings from now on.
+    /// Applies the slow request threshold and the tracing settings.
     pub fn configure(&self, config: &Config) {
         self.kept.lock().slow_us = micros(config.slow_request);
         let (mut recent, exports) = (self.recent.lock(), !config.otlp_endpoint.is_empty());
@@ -120,7 +122,7 @@ impl Activity {
         recent.traces = Sampler::new(if exports { config.trace_one_in } else { 0 });
     }
 
-    /// Notes a request that was answered; None if that is all.
+    /// Records a completed request. Returns `None` unless the caller should record details too.
     #[inline]
     pub fn note(&self, record: Record, counted: Counted, is_named: bool) -> Option<Wanted> {
         let recent = &mut *self.recent.lock();
@@ -138,7 +140,7 @@ impl Activity {
         })
     }
 
-    /// Keeps more of it.
+    /// Stores a request's detailed record.
     pub fn detail(&self, detailed: Detailed, wanted: Wanted) {
         let kept = &mut *self.kept.lock();
         if wanted.is_slow {
@@ -161,12 +163,13 @@ impl Activity {
         }
     }
 
-    /// The requests whose spans are to be sent.
+    /// Removes and returns the requests whose spans await export.
     pub fn take_unsent(&self) -> Vec<Detailed> {
         self.kept.lock().unsent.drain(..).collect()
     }
 
-    /// The latest so many, under their names if they have any, and without those that are known to be listed by another node.
+    /// Returns up to `limit` of the latest requests, with their trace ids if any. Omits those known to be listed by a
+    /// forwarding node.
     pub fn recent(&self, limit: usize) -> Vec<Detailed> {
         let recent = self.recent.lock();
         let (records, last): (Vec<Record>, _) =
@@ -180,7 +183,8 @@ impl Activity {
         (0..=last).rev().zip(records).map(detailed).filter(|one| !one.is_copy).collect()
     }
 
-    /// The slowest so many of the last hour; the attempts of a request also count as one.
+    /// Returns up to `limit` of the last hour's slowest requests. The attempts of a retried request also count as a
+    /// whole.
     pub fn slowest(&self, limit: usize) -> Vec<Detailed> {
         let (since_us, slow_us) = (now_us().saturating_sub(micros(LISTED)), self.recent.lock().slow_us);
         let is_listed = |one: &Detailed| one.began_us >= since_us && u64::from(one.record.took_us) >= slow_us;
@@ -193,7 +197,7 @@ impl Activity {
         found
     }
 
-    /// All that is known under an id; a number is taken for one of this node.
+    /// Returns all records with this id. A numbered id is assumed to be this node's.
     pub fn find(&self, id: RequestId) -> Vec<Detailed> {
         match id {
             RequestId::Trace(id) => self.kept(|one| one.trace.is_some_and(|trace| trace.id() == id)),
@@ -218,7 +222,7 @@ impl Activity {
         found
     }
 
-    /// Closes a step of the series at each tick of the node's time, as all other nodes do, until cancelled.
+    /// Ends an interval of the time series at each tick, until cancelled. Ticks are aligned to the clock on all nodes.
     pub async fn tick(&self, cancel: CancellationToken) {
         loop {
             let now_ms = crate::time::now_ms();

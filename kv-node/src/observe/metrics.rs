@@ -1,9 +1,9 @@
-//! What the edge of a node counts and times, beside what kv-raft does.
+//! Prometheus metrics of the node's edge, its client-facing layer: requests, connections, transactions and Redis.
 //!
-//! Invariants: no key and no client is a label; handles are taken once, so that counting takes no lock on the way of a
-//! request that succeeds.
+//! Invariants: labels never contain keys or client ids. Handles are resolved once, so a successful request takes no
+//! lock to find its series.
 //!
-//! Not here: gauges made when the node is scraped (http, scrape).
+//! Not here: Raft and storage metrics (kv-raft), gauges computed at scrape time (`listen::http::scrape`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::version::VERSION;
 
-/// 50 us to 13 s, as kv-raft's stages.
+/// Latency buckets from 50 µs to 13 s, like those of kv-raft's stages.
 const BUCKETS: u16 = 19;
 
 type CallLabel = [(&'static str, &'static str); 1];
@@ -32,53 +32,57 @@ struct CallHandles {
     seconds: Histogram,
 }
 
-/// The handles of the edge.
+/// The metrics of the client-facing layer.
 #[derive(Debug)]
 pub struct EdgeMetrics {
-    /// By the position of the kind.
+    /// Indexed by the kind of call.
     calls: Vec<CallHandles>,
     failures: Family<FailureLabels, Counter>,
-    /// Sent on to another node until its answer.
+    /// Latency of requests forwarded to another node.
     pub forward: Histogram,
-    /// Transactions over several shards that this node coordinated, by what became of them.
+    /// Cross-shard transactions that this node coordinated, by outcome.
     pub transactions: Family<CallLabel, Counter>,
-    /// Those that it ended for others, who had left them behind or kept somebody waiting.
+    /// Abandoned or blocking transactions that this node resolved in place of their coordinator.
     pub transactions_ended: Counter,
     /// Open gRPC connections.
     pub connections: Gauge,
-    /// Connections closed because there were too many, or because they never began.
+    /// Connections closed because of the connection limit or a handshake timeout.
     pub connections_refused: Counter,
     /// Open pipelined streams.
     pub streams: Gauge,
-    /// Watches that go on.
+    /// Active watches.
     pub watches: Gauge,
-    /// Messages of replies sent on pipelined streams; calls per message tell how well they gather.
+    /// Response messages sent on pipelined streams. Replies per message show how well they are batched.
     pub stream_messages: Counter,
-    /// Replies in them.
+    /// Replies sent on pipelined streams.
     pub stream_replies: Counter,
-    /// Of the commands of Redis.
+    /// Metrics of Redis command execution.
     pub redis: RedisMetrics,
 }
 
-/// What is evaluated on this node.
+/// Metrics of the Redis commands that this node executes.
 #[derive(Debug, Default)]
 pub struct RedisMetrics {
     /// Commands and transactions.
     pub jobs: Counter,
-    /// The rounds that they took.
+    /// Execution rounds, each of which runs a batch of jobs.
     pub rounds: Counter,
-    /// Attempts of rounds that came to nothing.
+    /// Execution rounds that were not committed and ran again.
     pub repeated: Counter,
 }
 
 impl RedisMetrics {
     fn new(registry: &mut Registry) -> Self {
         let own = Self::default();
-        registry.register("kv_redis_jobs", "Commands and transactions of Redis evaluated here", own.jobs.clone());
-        registry.register("kv_redis_rounds", "Rounds in which they were, one batch each at most", own.rounds.clone());
+        registry.register("kv_redis_jobs", "Redis commands and transactions executed on this node", own.jobs.clone());
+        registry.register(
+            "kv_redis_rounds",
+            "Execution rounds of Redis commands, each writing at most one batch",
+            own.rounds.clone(),
+        );
         registry.register(
             "kv_redis_rounds_repeated",
-            "Rounds evaluated again, as after a conflict",
+            "Redis execution rounds that were retried, for example after a conflict",
             own.repeated.clone(),
         );
         own
@@ -94,9 +98,9 @@ impl EdgeMetrics {
         let seconds = Family::<CallLabel, Histogram>::new_with_constructor(histogram);
         let stages = Family::<CallLabel, Histogram>::new_with_constructor(histogram);
         let failures = Family::<FailureLabels, Counter>::default();
-        registry.register("kv_requests_served", "Calls answered with a response", served.clone());
-        registry.register("kv_requests_failed", "Calls answered with an error, by its reason", failures.clone());
-        let help = "From the arrival of a call to its answer";
+        registry.register("kv_requests_served", "Requests that succeeded", served.clone());
+        registry.register("kv_requests_failed", "Requests that failed, by error reason", failures.clone());
+        let help = "Request latency, from arrival to response";
         registry.register_with_unit("kv_request", help, Unit::Seconds, seconds.clone());
         let help = "Time spent in each stage before consensus";
         registry.register_with_unit("kv_edge_stage", help, Unit::Seconds, stages.clone());
@@ -119,22 +123,26 @@ impl EdgeMetrics {
             stream_replies: Counter::default(),
             redis: RedisMetrics::new(registry),
         };
-        let help = "Transactions over several shards, by their outcome";
+        let help = "Cross-shard transactions coordinated by this node, by outcome";
         registry.register("kv_transactions", help, metrics.transactions.clone());
-        let help = "Transactions that were left behind or kept somebody waiting, ended here";
+        let help = "Abandoned or blocking transactions that this node resolved";
         registry.register("kv_transactions_recovered", help, metrics.transactions_ended.clone());
-        registry.register("kv_connections", "Open connections of gRPC and Redis", metrics.connections.clone());
-        let help = "Connections closed because there were too many, or because they never began";
+        registry.register("kv_connections", "Open gRPC and Redis connections", metrics.connections.clone());
+        let help = "Connections closed because of the connection limit or a handshake timeout";
         registry.register("kv_connections_refused", help, metrics.connections_refused.clone());
         registry.register("kv_streams", "Open pipelined streams", metrics.streams.clone());
-        registry.register("kv_watches", "Watches that go on", metrics.watches.clone());
-        let help = "Messages of replies sent on pipelined streams";
+        registry.register("kv_watches", "Active watches", metrics.watches.clone());
+        let help = "Response messages sent on pipelined streams";
         registry.register("kv_stream_messages", help, metrics.stream_messages.clone());
-        registry.register("kv_stream_replies", "Replies in those messages", metrics.stream_replies.clone());
+        registry.register(
+            "kv_stream_replies",
+            "Replies sent on pipelined streams; a message can hold several",
+            metrics.stream_replies.clone(),
+        );
         metrics
     }
 
-    /// Counts an answered call of the kind at this position.
+    /// Records a completed call. `kind` is an index into the labels passed to [`EdgeMetrics::new`].
     pub fn answered(&self, kind: usize, within: Duration, failure: Option<&'static str>) {
         let Some(handles) = self.calls.get(kind) else { return };
         handles.seconds.observe(within.as_secs_f64());
@@ -145,13 +153,13 @@ impl EdgeMetrics {
     }
 }
 
-/// Everything that is counted in this process.
+/// All metrics of this process.
 pub struct Telemetry {
-    /// All families but those made when scraped.
+    /// All metric families except those computed at scrape time.
     pub registry: Registry,
-    /// The handles kv-raft counts with.
+    /// The metrics of kv-raft.
     pub raft: Arc<RaftMetrics>,
-    /// The handles of the edge.
+    /// The metrics of the client-facing layer.
     pub edge: Arc<EdgeMetrics>,
 }
 
@@ -160,7 +168,7 @@ impl Telemetry {
     #[must_use]
     pub fn new(kinds: &[&'static str]) -> Self {
         let mut registry = Registry::default();
-        registry.register("kv_build", "Which build this is", Info::new([("version", VERSION)]));
+        registry.register("kv_build", "Version of this build", Info::new([("version", VERSION)]));
         crate::panics::register(&mut registry);
         let raft = Arc::new(RaftMetrics::new(&mut registry));
         let edge = Arc::new(EdgeMetrics::new(&mut registry, kinds));
@@ -168,7 +176,7 @@ impl Telemetry {
     }
 }
 
-/// Of a process that serves no calls.
+/// The metrics of a process that serves no calls.
 impl Default for Telemetry {
     fn default() -> Self {
         Self::new(&[])

@@ -1,26 +1,26 @@
-//! What keeps this node from being ready, by name; `/readyz` shows it.
+//! The named checks behind the `/readyz` readiness probe.
 //!
-//! Invariants: ready means that every check passes. A node that may not lead, or takes no writes, is still ready.
+//! Invariants: the node is ready if no check fails. A node that may not lead, or refuses writes, is still ready.
 //!
-//! Not here: whether the process lives (`/livez` answers while it does).
+//! Not here: liveness (`/livez` succeeds as long as the process runs).
 
 use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
-/// How a check stands.
+/// The result of a readiness check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// It passes.
+    /// The check passes.
     Passed,
-    /// It passes, but a person should know this.
+    /// The check passes, with a warning for operators.
     Warned(String),
-    /// It fails, for this reason.
+    /// The check fails, for this reason.
     Failed(String),
 }
 
-/// The checks of a node.
+/// The readiness checks of a node.
 #[derive(Debug, Default)]
 pub struct Readiness {
     checks: RwLock<BTreeMap<&'static str, Check>>,
@@ -28,38 +28,38 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// Sets how a check stands; the last word counts.
+    /// Sets a check's result, replacing the previous one.
     pub fn set(&self, name: &'static str, check: Check) {
         if self.checks.write().insert(name, check.clone()) != Some(check) {
             self.changed.notify_one();
         }
     }
 
-    /// Completes once a check stands otherwise than when this last completed. For one who waits.
+    /// Completes once a result has changed since this last completed. Supports a single waiter.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Sets how a check stands that nobody has said anything of yet.
+    /// Sets a check's result unless it has one.
     pub fn set_if_new(&self, name: &'static str, check: Check) {
         self.checks.write().entry(name).or_insert(check);
         self.changed.notify_one();
     }
 
-    /// Whether every check passes and there is one at all.
+    /// Whether there is at least one check and none fails.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let checks = self.checks.read();
         !checks.is_empty() && checks.values().all(|check| !matches!(check, Check::Failed(_)))
     }
 
-    /// Every check by name.
+    /// Returns all results, sorted by name.
     #[must_use]
     pub fn report(&self) -> Vec<(&'static str, Check)> {
         self.checks.read().iter().map(|(name, check)| (*name, check.clone())).collect()
     }
 
-    /// The first reason not to be ready; None if ready.
+    /// Returns the reason of the first failing check, if any.
     #[must_use]
     pub fn why_not(&self) -> Option<String> {
         let failed = |check: &Check| match check {

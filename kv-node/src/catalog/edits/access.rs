@@ -1,6 +1,6 @@
-//! Users, roles and keys that come and go, and whether callers must say who they are.
+//! Catalog edits for users, roles and API keys, and for enabling or disabling authentication.
 //!
-//! Not here: hashes and random keys, which requests bring along.
+//! Not here: hashing passwords and generating API keys. Requests arrive with the hashes.
 
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::ACCESS;
@@ -15,16 +15,16 @@ use crate::catalog::access::ADMIN;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
 
-/// A user with more programs has several users.
+/// Maximum number of API keys per user. More applications need more users.
 const KEYS_MAX: usize = 64;
 
-/// Of a note on a key.
+/// Maximum length of an API key's note.
 const NOTE_BYTES_MAX: usize = 256;
 
-/// Of all users, and of all roles: every node holds them in memory.
+/// Maximum number of users, and of roles: every node holds them in memory.
 const PRINCIPALS_MAX: usize = 10_000;
 
-/// Makes a user or changes one.
+/// Creates or updates a user.
 pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change, User), ServiceError> {
     let mut cluster = ready(records)?;
     let mut change = Change::default();
@@ -51,7 +51,7 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     for name in &request.add_roles {
         if name != ADMIN {
             let role = records.roles.values().find(|role| role.name == *name).ok_or_else(|| missing("role", name))?;
-            // It must not be deleted meanwhile.
+            // The role must not be deleted concurrently.
             change.watch(RecordKey::Role(role.role_id));
         }
         if !user.roles.contains(name) {
@@ -69,7 +69,7 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     Ok((change, user))
 }
 
-/// Ends a user with all of its keys.
+/// Deletes a user and its API keys.
 pub fn delete_user(records: &Records, name: &str) -> Result<Change, ServiceError> {
     ready(records)?;
     let user = records.users.values().find(|user| user.name == name).ok_or_else(|| missing("user", name))?;
@@ -78,12 +78,15 @@ pub fn delete_user(records: &Records, name: &str) -> Result<Change, ServiceError
     Ok(change)
 }
 
-/// Makes a role or changes one.
+/// Creates or updates a role.
 pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change, Role), ServiceError> {
     let mut cluster = ready(records)?;
     let mut change = Change::default();
     if request.name == ADMIN {
-        return Err(refused(format!("{ADMIN} may do everything, and stays so: make a role of another name"), ""));
+        return Err(refused(
+            format!("the built-in role {ADMIN} has all permissions and cannot be changed: create another role"),
+            "",
+        ));
     }
     let known = records.roles.values().find(|role| role.name == request.name);
     let mut role = match known {
@@ -102,7 +105,7 @@ pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change
         let gone = grant(records, named, &mut change)?;
         let is_same = |grant: &Grant| grant.keyspace_id == gone.keyspace_id && grant.prefix == gone.prefix;
         if !role.grants.iter().any(|grant| is_same(grant) && grant.verbs.iter().any(|verb| gone.verbs.contains(verb))) {
-            return Err(refused("the role has no such grant: `kvctl role list` shows what it has", ""));
+            return Err(refused("the role has no such grant: `kvctl role list` shows its grants", ""));
         }
         for grant in role.grants.iter_mut().filter(|grant| is_same(grant)) {
             grant.verbs.retain(|verb| !gone.verbs.contains(verb));
@@ -127,7 +130,7 @@ pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change
     Ok((change, role))
 }
 
-/// Ends a role, and takes it from all that have it.
+/// Deletes a role and removes it from all users.
 pub fn delete_role(records: &Records, name: &str) -> Result<Change, ServiceError> {
     ready(records)?;
     let role = records.roles.values().find(|role| role.name == name).ok_or_else(|| missing("role", name))?;
@@ -141,7 +144,7 @@ pub fn delete_role(records: &Records, name: &str) -> Result<Change, ServiceError
     Ok(change)
 }
 
-/// Gives a user a key for a program.
+/// Adds an API key to a user.
 pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) -> Result<(Change, Key), ServiceError> {
     ready(records)?;
     let found = records.users.values().find(|user| user.name == request.user);
@@ -150,7 +153,7 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
         return Err(ServiceError::invalid("note", format!("is longer than {NOTE_BYTES_MAX} bytes")));
     }
     if user.keys.len() >= KEYS_MAX {
-        return Err(refused(format!("user {:?} has {KEYS_MAX} keys, the most there are: delete one", user.name), ""));
+        return Err(refused(format!("user {:?} has the maximum of {KEYS_MAX} API keys: delete one", user.name), ""));
     }
     let expires_ms = match request.valid_seconds {
         0 => 0,
@@ -163,7 +166,7 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
         created_ms: now_ms,
         expires_ms,
     };
-    // Asked again after an answer was lost.
+    // The key exists already if the request is a retry after a lost response.
     if !user.keys.iter().any(|known| known.key_id == key.key_id) {
         user.keys.push(key.clone());
     }
@@ -172,7 +175,7 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
     Ok((change, key))
 }
 
-/// Ends a key.
+/// Revokes an API key.
 pub fn delete_key(records: &Records, key_id: &str) -> Result<Change, ServiceError> {
     ready(records)?;
     let has = |user: &&User| user.keys.iter().any(|key| key.key_id == key_id);
@@ -183,7 +186,7 @@ pub fn delete_key(records: &Records, key_id: &str) -> Result<Change, ServiceErro
     Ok(change)
 }
 
-/// Opens or closes the cluster.
+/// Enables or disables authentication.
 pub fn set_security(records: &Records, mode: SecurityMode) -> Result<Change, ServiceError> {
     let mut cluster = ready(records)?;
     let mut change = Change::default();
@@ -194,7 +197,7 @@ pub fn set_security(records: &Records, mode: SecurityMode) -> Result<Change, Ser
     Ok(change)
 }
 
-/// Earlier builds do not follow a catalog that holds any of this.
+/// Requires the feature level of access control: earlier builds cannot read a catalog with these records.
 pub(super) fn ready(records: &Records) -> Result<Cluster, ServiceError> {
     needs(records, ACCESS, "users and roles")
 }
@@ -221,11 +224,12 @@ fn grant(records: &Records, named: &NamedGrant, change: &mut Change) -> Result<G
     let mut fault =
         |field: &str, why: &str| violations.push(Violation { field: field.into(), description: why.into() });
     if named.verbs.is_empty() || !named.verbs.iter().all(is_known) {
-        fault("verbs", "must be some of read, write, observe, operate, manage");
+        fault("verbs", "must be one or more of read, write, observe, operate, manage");
     } else if is_narrow && !named.verbs.iter().all(is_of_data) {
         fault(
             "verbs",
-            "in one keyspace only read and write are granted; observe, operate and manage are of the cluster",
+            "only read and write can be limited to a keyspace or prefix; observe, operate and manage are \
+             cluster-wide",
         );
     }
     if !violations.is_empty() {
@@ -237,7 +241,7 @@ fn grant(records: &Records, named: &NamedGrant, change: &mut Change) -> Result<G
 pub(super) fn check_name(name: &str) -> Result<(), ServiceError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@+".contains(&byte);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_allowed) {
-        let why = format!("must be 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9 and -_.@+");
+        let why = format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, A-Z, 0-9 and -_.@+");
         return Err(ServiceError::invalid("name", why));
     }
     Ok(())
@@ -258,7 +262,7 @@ fn check_room(count: usize, what: &str) -> Result<(), ServiceError> {
     if count < PRINCIPALS_MAX {
         Ok(())
     } else {
-        Err(refused(format!("there are {count} {what}, the most there may be"), ""))
+        Err(refused(format!("the cluster has the maximum of {count} {what}: delete one"), ""))
     }
 }
 

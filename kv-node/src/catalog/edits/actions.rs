@@ -1,9 +1,11 @@
-//! Long actions on one shard: who may start which, and what ends them.
+//! Catalog edits that start and cancel actions: resumable, multi-step changes of a shard's replicas.
 //!
-//! Invariants: one action per shard at a time, none while the shard is being created; an action that names a stale epoch
-//! is a conflict; no action leaves a shard without a majority of living voters it was not forced to.
+//! Invariants:
+//! - a shard has at most one running action, and none while it is being created;
+//! - a request that names a stale shard epoch is a conflict;
+//! - unless it is forced, no action leaves a shard without a majority of live voters.
 //!
-//! Not here: their steps (controller, actions).
+//! Not here: executing actions (`cluster::controller::actions`).
 
 use std::collections::BTreeSet;
 
@@ -23,14 +25,14 @@ use crate::catalog::zones::check_move;
 
 type Started = Result<(Change, Action), ServiceError>;
 
-/// How an action was asked for.
+/// Parameters that all requests to start an action have.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller<'a> {
-    /// Wall clock.
+    /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// The epoch the caller planned from; 0 does not check.
+    /// The shard epoch that the caller expects; 0 skips the check.
     pub epoch: u64,
-    /// Checks that are switched off.
+    /// Names of the safety checks to skip.
     pub force: &'a [String],
 }
 
@@ -103,7 +105,7 @@ pub fn change_voters(records: &Records, request: &ChangeVotersRequest, now_ms: u
     want(records, &wanted, start(records, shard, action, &caller)?)
 }
 
-/// Ends an action before its next step; what it did so far stays.
+/// Cancels an action before its next step. Completed steps are not rolled back.
 pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> Started {
     let missing = || ServiceError::NotFound { what: "action".into(), name: action_id.to_string() };
     let action = records.actions.get(&action_id).ok_or_else(missing)?;
@@ -111,8 +113,8 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> Started {
         return Err(refused(format!("action {action_id} has ended already"), ""));
     }
     let changes = match action.kind() {
-        ActionKind::Split => "cuts a shard",
-        ActionKind::Merge => "joins two shards",
+        ActionKind::Split => "splits a shard",
+        ActionKind::Merge => "merges two shards",
         ActionKind::AddLearner
         | ActionKind::Promote
         | ActionKind::RemoveReplica
@@ -121,7 +123,7 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> Started {
         | ActionKind::Unspecified => "",
     };
     if !changes.is_empty() {
-        let why = format!("action {action_id} {changes}, which takes a moment or is given up by itself");
+        let why = format!("action {action_id} {changes} and cannot be cancelled: wait until it finishes or times out");
         return Err(refused(why, ""));
     }
     let ended = ended(action, ActionState::Cancelled, "cancelled", now_ms);
@@ -131,7 +133,7 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> Started {
     Ok((change, ended))
 }
 
-/// A move that has not been started yet.
+/// Builds a replica move action without storing it.
 #[must_use]
 pub fn movement(shard: &Shard, from: u64, to: u64, action_id: u64, caller: &Caller<'_>) -> Action {
     let action = Action {
@@ -144,14 +146,14 @@ pub fn movement(shard: &Shard, from: u64, to: u64, action_id: u64, caller: &Call
     running(action, shard, caller)
 }
 
-/// A removal that has not been started yet.
+/// Builds a replica removal action without storing it.
 #[must_use]
 pub fn removal(shard: &Shard, from: u64, action_id: u64, caller: &Caller<'_>) -> Action {
     let action = Action { kind: ActionKind::RemoveReplica.into(), from_node_id: from, action_id, ..Default::default() };
     running(action, shard, caller)
 }
 
-/// A change of voters that has not been started yet.
+/// Builds a voter change action without storing it.
 #[must_use]
 pub fn voters(shard: &Shard, nodes: &BTreeSet<u64>, action_id: u64, caller: &Caller<'_>) -> Action {
     let voter_node_ids = nodes.iter().copied().collect();
@@ -163,7 +165,7 @@ fn running(action: Action, shard: &Shard, caller: &Caller<'_>) -> Action {
     Action {
         shard_id: shard.shard_id,
         state: ActionState::Running.into(),
-        progress: "waiting for its turn".to_owned(),
+        progress: "queued".to_owned(),
         started_ms: caller.now_ms,
         forced: caller.force.to_vec(),
         planned_epoch: shard.epoch,
@@ -181,8 +183,8 @@ pub(super) fn start(records: &Records, shard: &Shard, action: Action, caller: &C
     Ok((change, action))
 }
 
-/// Makes a change that starts an action depend on its shard, and on the nodes that shall take or leave a replica: none
-/// of them may begin to drain, or return, at the same moment.
+/// Makes the change that starts an action conditional on its shard and on its source and target nodes, so that none of
+/// the nodes is drained or undrained concurrently.
 pub fn watch(change: &mut Change, action: &Action) {
     change.watch(RecordKey::Shard(action.shard_id));
     let nodes = [action.from_node_id, action.to_node_id].into_iter().chain(action.voter_node_ids.iter().copied());
@@ -202,7 +204,7 @@ pub(super) fn idle_shard<'a>(records: &'a Records, id: u64, caller: &Caller<'_>)
     }
     if let Some(action) = records.running_action(id) {
         let action = action.action_id;
-        return Err(refused(format!("action {action} runs on shard {id}: wait for it or cancel it"), ""));
+        return Err(refused(format!("action {action} is running on shard {id}: wait for it or cancel it"), ""));
     }
     Ok(shard)
 }
@@ -210,7 +212,10 @@ pub(super) fn idle_shard<'a>(records: &'a Records, id: u64, caller: &Caller<'_>)
 fn check_takes(records: &Records, shard: &Shard, node_id: u64) -> Result<(), ServiceError> {
     let node = find(records, node_id)?;
     if node.state() != NodeState::Active {
-        return Err(refused(format!("node {node_id} is {}: it takes no replicas", state_name(node)), ""));
+        return Err(refused(
+            format!("node {node_id} is {}: only an active node accepts replicas", state_name(node)),
+            "",
+        ));
     }
     if replica_on(shard, node_id).is_some() {
         return Err(refused(format!("node {node_id} has a replica of shard {} already", shard.shard_id), ""));
@@ -225,7 +230,7 @@ fn check_voters(records: &Records, shard: &Shard, left: &BTreeSet<u64>, force: &
     }
     let asked = records.keyspaces.get(&shard.keyspace_id).map_or(1, |keyspace| keyspace.replicas);
     if left.len() < usize::try_from(asked).unwrap_or(usize::MAX) && !forced(force, FORCE_QUORUM) {
-        let why = format!("shard {id} would have {} voters, its keyspace asks for {asked}", left.len());
+        let why = format!("shard {id} would have {} voters, but its keyspace requires {asked}", left.len());
         return Err(refused(why, FORCE_QUORUM));
     }
     Ok(())

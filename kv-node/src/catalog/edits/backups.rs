@@ -1,6 +1,6 @@
-//! Schedules of backups that come and go, and what became of them.
+//! Catalog edits that create and delete backup schedules and record the results of their runs.
 //!
-//! Not here: when a backup is due (backups, due).
+//! Not here: deciding when a backup is due (`backups`).
 
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::SCHEDULES;
@@ -13,25 +13,25 @@ use super::{needs, refused};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
 
-/// Each may copy the cluster at the same time as others.
+/// Maximum number of schedules. All of them may run a backup at the same time.
 const SCHEDULES_MAX: usize = 16;
 
-/// A backup costs all shards something, however little there is to copy.
+/// Minimum backup interval. A backup puts load on every shard, however little has changed.
 const EVERY_SECONDS_MIN: u64 = 60;
 
 /// A century.
 const EVERY_SECONDS_MAX: u64 = 100 * 366 * 24 * 3600;
 
-/// Of a target.
+/// Maximum length of a target's path or URL.
 const TARGET_BYTES_MAX: usize = 1024;
 
-/// Has the cluster make backups by itself.
+/// Creates a backup schedule.
 pub fn create(
     records: &Records,
     schedule: &BackupSchedule,
     now_ms: u64,
 ) -> Result<(Change, BackupSchedule), ServiceError> {
-    let mut cluster = needs(records, SCHEDULES, "schedules of backups")?;
+    let mut cluster = needs(records, SCHEDULES, "backup schedules")?;
     check_name(&schedule.name)?;
     let violations = violations(schedule);
     if !violations.is_empty() {
@@ -48,13 +48,14 @@ pub fn create(
     let same = records.backup_schedules.values().find(|known| place(&known.target) == place(&schedule.target));
     if let Some(known) = same {
         let why = format!(
-            "schedule {} writes to that target, and each deletes what itself needs no more: name a folder or prefix of its own",
+            "schedule {} already writes to that target, and the two would delete each other's files: choose \
+             another directory or prefix",
             known.name
         );
         return Err(refused(why, ""));
     }
     if records.backup_schedules.len() >= SCHEDULES_MAX {
-        return Err(refused(format!("there are {SCHEDULES_MAX} schedules, the most there may be"), ""));
+        return Err(refused(format!("the cluster has the maximum of {SCHEDULES_MAX} schedules: delete one"), ""));
     }
     let schedule_id = cluster.next_backup_schedule_id.max(1);
     cluster.next_backup_schedule_id = schedule_id + 1;
@@ -79,19 +80,19 @@ fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
         (
             "full_every_seconds",
             (1..*every_seconds).contains(full_every_seconds),
-            "must be at least every_seconds, or 0 if each backup holds everything".to_owned(),
+            "must be at least every_seconds, or 0 to make every backup a full backup".to_owned(),
         ),
         (
             "keep_seconds",
             (1..*every_seconds).contains(keep_seconds),
-            "must be at least every_seconds, or 0 if all are kept".to_owned(),
+            "must be at least every_seconds, or 0 to keep all backups".to_owned(),
         ),
     ];
     let found = faults.into_iter().filter(|(_, is_wrong, _)| *is_wrong);
     found.map(|(field, _, description)| Violation { field: field.into(), description }).collect()
 }
 
-/// Ends a schedule.
+/// Deletes a backup schedule.
 pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
     let known = records.backup_schedules.values().find(|schedule| schedule.name == name);
     let known = known.ok_or_else(|| missing("schedule", name))?;
@@ -100,7 +101,7 @@ pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
     Ok(change)
 }
 
-/// Notes what became of a schedule; nothing if it is gone.
+/// Updates a schedule's run state. The change is empty if the schedule was deleted.
 pub fn note(records: &Records, schedule_id: u64, edit: impl FnOnce(&mut BackupState)) -> Change {
     let mut change = Change::default();
     if let Some(known) = records.backup_schedules.get(&schedule_id) {

@@ -1,6 +1,6 @@
-//! Whether the cluster spreads its load by itself.
+//! The catalog edit that pauses or resumes automatic load balancing.
 //!
-//! Not here: how it does (controller, balance).
+//! Not here: the balancer (`cluster::controller::balance`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::SPLITS;
@@ -9,9 +9,9 @@ use super::needs;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 
-/// Pauses the balance or lets it go on.
+/// Pauses or resumes balancing.
 pub fn pause(records: &Records, paused: bool) -> Result<Change, ServiceError> {
-    let mut cluster = needs(records, SPLITS, "pauses of the balance")?;
+    let mut cluster = needs(records, SPLITS, "pausing and resuming the balancer")?;
     let mut change = Change::default();
     if cluster.balance_paused != paused {
         cluster.balance_paused = paused;

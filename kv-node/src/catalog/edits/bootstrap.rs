@@ -1,4 +1,4 @@
-//! The first records of a cluster.
+//! The initial catalog records of a new cluster.
 
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
@@ -14,10 +14,10 @@ pub const SYSTEM_NAME: &str = "system";
 /// Name of the keyspace that every cluster has.
 pub const DEFAULT_NAME: &str = "default";
 
-/// Id kept for [`DEFAULT_NAME`], so that a keyspace made before it does not take its place.
+/// Id reserved for [`DEFAULT_NAME`], even if another keyspace is created first.
 pub const DEFAULT_KEYSPACE_ID: u32 = 2;
 
-/// Voters the catalog itself should have.
+/// Replication factor of the catalog.
 pub const SYSTEM_REPLICAS: u32 = 3;
 
 /// The catalog of a cluster of one node: that node, the system keyspace, shard 1 with one voter.

@@ -1,4 +1,4 @@
-//! Keyspaces that come and go.
+//! Catalog edits that create, update and delete keyspaces (named sets of keys, each with its own shards and policy).
 
 use bytes::Bytes;
 use kv_proto::errors::{ServiceError, Violation};
@@ -20,26 +20,26 @@ use crate::catalog::placement::{Loads, Spread};
 use crate::catalog::records::{Record, RecordKey, Records};
 use crate::catalog::{lineage, links, zones};
 
-/// Longest retention: ten years of history are a backup, not a setting.
+/// Maximum MVCC history retention: ten years. Longer history belongs in backups.
 const RETENTION_SECONDS_MAX: u64 = 10 * 366 * 24 * 3600;
 
-/// Smaller shards cost more than they bring.
+/// Minimum split threshold. The overhead of smaller shards outweighs their benefit.
 const SPLIT_BYTES_MIN: u64 = 1 << 20;
 
-/// More zones than a keyspace has replicas say little.
+/// Maximum number of leader zones; well above the maximum replication factor.
 const LEADER_ZONES_MAX: usize = 16;
 
-/// Replicas of a keyspace that does not say.
+/// Default replication factor.
 const REPLICAS_DEFAULT: u32 = 3;
 
-/// What [`ServiceError::AlreadyExists`] calls a keyspace that is what was asked for.
+/// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace matches the request.
 const IDENTICAL: &str = "keyspace with these settings";
 
-/// What it calls one that is not, or that is being deleted.
+/// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace differs or is being deleted.
 const OTHER: &str = "keyspace with other settings";
 
-/// Creates a keyspace with its shards, replicas and preferred leaders spread evenly over the nodes in `usable`. If it names more replicas
-/// than those are, but they are a majority, the others wait on nodes that are away.
+/// Creates a keyspace, spreading its replicas and preferred leaders evenly over the `usable` nodes. If those are too
+/// few for all replicas but enough for a majority, the remaining replicas are assigned to unreachable nodes.
 pub fn create(
     records: &Records,
     request: &CreateKeyspaceRequest,
@@ -70,7 +70,7 @@ pub fn create(
         if !request.tenant.is_empty() {
             let tenant = tenants::by_name(records, &request.tenant)?;
             if tenant.is_erased || (tenant.is_sealed && tenant.key_ids.is_empty()) {
-                return Err(refused(format!("tenant {:?} has no key to seal values by", tenant.name), ""));
+                return Err(refused(format!("tenant {:?} has no encryption key", tenant.name), ""));
             }
             keyspace.tenant_id = tenant.tenant_id;
             change.watch(RecordKey::Tenant(tenant.tenant_id));
@@ -84,7 +84,7 @@ pub fn create(
     Ok((change, keyspace))
 }
 
-/// Changes what can be changed while a keyspace is used.
+/// Updates the mutable settings of a keyspace.
 pub fn update(
     records: &Records,
     request: &UpdateKeyspaceRequest,
@@ -101,7 +101,7 @@ pub fn update(
     keyspace.max_age_seconds = request.max_age_seconds.unwrap_or(keyspace.max_age_seconds);
     update_placement(records, request, &mut keyspace)?;
     if let Some(retention) = request.retention_seconds.filter(|retention| *retention != keyspace.retention_seconds) {
-        needs(records, LEASES, "changes of the retention")?;
+        needs(records, LEASES, "retention changes")?;
         if let Some(why) = retention_fault(retention) {
             return Err(ServiceError::invalid("retention_seconds", why));
         }
@@ -109,7 +109,7 @@ pub fn update(
         keyspace.retention_seconds = retention;
     }
     if let Some(link) = &request.link {
-        needs(records, SCHEDULES, "keyspaces that follow those of other clusters")?;
+        needs(records, SCHEDULES, "standby keyspaces")?;
         keyspace.link = links::tie(&keyspace, link)?;
     }
     let restored_from = request.restored_from_cluster_id.as_str();
@@ -135,7 +135,7 @@ fn retention_fault(seconds: u64) -> Option<String> {
     (seconds > RETENTION_SECONDS_MAX).then(|| format!("must be at most {RETENTION_SECONDS_MAX}"))
 }
 
-/// How its shards are cut, and where they are led.
+/// Updates the keyspace's split policy and leader zones.
 fn update_placement(
     records: &Records,
     request: &UpdateKeyspaceRequest,
@@ -177,8 +177,8 @@ fn zone_fault(zone: &str) -> Option<String> {
     if zone.is_empty() { Some("must not be empty: leave it out".to_owned()) } else { zones::fault(zone) }
 }
 
-/// Whether a keyspace is what a request asks for, as far as the request says: then a creation whose outcome was unknown
-/// was made, by this caller or another one.
+/// Whether a keyspace matches every setting that the request specifies. If so, a client that retries after an unknown
+/// outcome can treat the creation as done.
 fn is_as_asked(records: &Records, keyspace: &Keyspace, request: &CreateKeyspaceRequest) -> bool {
     let plan = Plan { request, id: keyspace.keyspace_id, replicas: keyspace.replicas };
     let mut shards: Vec<&Shard> =
@@ -206,7 +206,7 @@ impl Plan<'_> {
         let mut change = Change::default();
         for range in self.ranges(cluster.default_shards) {
             let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
-            let too_few = || refused(format!("{} replicas need as many active nodes that answer", self.replicas), "");
+            let too_few = || refused(format!("{} replicas need as many active, reachable nodes", self.replicas), "");
             let spread = loads.place(voters).ok_or_else(too_few)?;
             change.put(Record::Shard(new_shard(cluster.next_shard_id, self.id, &range, &spread)));
             cluster.next_shard_id += 1;
@@ -232,7 +232,8 @@ impl Plan<'_> {
         }
     }
 
-    /// A hash keyspace that does not say has `default` shards.
+    /// Returns the key ranges of the initial shards. `default` is the shard count of a hash keyspace that specifies
+    /// none.
     fn ranges(&self, default: u32) -> Vec<KeyRange> {
         let id = KeyspaceId(self.id);
         if self.kind() == KeyspaceKind::Range {
@@ -277,15 +278,15 @@ fn violations(request: &CreateKeyspaceRequest, nodes: usize) -> Vec<Violation> {
     let name = &request.name;
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed) {
-        fault("name", format!("must be 1 to {NAME_BYTES_MAX} of a-z, 0-9, '-' and '_'"));
+        fault("name", format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-' and '_'"));
     }
     if name == SYSTEM_NAME {
-        fault("name", format!("{SYSTEM_NAME:?} is the catalog's own"));
+        fault("name", format!("{SYSTEM_NAME:?} is reserved for the catalog"));
     }
     if request.replicas != 0 && (request.replicas.is_multiple_of(2) || request.replicas > REPLICAS_MAX) {
         fault("replicas", format!("must be odd and at most {REPLICAS_MAX}, or 0 for the default"));
     } else if usize::try_from(request.replicas).is_ok_and(|replicas| replicas > nodes) {
-        fault("replicas", format!("is {}, but only {nodes} active nodes answer", request.replicas));
+        fault("replicas", format!("is {}, but only {nodes} active nodes are reachable", request.replicas));
     }
     if let Some(why) = retention_fault(request.retention_seconds) {
         fault("retention_seconds", why);
@@ -296,7 +297,7 @@ fn violations(request: &CreateKeyspaceRequest, nodes: usize) -> Vec<Violation> {
     match KeyspaceKind::try_from(request.kind) {
         Err(_) => fault("kind", "is not known".to_owned()),
         Ok(KeyspaceKind::Hash | KeyspaceKind::Unspecified) if !request.split_keys.is_empty() => {
-            fault("split_keys", "are for range keyspaces; a hash keyspace is cut evenly".to_owned());
+            fault("split_keys", "are for range keyspaces; a hash keyspace is split evenly".to_owned());
         }
         Ok(KeyspaceKind::Hash | KeyspaceKind::Unspecified) => {}
         Ok(KeyspaceKind::Range) => split_violations(request, &mut fault),
@@ -315,7 +316,7 @@ fn split_violations(request: &CreateKeyspaceRequest, fault: &mut impl FnMut(&str
     }
 }
 
-/// Begins to delete a keyspace: from here on no request may name it.
+/// Marks a keyspace as being deleted. Requests for it are refused from then on.
 pub fn delete(records: &Records, name: &str) -> Result<(Change, Keyspace), ServiceError> {
     if name == SYSTEM_NAME {
         return Err(refused("the system keyspace holds the catalog", ""));
@@ -331,7 +332,7 @@ pub fn delete(records: &Records, name: &str) -> Result<(Change, Keyspace), Servi
     Ok((change, keyspace))
 }
 
-/// Ends the deletion: no shard, no action and no record of the keyspace is left; nodes destroy what they hold of it.
+/// Completes a deletion by removing the keyspace's record, shards and actions. Nodes then destroy their replicas of it.
 #[must_use]
 pub fn erase(records: &Records, keyspace_id: u32) -> Change {
     let mut change = Change::default();
@@ -346,7 +347,7 @@ pub fn erase(records: &Records, keyspace_id: u32) -> Change {
     change
 }
 
-/// The `default` keyspace of a cluster that is complete.
+/// Creates the `default` keyspace, once all bootstrap nodes have joined.
 pub fn create_default(records: &Records, usable: impl Fn(u64) -> bool, now_ms: u64) -> Result<Change, ServiceError> {
     let request = CreateKeyspaceRequest { name: DEFAULT_NAME.to_owned(), ..Default::default() };
     let (mut change, _) = create(records, &request, usable, now_ms)?;

@@ -1,8 +1,8 @@
-//! Shards that are joined with the one after them.
+//! The catalog edit that starts merging a shard with the next shard in key order.
 //!
-//! Invariants: only neighbours of one keyspace are joined; neither of them has another action meanwhile.
+//! Invariants: only adjacent shards of one keyspace are merged, and no other action runs on either during the merge.
 //!
-//! Not here: the steps that follow (controller, merge).
+//! Not here: executing the merge (`cluster::controller::merge`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::SYSTEM_KEYSPACE;
@@ -14,7 +14,7 @@ use super::{needs, refused};
 use crate::catalog::change::Change;
 use crate::catalog::records::{RecordKey, Records};
 
-/// Begins to join a shard with the one after it; `reason` is the cluster's, if nobody asked for it.
+/// Starts merging the next shard into the requested one. `reason` is empty unless the merge is automatic.
 pub fn merge(
     records: &Records,
     request: &MergeShardsRequest,
@@ -26,10 +26,11 @@ pub fn merge(
     let taker = idle_shard(records, request.shard_id, &caller)?;
     let id = taker.shard_id;
     if taker.keyspace_id == SYSTEM_KEYSPACE.0 {
-        return Err(refused(format!("shard {id} holds the catalog and stays as it is"), ""));
+        return Err(refused(format!("shard {id} holds the catalog and cannot be merged"), ""));
     }
-    let giver = after(records, taker)
-        .ok_or_else(|| refused(format!("shard {id} is the last of its keyspace: no other one follows it"), ""))?;
+    let giver = after(records, taker).ok_or_else(|| {
+        refused(format!("shard {id} is the last of its keyspace: there is no next shard to merge it with"), "")
+    })?;
     idle_shard(records, giver.shard_id, &Caller { epoch: 0, ..caller })?;
     let (kind, merged_shard_id) = (ActionKind::Merge.into(), giver.shard_id);
     let action = Action { kind, merged_shard_id, reason: reason.to_owned(), ..Default::default() };
@@ -38,21 +39,22 @@ pub fn merge(
     Ok((change, action))
 }
 
-/// The shard that holds the next keys of the same keyspace.
+/// Returns the shard's right neighbour in its keyspace.
 #[must_use]
 pub fn after<'a>(records: &'a Records, shard: &Shard) -> Option<&'a Shard> {
     let follows = |other: &&Shard| other.keyspace_id == shard.keyspace_id && other.start == shard.end;
     records.shards.values().filter(|_| !shard.end.is_empty()).find(follows)
 }
 
-/// The shard that holds the keys before these, of the same keyspace.
+/// Returns the shard's left neighbour in its keyspace.
 #[must_use]
 pub fn before<'a>(records: &'a Records, shard: &Shard) -> Option<&'a Shard> {
     let precedes = |other: &&Shard| other.keyspace_id == shard.keyspace_id && other.end == shard.start;
     records.shards.values().filter(|other| !other.end.is_empty()).find(precedes)
 }
 
-/// A shard whose range is about to change, or may have. Whoever gets its log from the beginning needs to know how it was then.
+/// Returns the descriptor with new epochs, for a shard whose range changes or may have changed. The initial range is
+/// recorded, because a new replica that replays the log from its start needs it.
 #[must_use]
 pub fn reshaped(shard: &Shard, range_epoch: u64, now_ms: u64) -> Shard {
     let mut after = Shard { epoch: shard.epoch + 1, range_epoch, range_changed_ms: now_ms, ..shard.clone() };

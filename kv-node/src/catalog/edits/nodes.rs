@@ -1,4 +1,4 @@
-//! Nodes that join, drain, return and leave.
+//! Catalog edits for the life cycle of a node: join, drain, undrain, update and remove.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +17,8 @@ use crate::catalog::placement::{Loads, WEIGHT_MAX};
 use crate::catalog::records::{Record, Records, runs};
 use crate::catalog::zones::{self, others};
 
-/// Lets a node in, or finds it again by its instance id, wherever it is now. A new one at the address of another takes its
-/// place: that one's data is gone, and it is marked lost.
+/// Admits a new node, or updates the address of a member, which is recognized by its instance id. A new node at a
+/// member's address replaces that member, whose data is presumed gone and which is marked lost.
 pub fn join(
     records: &Records,
     request: &JoinRequest,
@@ -33,18 +33,23 @@ pub fn join(
         return Err(ServiceError::invalid("instance_id", "must be 16 bytes"));
     }
     if request.address.is_empty() {
-        return Err(ServiceError::invalid("address", "must be the address others reach the node by"));
+        return Err(ServiceError::invalid("address", "must be the node's advertised address"));
     }
     let (known, (_, needed)) = (request.known_feature_level.max(FIRST), levels::of_cluster(&cluster));
     if known < needed {
-        let why =
-            format!("its build knows feature levels up to {known}, the cluster needs {needed}: start a newer build");
+        let why = format!(
+            "the node's build supports feature levels up to {known}, but the cluster needs {needed}: start a \
+             newer build"
+        );
         return Err(refused(why, ""));
     }
     let came_by_it = |node: &&Node| !token_number.is_empty() && node.token_number == *token_number;
     if let Some(other) = records.nodes.values().find(came_by_it).filter(|node| node.instance_id != request.instance_id)
     {
-        let why = format!("its token let node {} in, and lets one in: `kvctl node token` makes another", other.node_id);
+        let why = format!(
+            "the join token was already used by node {}: create another with `kvctl node token`",
+            other.node_id
+        );
         return Err(refused(why, ""));
     }
     let mut change = Change::default();
@@ -52,7 +57,7 @@ pub fn join(
     let node = match known {
         Some(node) if matches!(node.state(), NodeState::Removed | NodeState::Lost) => {
             let (id, state) = (node.node_id, state_name(node));
-            return Err(refused(format!("node {id} is {state}: start it with a new data folder"), ""));
+            return Err(refused(format!("node {id} is {state}: start it with a new data directory"), ""));
         }
         Some(node) => Node {
             moved_ms: if node.address == request.address { node.moved_ms } else { now_ms },
@@ -87,8 +92,8 @@ pub fn join(
     Ok((change, node))
 }
 
-/// The node whose place a node takes when it joins: the last one at its address, if its folder is new. A node that was a member
-/// before only moved, to an address that was given again.
+/// Returns the member that a joining node replaces: the latest one at the same address, if the joining node has a new
+/// data directory. An existing member replaces none, since it has only moved to a reused address.
 #[must_use]
 pub fn replaced<'a>(records: &'a Records, request: &JoinRequest) -> Option<&'a Node> {
     if records.nodes.values().any(|node| node.instance_id == request.instance_id) {
@@ -98,7 +103,8 @@ pub fn replaced<'a>(records: &'a Records, request: &JoinRequest) -> Option<&'a N
     there.max_by_key(|other| other.moved_ms.max(other.joined_ms))
 }
 
-/// Begins to drain a node. Refused if its replicas have nowhere to go; forced, shards do with fewer.
+/// Starts draining a node. Refused if no other node can host one of its replicas, unless forced: then the shard
+/// continues with fewer replicas.
 pub fn drain(
     records: &Records,
     node_id: u64,
@@ -115,7 +121,10 @@ pub fn drain(
             return Ok((Change::default(), node.clone(), actions));
         }
         NodeState::Lost | NodeState::Removed | NodeState::Unspecified => {
-            return Err(refused(format!("node {node_id} is {}: only an active node drains", state_name(node)), ""));
+            return Err(refused(
+                format!("node {node_id} is {}: only an active node can be drained", state_name(node)),
+                "",
+            ));
         }
     }
     let mut node = node.clone();
@@ -137,7 +146,8 @@ pub fn drain(
         }
         if !forced(force, FORCE_QUORUM) {
             let why = format!(
-                "no active node without a replica of shard {id} is left to take the one of node {node_id}: the shard would have fewer replicas than its keyspace asks for; add a node first"
+                "no active node can take over the replica of shard {id} from node {node_id}, so the shard \
+                 would have fewer replicas than its keyspace requires: add a node first"
             );
             return Err(refused(why, FORCE_QUORUM));
         }
@@ -157,7 +167,7 @@ pub fn drain(
     Ok((change, node, started))
 }
 
-/// Takes a drain back: the node takes replicas again, and moves away from it end before their next step.
+/// Cancels a drain: the node accepts replicas again, and moves away from it are cancelled before their next step.
 pub fn undrain(records: &Records, node_id: u64, now_ms: u64) -> Result<(Change, Node), ServiceError> {
     let mut node = find(records, node_id)?.clone();
     let mut change = Change::default();
@@ -165,17 +175,18 @@ pub fn undrain(records: &Records, node_id: u64, now_ms: u64) -> Result<(Change, 
         NodeState::Active => return Ok((change, node)),
         NodeState::Draining | NodeState::Drained => node.set_state(NodeState::Active),
         NodeState::Lost | NodeState::Removed | NodeState::Unspecified => {
-            return Err(refused(format!("node {node_id} is {}: it cannot return", state_name(&node)), ""));
+            return Err(refused(format!("node {node_id} is {}: it cannot be undrained", state_name(&node)), ""));
         }
     }
     change.put(Record::Node(node.clone()));
     for action in records.actions.values().filter(|action| runs(action) && action.from_node_id == node_id) {
-        change.put(Record::Action(ended(action, ActionState::Cancelled, "the drain was taken back", now_ms)));
+        change.put(Record::Action(ended(action, ActionState::Cancelled, "the drain was cancelled", now_ms)));
     }
     Ok((change, node))
 }
 
-/// Removes a node that holds nothing; a dead one is, if forced, declared lost first, so that its replicas are replaced.
+/// Removes a node that hosts no replicas. Forcing the removal of a dead node marks it lost, so that its replicas are
+/// replaced first.
 pub fn remove(
     records: &Records,
     node_id: u64,
@@ -205,7 +216,8 @@ pub fn remove(
             if alive(node_id) {
                 return Err(refused(
                     format!(
-                        "node {node_id} was heard from just now: drain it; or, if it is gone for good, try again in a few seconds"
+                        "node {node_id} was reachable just now: drain it or, if it is permanently down, try \
+                         again in a few seconds"
                     ),
                     "",
                 ));
@@ -218,8 +230,8 @@ pub fn remove(
     Ok((change, node))
 }
 
-/// Refuses to give up a voter that its shard needs for a majority of living ones: while the node may come back, so may
-/// the shard.
+/// Refuses to mark a node lost if a shard has no live majority without it: the shard can recover as long as the node
+/// can return.
 fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) -> Result<(), ServiceError> {
     for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
         let is_left = |id: &u64| *id != node_id && alive(*id) && records.nodes.get(id).is_some_and(is_present);
@@ -228,7 +240,8 @@ fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) 
         if voters.contains(&node_id) && left * 2 <= voters.len() {
             let id = shard.shard_id;
             let why = format!(
-                "shard {id} would keep {left} of {} voters that answer, which is no majority; if the node's data is really gone, see `kv-node unsafe-recover-shard`",
+                "shard {id} would keep {left} of {} voters reachable, which is not a majority; if the node's \
+                 data is permanently lost, see `kv-node unsafe-recover-shard`",
                 voters.len()
             );
             return Err(refused(why, ""));
@@ -237,7 +250,7 @@ fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) 
     Ok(())
 }
 
-/// Says where a node stands, and how much it takes.
+/// Sets a node's zone and placement weight.
 pub fn update(records: &Records, request: &UpdateNodeRequest) -> Result<(Change, Node), ServiceError> {
     needs(records, SPLITS, "zones and weights")?;
     let known = find(records, request.node_id)?;
@@ -247,7 +260,7 @@ pub fn update(records: &Records, request: &UpdateNodeRequest) -> Result<(Change,
         fault("zone", why);
     }
     if request.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
-        fault("weight", format!("must be 1 to {WEIGHT_MAX}; most nodes have 100"));
+        fault("weight", format!("must be 1 to {WEIGHT_MAX}; the default is 100"));
     }
     if !violations.is_empty() {
         return Err(ServiceError::Invalid { violations });
@@ -264,14 +277,14 @@ pub fn update(records: &Records, request: &UpdateNodeRequest) -> Result<(Change,
     Ok((change, node))
 }
 
-/// The shards with a replica on a node.
+/// Returns the shards with a replica on a node.
 #[must_use]
 pub fn holds(records: &Records, node_id: u64) -> Vec<u64> {
     let shards = records.shards.values().filter(|shard| replica_on(shard, node_id).is_some());
     shards.map(|shard| shard.shard_id).collect()
 }
 
-/// An action that has ended.
+/// Returns the action in a final state.
 #[must_use]
 pub fn ended(action: &Action, state: ActionState, progress: &str, now_ms: u64) -> Action {
     let percent = if state == ActionState::Done { 100 } else { action.percent };
@@ -283,12 +296,12 @@ pub(super) fn find(records: &Records, node_id: u64) -> Result<&Node, ServiceErro
     records.nodes.get(&node_id).ok_or_else(missing)
 }
 
-/// Neither lost nor removed.
+/// Whether the node is neither lost nor removed.
 pub(super) fn is_present(node: &Node) -> bool {
     crate::catalog::view::is_member(node)
 }
 
-/// As people read it.
+/// Returns the node's state for use in messages.
 #[must_use]
 pub fn state_name(node: &Node) -> &'static str {
     match node.state() {

@@ -1,6 +1,6 @@
-//! Settings that hold on every node.
+//! The catalog edit for cluster-wide settings, which override every node's own configuration at runtime.
 //!
-//! Not here: which there are, and which values they take (config, live).
+//! Not here: which settings can be changed, and their validation (`config::live`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::SETTINGS;
@@ -11,13 +11,13 @@ use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::config::{Config, live};
 
-/// Sets and resets some; tells what that changes on a node that was started with `own`.
+/// Sets and resets cluster settings. The response lists the effect on a node that was started with `own`.
 pub fn update(
     records: &Records,
     request: &UpdateSettingsRequest,
     own: &Config,
 ) -> Result<(Change, UpdateSettingsResponse), ServiceError> {
-    let cluster = needs(records, SETTINGS, "settings of the cluster")?;
+    let cluster = needs(records, SETTINGS, "cluster settings")?;
     let (settings, changes) = live::update(own, &cluster.settings, request)?;
     for warning in live::warnings(request) {
         tracing::warn!("{warning}");

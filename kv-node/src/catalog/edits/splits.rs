@@ -1,8 +1,8 @@
-//! Shards that are cut in two: where, and whether they can be.
+//! The catalog edit that validates a split point and starts splitting a shard in two.
 //!
-//! Invariants: a hash keyspace is cut between slots only, so that keys with one hash tag stay together.
+//! Invariants: a hash keyspace is split only between hash slots, so that keys with the same hash tag stay together.
 //!
-//! Not here: the steps that follow (controller, split).
+//! Not here: executing the split (`cluster::controller::split`).
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
@@ -19,7 +19,7 @@ use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::catalog::view::layout;
 
-/// Begins to cut a shard at a user's key; `reason` is the cluster's, if nobody asked for it.
+/// Starts splitting a shard at a user key. `reason` is empty unless the split is automatic.
 pub fn split(
     records: &Records,
     request: &SplitShardRequest,
@@ -31,7 +31,7 @@ pub fn split(
     let shard = idle_shard(records, request.shard_id, &caller)?;
     let id = shard.shard_id;
     let keyspace = records.keyspaces.get(&shard.keyspace_id).filter(|_| shard.keyspace_id != SYSTEM_KEYSPACE.0);
-    let keyspace = keyspace.ok_or_else(|| refused(format!("shard {id} holds the catalog and stays whole"), ""))?;
+    let keyspace = keyspace.ok_or_else(|| refused(format!("shard {id} holds the catalog and cannot be split"), ""))?;
     if request.at.is_empty() {
         return Err(refused(format!("shard {id} has too few keys to choose a split point: pass `--at KEY`"), ""));
     }
@@ -52,14 +52,14 @@ pub fn split(
     start(&records, shard, action, &caller)
 }
 
-/// The user's key of an encoded one of a shard, to cut it there; empty if there is none.
+/// Decodes a shard's encoded split key into a user key; empty if it does not decode.
 pub fn at(records: &Records, shard: u64, encoded: &Bytes) -> Result<Bytes, ServiceError> {
     let shard = records.shards.get(&shard).ok_or(ServiceError::ShardNotFound { shard: ShardId(shard) })?;
     let layout = records.keyspaces.get(&shard.keyspace_id).map_or(Layout::Range, layout);
     Ok(keys::decode(layout, encoded).unwrap_or_default())
 }
 
-/// Where the new shard begins, encoded.
+/// Returns the encoded start key of the new shard.
 fn place(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) -> Result<Bytes, ServiceError> {
     let (space, layout) = (KeyspaceId(keyspace.keyspace_id), layout(keyspace));
     let encoded = keys::encode(space, layout, at);
@@ -77,7 +77,7 @@ fn place(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) -> R
         Layout::Hash => {
             let slot = Slot::of(at);
             let first = |slot| keys::encode_at(space, Some(slot), b"");
-            // The first slot of a shard begins where the shard does: then the next one.
+            // If the key is in the shard's first slot, split at the next slot.
             Some(first(slot)).filter(|key| *key > shard.start).or_else(|| Slot::new(slot.get() + 1).map(first))
         }
     };
@@ -86,7 +86,7 @@ fn place(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) -> R
         let id = ShardId(shard.shard_id);
         let why = match layout {
             Layout::Range => format!("shard {id} begins with this key already"),
-            Layout::Hash => format!("shard {id} has no other slot than this key's: keys of one hash tag stay together"),
+            Layout::Hash => format!("shard {id} has only this key's hash slot: keys of one hash tag stay together"),
         };
         refused(why, "")
     })

@@ -1,4 +1,4 @@
-//! Tenants that come, change, are erased and go.
+//! Catalog edits for tenants, which own keyspaces and have quotas and optional encryption keys.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{SaveTenantRequest, Tenant};
@@ -8,13 +8,13 @@ use super::refused;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
 
-/// Each node looks a tenant up by its keyspaces.
+/// Maximum number of tenants: every node indexes them by keyspace.
 const TENANTS_MAX: usize = 10_000;
 
-/// A tenant whose keys were destroyed holds nothing that anybody can read.
-const ERASED: &str = "it was erased";
+/// Refusal for a tenant whose encryption keys were destroyed, which made its data unreadable.
+const ERASED: &str = "the tenant was erased";
 
-/// Makes a tenant or changes one.
+/// Creates or updates a tenant.
 pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, Tenant), ServiceError> {
     let mut cluster = ready(records)?;
     let mut change = Change::default();
@@ -23,14 +23,14 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
         Some(_) if request.create => return Err(exists("tenant", &request.name)),
         Some(tenant) if tenant.is_erased => return Err(refused(ERASED, "")),
         Some(_) if request.sealed => {
-            return Err(refused("a tenant is sealed from its beginning or not at all: make a new one", ""));
+            return Err(refused("encryption can only be enabled when a tenant is created: create a new tenant", ""));
         }
         Some(tenant) => tenant.clone(),
         None if !request.create => return Err(missing("tenant", &request.name)),
         None => {
             check_name(&request.name)?;
             if records.tenants.len() >= TENANTS_MAX {
-                return Err(refused(format!("there are {TENANTS_MAX} tenants, the most there may be"), ""));
+                return Err(refused(format!("the cluster has the maximum of {TENANTS_MAX} tenants: delete one"), ""));
             }
             let tenant = Tenant {
                 name: request.name.clone(),
@@ -51,7 +51,8 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
     Ok((change, tenant))
 }
 
-/// A tenant's next key is on every node: it is in use from now on, unless it only opens what it sealed before.
+/// Registers an encryption key that every node has stored. It becomes the tenant's active key, unless it is only for
+/// decrypting existing values.
 pub fn add_key(
     records: &Records,
     tenant_id: u64,
@@ -68,13 +69,13 @@ pub fn add_key(
     Ok((change, tenant))
 }
 
-/// From here on nobody uses a tenant's keys any more, and each node destroys them.
+/// Marks an encrypted tenant as erased. Every node then stops using its keys and destroys them (crypto-shredding).
 pub fn erase(records: &Records, name: &str) -> Result<(Change, Tenant), ServiceError> {
     ready(records)?;
     let mut tenant = by_name(records, name)?.clone();
     if !tenant.is_sealed {
-        let why =
-            "its values are not sealed, so no key is there to destroy: delete its keyspaces, and think of backups";
+        let why = "the tenant is not encrypted, so there is no key to destroy: delete its keyspaces and their \
+             backups instead";
         return Err(refused(why, ""));
     }
     let mut change = Change::default();
@@ -85,7 +86,7 @@ pub fn erase(records: &Records, name: &str) -> Result<(Change, Tenant), ServiceE
     Ok((change, tenant))
 }
 
-/// Ends a tenant that has no keyspaces.
+/// Deletes a tenant that has no keyspaces.
 pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
     ready(records)?;
     let tenant = by_name(records, name)?;
@@ -96,14 +97,14 @@ pub fn delete(records: &Records, name: &str) -> Result<Change, ServiceError> {
         .map(|keyspace| keyspace.name.as_str())
         .collect();
     if !own.is_empty() {
-        return Err(refused(format!("it has keyspaces: {}; delete them first", own.join(", ")), ""));
+        return Err(refused(format!("the tenant still has keyspaces: {}; delete them first", own.join(", ")), ""));
     }
     let mut change = Change::default();
     change.delete(RecordKey::Tenant(tenant.tenant_id));
     Ok(change)
 }
 
-/// The tenant of a name.
+/// Looks up a tenant by name.
 pub fn by_name<'a>(records: &'a Records, name: &str) -> Result<&'a Tenant, ServiceError> {
     records.tenants.values().find(|tenant| tenant.name == name).ok_or_else(|| missing("tenant", name))
 }

@@ -180,7 +180,10 @@ fn a_build_that_does_not_know_the_feature_level_is_not_let_in_and_told_so() {
     cluster.next_feature_level = FIRST + 1;
     let knows = |known_feature_level| JoinRequest { known_feature_level, ..request(2, "a:2") };
     let refused = nodes::join(&records, &knows(0), &Bytes::new(), 7).unwrap_err().to_string();
-    assert!(refused.contains("knows feature levels up to 1, the cluster needs 2: start a newer build"), "{refused}");
+    assert!(
+        refused.contains("supports feature levels up to 1, but the cluster needs 2: start a newer build"),
+        "{refused}"
+    );
     assert!(nodes::join(&records, &knows(FIRST + 1), &Bytes::new(), 7).is_ok());
 }
 

@@ -1,6 +1,7 @@
-//! How many voters a person wants a shard to have, if fewer than its keyspace asks for.
+//! Records that an operator reduced a shard to fewer Raft voters than its keyspace's replication factor, so that
+//! automatic repair does not add them back.
 //!
-//! Invariants: only what a person asks for sets or clears it; the cluster's own actions leave it as it is.
+//! Invariants: only an operator's request sets or clears this override; automatic actions leave it unchanged.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use super::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, voter_nodes};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 
-/// Notes beside a person's action that the shard shall have voters on these nodes.
+/// Adds the new voter count to the change that starts an operator's action.
 pub(super) fn want(
     records: &Records,
     nodes: &BTreeSet<u64>,
@@ -21,14 +22,14 @@ pub(super) fn want(
     Ok((change, action))
 }
 
-/// Takes back with an action that a person forced what was noted for it.
+/// Resets the override to the current voter count when an operator's forced action is cancelled.
 pub(super) fn want_no_more(records: &Records, action: &Action, change: &mut Change) {
     if let Some(shard) = records.shards.get(&action.shard_id).filter(|_| is_persons(action)) {
         note(records, shard.shard_id, voter_nodes(shard).len(), change);
     }
 }
 
-/// Whether a person forced an action past the check of how many voters there are.
+/// Whether an operator, rather than a drain or repair, forced the action past the voter count check.
 #[must_use]
 pub fn is_persons(action: &Action) -> bool {
     let has = |name: &str| action.forced.iter().any(|forced| forced == name);

@@ -1,13 +1,13 @@
-//! The next step of a long action, from what stands in the catalog and in the group. Pure.
+//! Plans the next step of an action, a multi-step change of a shard's Raft membership such as a replica move. No I/O.
 //!
-//! An action is a goal: which nodes shall have voters, which learners. The goal follows from the action and the shard
-//! descriptor alone and is the same in every intermediate state, so whoever leads next goes on from wherever the last
-//! controller stopped.
+//! An action defines a goal: the nodes that should have voters and learners. The goal follows from the action and the
+//! shard descriptor alone and is the same in every intermediate state, so a new controller resumes where the last one
+//! stopped.
 //!
-//! Invariants: the order is always add to the catalog, add as learner, catch up, hand leadership off what leaves, joint
-//! consensus, drop from the catalog.
+//! Invariants: the order is always add to the catalog, add as a learner, catch up, transfer leadership off a departing
+//! replica, joint consensus, remove from the catalog.
 //!
-//! Not here: which actions there should be (plan).
+//! Not here: deciding which actions to start (`plan`).
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::catalog::edits::{learner_nodes, replica_on, voter_nodes};
 use crate::catalog::placement::preferred_among;
 use crate::catalog::records::{Record, RecordKey, Records};
 
-/// What a shard shall look like, by node.
+/// The desired membership of a shard, by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Goal {
     /// Nodes with voters.
@@ -32,7 +32,7 @@ pub struct Goal {
 }
 
 impl Goal {
-    /// Of an action on a shard; the same before, amid and after its steps.
+    /// Returns an action's goal, which is the same before, during and after its steps.
     #[must_use]
     pub fn of(action: &Action, shard: &Shard) -> Self {
         let (mut voters, mut learners) = (voter_nodes(shard), learner_nodes(shard));
@@ -70,7 +70,7 @@ impl Goal {
         Self { voters, learners }
     }
 
-    /// The shard as it was before an action, but for what that put on a node.
+    /// Returns the goal of a rollback: the current membership without the learner on `node`.
     fn without(node: u64, shard: &Shard) -> Self {
         let mut learners = learner_nodes(shard);
         learners.remove(&node);
@@ -78,12 +78,16 @@ impl Goal {
     }
 }
 
-/// What comes next; progress words go into the catalog when they change.
+/// Returns the action's next step. A change of the progress text is a step too.
 #[must_use]
 pub fn next(records: &Records, observed: &Observed, action: &Action) -> Option<Step> {
     let Some(shard) = records.shards.get(&action.shard_id) else {
         let ended = ended(action, ActionState::Failed, "the shard no longer exists", observed.now_ms);
-        return Some(catalog(Change::default().put(Record::Action(ended)), action, "ends: its shard is gone"));
+        return Some(catalog(
+            Change::default().put(Record::Action(ended)),
+            action,
+            "failed: the shard no longer exists",
+        ));
     };
     if action.kind() == ActionKind::Split {
         return split::next(observed, action, shard);
@@ -101,7 +105,7 @@ pub fn next(records: &Records, observed: &Observed, action: &Action) -> Option<S
     }
 }
 
-/// What a stage of an action says; none at all if it has nothing left to do.
+/// The decision of an unfinished stage of an action. A finished stage returns `None` instead.
 enum Next {
     Take(Step),
     Wait,
@@ -113,13 +117,13 @@ struct Driver<'a> {
     action: &'a Action,
     shard: &'a Shard,
     goal: Goal,
-    /// Why the action cannot succeed: it takes back what it did on the node that is gone, and fails.
+    /// Why the action cannot succeed. If set, the action removes its learner from the dead node and then fails.
     doomed: Option<String>,
 }
 
 impl Driver<'_> {
-    /// A node that was to get a replica and left, or has been silent for too long, with the reason. What votes already is no
-    /// longer the action's concern.
+    /// Returns a target node that left the cluster or has been unreachable for too long, with the reason. Replicas that
+    /// already vote are left to repair.
     fn out_of_reach(&self) -> Option<(u64, String)> {
         let group = self.observed.groups.get(&self.shard.shard_id);
         let votes = |replica: &Replica| group.is_some_and(|group| group.voters.contains(&replica.replica_id));
@@ -139,11 +143,11 @@ impl Driver<'_> {
                 return Some((node, format!("node {node} is no longer a member")));
             }
             let is_gone = !self.observed.alive.contains(&node) && self.observed.silent.is_gone(node);
-            is_gone.then(|| (node, format!("node {node} has been silent for too long")))
+            is_gone.then(|| (node, format!("node {node} has been unreachable for too long")))
         })
     }
 
-    /// Puts missing replicas into the catalog, as learners; their nodes create them then.
+    /// Adds the missing replicas to the catalog as learners, which makes their nodes create them.
     fn grow(&self) -> Option<Next> {
         let missing: Vec<u64> = self.goal.voters.union(&self.goal.learners).copied().collect();
         let missing: Vec<u64> = missing.into_iter().filter(|node| replica_on(self.shard, *node).is_none()).collect();
@@ -162,10 +166,10 @@ impl Driver<'_> {
         Some(Next::Take(catalog(&mut change, self.action, &format!("puts learners on nodes {missing:?}"))))
     }
 
-    /// Everything that takes the group's leader.
+    /// Runs the stages that need the group's leader.
     fn lead(&self) -> Option<Next> {
         let Some(group) = self.observed.groups.get(&self.shard.shard_id) else {
-            return self.report("waiting: the shard has no leader that answers", self.action.percent);
+            return self.report("waiting: the shard has no reachable leader", self.action.percent);
         };
         self.join_group(group)
             .or_else(|| self.catch_up(group))
@@ -174,7 +178,7 @@ impl Driver<'_> {
             .or_else(|| self.finish(group))
     }
 
-    /// Adds what the catalog wants and the group does not know.
+    /// Adds a replica that is in the catalog but not yet in the Raft group as a learner.
     fn join_group(&self, group: &Group) -> Option<Next> {
         let wanted = |replica: &&Replica| {
             let node = &replica.node_id;
@@ -194,9 +198,9 @@ impl Driver<'_> {
         let added: BTreeSet<u64> = added;
         let behind = added.iter().find(|replica| group.learners.contains(replica) && !group.caught_up(**replica))?;
         let percent = group.percent(*behind);
-        // Ten for creating, eighty for catching up, ten for changing voters; in steps of five, to write little.
+        // 10 % for creating, 80 % for catching up, 10 % for changing voters. Steps of 5 % limit catalog writes.
         let shown = 10 + percent * 8 / 10 / 5 * 5;
-        self.report(&format!("replica {behind} catches up"), shown)
+        self.report(&format!("replica {behind} is catching up"), shown)
     }
 
     fn change_voters(&self, group: &Group) -> Option<Next> {
@@ -206,12 +210,12 @@ impl Driver<'_> {
         }
         let alive = voters.iter().filter(|replica| self.is_alive(**replica)).count();
         if alive * 2 <= voters.len() {
-            return self.report("waiting: no majority of the new voters answers", self.action.percent);
+            return self.report("waiting: no majority of the new voters is reachable", self.action.percent);
         }
         if voters.contains(&group.leader) {
             return Some(self.take(group, GroupStepKind::ChangeVoters { voters }));
         }
-        // The leader leaves: somebody who stays takes over first.
+        // The leader is being removed, so transfer leadership to a remaining voter first.
         let stays = |replica: &&u64| voters.contains(replica) && self.is_alive(**replica) && group.caught_up(**replica);
         let successor = group.voters.iter().filter(stays).max_by_key(|replica| group.matched.get(replica));
         if let Some(replica) = successor {
@@ -219,7 +223,7 @@ impl Driver<'_> {
         }
         let both: BTreeSet<u64> = voters.union(&group.voters).copied().collect();
         if both == group.voters {
-            return self.report("waiting: no voter that stays can take over leadership", self.action.percent);
+            return self.report("waiting: no remaining voter can take over leadership", self.action.percent);
         }
         Some(self.take(group, GroupStepKind::ChangeVoters { voters: both }))
     }
@@ -230,7 +234,7 @@ impl Driver<'_> {
         Some(self.take(group, GroupStepKind::RemoveLearner { replica: *replica }))
     }
 
-    /// The group is as wanted: the catalog follows, and the action is done.
+    /// Records the group's final membership in the catalog and ends the action.
     fn finish(&self, group: &Group) -> Option<Next> {
         let (state, progress) = match &self.doomed {
             Some(why) => (ActionState::Failed, why.as_str()),
@@ -281,8 +285,8 @@ impl Driver<'_> {
     }
 }
 
-/// The descriptor made to agree with the group: roles as they are, replicas the group does not name left out; with the
-/// check that the group really dropped what leaves. None if they agree.
+/// Returns the descriptor updated to the group's actual members and roles, with a check that any removals are
+/// committed. Returns `None` if the descriptor matches already.
 #[must_use]
 pub fn settled(records: &Records, shard: &Shard, group: &Group) -> Option<(Shard, Option<GroupCheck>)> {
     let mut after = shard.clone();

@@ -1,14 +1,20 @@
-//! How load is spread while nothing else is to do, and why. Pure.
+//! The balancer: plans leader transfers, replica moves and splits that spread load over the nodes, each with a reason
+//! for operators. It runs only while no repair is needed. No I/O.
 //!
-//! In this order: leaders go where they are preferred; a shard with two replicas in one zone gets one in another; leaders go to the zones
-//! that their keyspace names; busy nodes hand leaders, then replicas, to others, and a shard that is too hot for that is cut; last, among nodes that are not busy, counts
-//! of replicas and leaders are evened out.
+//! In order of priority:
+//! 1. return leadership to each shard's preferred replica;
+//! 2. move one of two replicas that share a zone to another zone;
+//! 3. move leaders into their keyspace's leader zones;
+//! 4. move leaders, then replicas, off busy nodes, and split a shard that is too hot for any node;
+//! 5. even out replica and leader counts among nodes that are not busy.
 //!
-//! Invariants: no step lowers the number of zones that a shard is in; a step for load relieves the busier of its two nodes
-//! by [`RELIEF`] of its capacity, so that an even load moves nothing; a shard that was moved for
-//! load rests for [`REST_MS`], whoever controls the cluster; the catalog's own shard moves only for its zones.
+//! Invariants:
+//! - no step reduces the number of zones that a shard is in;
+//! - a load-based step relieves the busier of its two nodes by [`RELIEF`] of its capacity, so even load moves nothing;
+//! - a shard that was moved for load is not moved again for [`REST_MS`], even by another controller;
+//! - the catalog's shard moves only to spread over zones.
 //!
-//! Not here: how busy a node is (burden); replicas that shards need (repair).
+//! Not here: measuring node load (`load`), replacing lost replicas (`repair`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,37 +36,37 @@ use crate::catalog::placement::{Load, Loads, is_for_leaders};
 use crate::catalog::records::{Record, runs};
 use crate::catalog::zones::{self, others};
 
-/// Most leaders or replicas that are told to move in one round. A leader costs its shard a few heartbeats without one; of the replicas only
-/// so many are copied at once as of any action.
+/// Maximum number of moves planned per round. A leader transfer leaves its shard leaderless for a few heartbeats.
+/// Concurrent replica copies are limited separately, like all actions.
 const SHIFTS_AT_ONCE: usize = 16;
 
-/// Most pairs of nodes that are looked at for a step, the most uneven first: each looks at all shards.
+/// Maximum number of node pairs examined per step, most uneven first. Each pair costs a pass over all shards.
 const PAIRS_MAX: usize = 64;
 
-/// An average over a minute begins at nothing with a node's process, and is right after three.
+/// Uptime after which a node's one-minute load average, which starts at zero, is accurate.
 const MEASURED_SECONDS: u64 = 180;
 
-/// A shard that was moved for load stays for so long.
+/// How long a shard stays in place after a load-based move.
 const REST_MS: u64 = 600_000;
 
-/// Steps for balance, as they are taken and as people are told of them.
+/// Balancing steps, and their descriptions for operators.
 #[derive(Debug, Default)]
 pub(super) struct Balance {
     pub(super) steps: Vec<Step>,
     pub(super) told: Vec<BalanceStep>,
 }
 
-/// A leader or a replica that shall be on another node.
+/// A planned move of a leader or replica to another node.
 struct Shift<'a> {
     shard: &'a Shard,
     from: u64,
     to: u64,
-    /// Of a step for load.
+    /// The load that moves; set only for load-based moves.
     cost: Option<Cost>,
     why: String,
 }
 
-/// What goes from one node to another.
+/// Whether a move transfers leadership or a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Freight {
     Leader,
@@ -69,28 +75,28 @@ enum Freight {
 
 type Burdens = BTreeMap<u64, Burden>;
 
-/// A node with what it carries.
+/// A node id and the node's load.
 type Laden<'a> = (u64, &'a Burden);
 
 impl<'a> Picture<'a> {
-    /// Why nothing is done for balance now.
+    /// Returns why balancing must wait, if it must.
     pub(super) fn keeps_from_balance(&self) -> Option<String> {
         if self.records.cluster.as_ref().is_some_and(|cluster| cluster.balance_paused) {
             return Some("it is paused".to_owned());
         }
         if let Some(action) = self.records.actions.values().find(|action| runs(action)) {
-            return Some(format!("action {} on shard {} ends first", action.action_id, action.shard_id));
+            return Some(format!("action {} on shard {} must finish first", action.action_id, action.shard_id));
         }
         (!self.observed.calm).then(|| "nodes or shards changed a few seconds ago".to_owned())
     }
 
-    /// What is done next.
+    /// Plans the next balancing steps.
     pub(super) fn balance(&self) -> Balance {
         let home = self.homecoming();
         if !home.steps.is_empty() || !self.holders_answer() {
             return home;
         }
-        // Before this level, other builds may take over that move back by counts what was moved for load.
+        // Below this level, a controller of an older build could undo load-based moves to even out the counts.
         let by_load = self.records.cluster.as_ref().is_some_and(|cluster| of_cluster(cluster).0 >= SPLITS);
         let burdens = if by_load { self.burdens() } else { Burdens::new() };
         let loads = Loads::of(self.records);
@@ -105,7 +111,7 @@ impl<'a> Picture<'a> {
         found.or_else(|| self.even_out(&loads, &burdens, Freight::Leader).map(leaders)).unwrap_or_default()
     }
 
-    /// Leaders that are not where they are preferred, and can be.
+    /// Transfers leadership back to preferred replicas that are able to lead.
     fn homecoming(&self) -> Balance {
         let mut balance = Balance::default();
         let movable = self.idle_shards().filter(|shard| !self.observed.stuck.contains(&shard.shard_id));
@@ -113,8 +119,8 @@ impl<'a> Picture<'a> {
             let kind = GroupStepKind::TransferLeader { replica: replica.replica_id };
             balance.steps.push(self.group_step(shard, group.leader_node, kind));
             balance.told.push(BalanceStep {
-                what: format!("hands the leadership of shard {} to node {}", shard.shard_id, replica.node_id),
-                why: "it belongs there while that node is well".to_owned(),
+                what: format!("transfers the leadership of shard {} to node {}", shard.shard_id, replica.node_id),
+                why: "that node is its preferred leader and is healthy".to_owned(),
             });
         }
         balance
@@ -127,18 +133,18 @@ impl<'a> Picture<'a> {
         is_due.then_some((shard, group, preferred))
     }
 
-    /// A shard with two replicas in one zone while a node of another could take one. One at a time.
+    /// Moves one replica of a shard that has two in one zone, if a node in another zone can host it.
     fn spread_over_zones(&self, loads: &Loads) -> Option<Vec<Shift<'a>>> {
         let takers = loads.clone().only(|node| self.takes(node));
         let shift = |shard: &'a Shard| {
-            // A learner was put where it is by a person.
+            // Learners stay: an operator placed them.
             let voters = voter_nodes(shard);
             let is_crowded = |replica: &&Replica| {
                 let node = replica.node_id;
                 voters.contains(&node) && self.zones.crowd(node, &voters) > 1
             };
             let mut crowded: Vec<&Replica> = shard.replicas.iter().filter(is_crowded).collect();
-            // The leader stays if another can go.
+            // Prefer moving a follower.
             crowded.sort_by_key(|replica| replica.replica_id == shard.preferred_leader_replica_id);
             crowded.into_iter().find_map(|replica| {
                 let from = replica.node_id;
@@ -156,7 +162,7 @@ impl<'a> Picture<'a> {
         self.records.nodes.get(&node).map_or_else(String::new, zones::name)
     }
 
-    /// Leaders that are outside of the zones their keyspace names, while a voter in one could lead.
+    /// Moves leaders that are outside their keyspace's leader zones to a voter inside them.
     fn lead_in_zones(&self, mut loads: Loads) -> Option<Vec<Shift<'a>>> {
         let mut shifts = Vec::new();
         for shard in self.movable() {
@@ -168,7 +174,7 @@ impl<'a> Picture<'a> {
             let rank = |node: &u64| (loads.get(*node).map(|load| load.leaders_with(1)), *node);
             let Some(to) = heirs.min_by_key(rank) else { continue };
             loads.move_leader(from, to);
-            let why = format!("its keyspace wants its leaders in {}", self.zone(to));
+            let why = format!("its keyspace prefers leaders in {}", self.zone(to));
             shifts.push(Shift { shard, from, to, cost: None, why });
             if shifts.len() == SHIFTS_AT_ONCE {
                 break;
@@ -177,7 +183,7 @@ impl<'a> Picture<'a> {
         (!shifts.is_empty()).then_some(shifts)
     }
 
-    /// Moves from a busy node to one that is less so which together bring relief; the largest first.
+    /// Finds moves from a busy node to a less busy one, largest first, that together bring at least [`RELIEF`].
     fn relieve(&self, burdens: &Burdens, freight: Freight) -> Option<Vec<Shift<'a>>> {
         if !self.observed.measured {
             return None;
@@ -203,7 +209,7 @@ impl<'a> Picture<'a> {
                 let why = words((busy, from), (idle, to));
                 shifts.push(Shift { shard, from: busy, to: idle, cost: Some(cost), why });
                 if relief((from, to), (&left, &taken)) >= RELIEF {
-                    // What is too much for one round follows in the next ones.
+                    // The remaining moves follow in later rounds.
                     shifts.truncate(if freight == Freight::Leader { SHIFTS_AT_ONCE } else { ACTIONS_MAX });
                     return Some(shifts);
                 }
@@ -212,12 +218,12 @@ impl<'a> Picture<'a> {
         None
     }
 
-    /// Cuts the shard that keeps a node busy and would keep any other as busy, if half of it could go.
+    /// Splits a shard that would overload any node, if moving half of its load would help.
     fn cut_hottest(&self, burdens: &Burdens) -> Option<Balance> {
         if !self.observed.measured {
             return None;
         }
-        // What shards cost after a cut is told by what they cost before, for a while.
+        // For a while after a split, the load averages still describe the unsplit shard.
         let is_new = |shard: &Shard| {
             shard.range_changed_ms != 0 && self.observed.now_ms.saturating_sub(shard.range_changed_ms) < REST_MS
         };
@@ -239,12 +245,13 @@ impl<'a> Picture<'a> {
         };
         let (shard, leader_node, why) = self.uneven(burdens).into_iter().find_map(cut)?;
         let Shard { shard_id, epoch, .. } = *shard;
-        let told = BalanceStep { what: format!("cuts shard {shard_id} where half of its load is"), why: why.clone() };
+        let told =
+            BalanceStep { what: format!("splits shard {shard_id} into two halves of equal load"), why: why.clone() };
         let cut = Cut { shard: shard_id, epoch, leader_node, by_load: true, why };
         Some(Balance { steps: vec![Step::Cut(cut)], told: vec![told] })
     }
 
-    /// Pairs of which one node is so much busier, by both averages, that the other could relieve it.
+    /// Returns the pairs of nodes whose utilization differs by at least [`RELIEF`] in both averages, most uneven first.
     fn uneven<'b>(&self, burdens: &'b Burdens) -> Vec<(Laden<'b>, Laden<'b>)> {
         let is_measured = |node: u64| {
             let machine = self.observed.machines.get(&node);
@@ -270,7 +277,7 @@ impl<'a> Picture<'a> {
         pairs
     }
 
-    /// Replicas, or leaders, each from the node that is the fullest by then to the emptiest.
+    /// Evens out replica or leader counts by repeatedly moving one from the fullest node to the emptiest.
     fn even_out(&self, loads: &Loads, burdens: &Burdens, freight: Freight) -> Option<Vec<Shift<'a>>> {
         let (mut loads, mut burdens, mut shifts) = (loads.clone(), burdens.clone(), Vec::new());
         while shifts.len() < SHIFTS_AT_ONCE
@@ -291,7 +298,7 @@ impl<'a> Picture<'a> {
         (!shifts.is_empty()).then_some(shifts)
     }
 
-    /// One replica, or one leader, from the fullest node to the emptiest, by their weights. Nodes whose processors are busy are left alone.
+    /// Finds one move from the fullest node to the emptiest, relative to their weights. Skips nodes with busy CPUs.
     fn level(&self, loads: &Loads, burdens: &Burdens, freight: Freight, before: &[Shift<'a>]) -> Option<Shift<'a>> {
         let is_quiet = |node: u64| burdens.get(&node).is_none_or(|burden| !burden.is_busy());
         let loads = loads.clone().only(is_quiet);
@@ -311,7 +318,7 @@ impl<'a> Picture<'a> {
                 (Some(from), Some(to)) => to.takes_quietly(&self.cost(shard, freight, full, empty), from),
                 (None, _) | (_, None) => true,
             };
-            // A leader goes along only if nothing else can, or if there are too many as well.
+            // Move a leading replica only if no other can move, or if the node also has too many leaders.
             let prefers_leader = most.leaders >= least.leaders + 2;
             let rank = |shard: &&Shard| {
                 let leads = preferred(shard).is_some_and(|replica| replica.node_id == full);
@@ -338,7 +345,7 @@ impl<'a> Picture<'a> {
         self.idle_shards().filter(move |shard| !stays(shard))
     }
 
-    /// Whether a shard's leader, or a replica that does not lead unless it is the only one, may go from one node to another.
+    /// Whether the move is allowed. A leading replica is moved only if it is the shard's only replica.
     fn may_go(&self, shard: &Shard, freight: Freight, from: u64, to: u64) -> bool {
         let leads = preferred(shard).is_some_and(|replica| replica.node_id == from);
         match freight {
@@ -350,7 +357,7 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Whether a node may take over a replica of another one.
+    /// Whether node `to` may take over the shard's replica from node `from`.
     fn may_take(&self, shard: &Shard, from: u64, to: u64) -> bool {
         replica_on(shard, from).is_some()
             && replica_on(shard, to).is_none()
@@ -366,12 +373,12 @@ impl<'a> Picture<'a> {
         shard.replicas.iter().filter(can_lead).map(|replica| replica.node_id)
     }
 
-    /// What the one node is relieved of and the other one takes on.
+    /// Returns the load that a move shifts from one node to the other.
     fn cost(&self, shard: &Shard, freight: Freight, from: u64, to: u64) -> Cost {
         let cores = |node| replica_on(shard, node).map_or([0.0; 2], |replica| self.cores(shard, replica.replica_id));
         match freight {
             Freight::Leader => {
-                // It goes on as a follower, as the other was one.
+                // Leader and follower swap roles, so only the difference moves.
                 let ([minute, ten], [other_minute, other_ten]) = (cores(from), cores(to));
                 Cost { cores: [minute - other_minute, ten - other_ten].map(|cores| cores.max(0.0)), bytes: 0.0 }
             }
@@ -382,7 +389,7 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Has shards prefer their leaders elsewhere; the next round moves them.
+    /// Changes the shards' preferred leaders. The next round transfers leadership.
     fn lead(&self, shifts: Vec<Shift<'_>>) -> Balance {
         let mut change = Change::default();
         let mut told = Vec::new();
@@ -397,7 +404,7 @@ impl<'a> Picture<'a> {
         balance(change, told)
     }
 
-    /// Begins moves of replicas.
+    /// Starts replica move actions.
     fn carry(&self, shifts: Vec<Shift<'_>>) -> Balance {
         let Some(mut cluster) = self.records.cluster.clone() else { return Balance::default() };
         let mut change = Change::default();
@@ -419,7 +426,7 @@ impl<'a> Picture<'a> {
         balance(change, told)
     }
 
-    /// The shard with what a step for load moves of it.
+    /// Returns the shard's descriptor with a record of the load that is being moved, if any.
     fn noted(&self, shift: &Shift<'_>) -> Shard {
         let Some(cost) = &shift.cost else { return shift.shard.clone() };
         let [minute, _] = cost.cores;
@@ -442,7 +449,7 @@ fn preferred(shard: &Shard) -> Option<&Replica> {
     shard.replicas.iter().find(|replica| replica.replica_id == shard.preferred_leader_replica_id)
 }
 
-/// Why the one node has too much, in words.
+/// Describes the imbalance in counts between two nodes.
 fn counts(freight: Freight, (full, most): (u64, &Load), (empty, least): (u64, &Load)) -> String {
     let (things, many, few) = match freight {
         Freight::Replica => ("replicas", most.replicas, least.replicas),
@@ -451,7 +458,7 @@ fn counts(freight: Freight, (full, most): (u64, &Load), (empty, least): (u64, &L
     if most.weight == least.weight {
         return format!("node {full} has {many} {things}, node {empty} {few}");
     }
-    // As kvctl has it: most nodes weigh 1.
+    // In kvctl's unit, in which the default weight is 1.
     let weight = |load: &Load| f64::from(load.weight) / 100.0;
     format!(
         "node {full} of weight {} has {many} {things}, node {empty} of weight {} {few}",

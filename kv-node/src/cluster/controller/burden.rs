@@ -1,12 +1,12 @@
-//! How busy nodes are, and what it changes to move a leader or a replica. Pure.
+//! The balancer's load model: the utilization of each node, and the effect of moving a leader or replica. No I/O.
 //!
-//! A node is as busy as the scarcer of two things it has: processors, by its weight, and disk. Processor use counts twice, over a
-//! minute and over ten, and a step must help by both: a peak that passes moves nothing.
+//! A node's utilization is the higher of its CPU utilization, scaled by its weight, and its disk utilization. CPU use
+//! is averaged over one minute and over ten. A move must improve both averages, so a short spike moves nothing.
 //!
-//! Invariants: measurements lag behind what was moved, so that what a step moved is taken from them at one node and added at
-//! the other, less and less as they follow.
+//! Invariants: the averages lag behind a move, so the moved load is subtracted at the source and added at the target.
+//! This correction decays as the averages catch up.
 //!
-//! Not here: which steps are taken (balance).
+//! Not here: choosing moves (`balance`).
 
 use std::collections::BTreeMap;
 
@@ -18,27 +18,27 @@ use crate::catalog::edits::replica_on;
 use crate::catalog::placement::weight;
 use crate::catalog::records::runs;
 
-/// By so much of its capacity a step must relieve the busier of its two nodes.
+/// The fraction of its capacity by which a step must relieve the busier of its two nodes.
 pub(super) const RELIEF: f64 = 0.1;
 
-/// Below this no step could bring relief, so that only counts of replicas and leaders matter.
+/// Utilization below which no step can bring enough relief, so only replica and leader counts matter.
 pub(super) const BUSY: f64 = 2.0 * RELIEF;
 
-/// With which the two averages follow a change.
+/// Time constants of the two exponential moving averages.
 const TIME_CONSTANTS_MS: [f64; 2] = [60_000.0, 600_000.0];
 
-/// What a node carries, and what it can.
+/// A node's CPU and disk use, and its capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Burden {
     cores: Cores,
-    /// Cores that it should use at most, by its weight.
+    /// The node's CPU cores, scaled by its weight.
     capacity: f64,
     bytes: f64,
-    /// With what is free.
+    /// `bytes` plus the free disk space.
     space: f64,
 }
 
-/// What a node is relieved of.
+/// The CPU and disk use that a move shifts between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Cost {
     pub(super) cores: Cores,
@@ -52,7 +52,7 @@ impl Cost {
 }
 
 impl Burden {
-    /// Of what the node can take: over a minute and over ten.
+    /// Returns the utilization as a fraction of capacity, over one minute and over ten.
     pub(super) fn uses(&self) -> Cores {
         self.processors().map(|used| used.max(self.disk()))
     }
@@ -61,7 +61,7 @@ impl Burden {
         self.processors().into_iter().any(|used| used >= BUSY)
     }
 
-    /// Whether the node can take this on for the sake of counts, and stay quiet and no fuller than the one that gives it.
+    /// Whether the node can accept a count-based move without becoming busy, or its disk fuller than the source's.
     pub(super) fn takes_quietly(self, cost: &Cost, from: &Self) -> bool {
         let after = self.plus(cost);
         !after.is_busy() && after.disk() <= from.disk().max(BUSY)
@@ -89,15 +89,15 @@ fn add(cores: Cores, more: Cores, sign: f64) -> Cores {
     [minute + sign * more_minute, ten + sign * more_ten]
 }
 
-/// Why one node is relieved by another, in words.
+/// Describes the imbalance in load between two nodes.
 pub(super) fn words((busy, from): (u64, &Burden), (idle, to): (u64, &Burden)) -> String {
     let ([from_cores, _], [to_cores, _]) = (from.processors(), to.processors());
     let (of, from, to) =
-        if from.disk() > from_cores { ("disk", from.disk(), to.disk()) } else { ("processors", from_cores, to_cores) };
+        if from.disk() > from_cores { ("disk", from.disk(), to.disk()) } else { ("CPU", from_cores, to_cores) };
     format!("node {busy} uses {:.0} % of its {of}, node {idle} {:.0} %", from * 100.0, to * 100.0)
 }
 
-/// By how much the busier of two nodes is relieved, by both averages.
+/// Returns the drop in the higher utilization of two nodes, in the average that improves less.
 pub(super) fn relief(before: (&Burden, &Burden), after: (&Burden, &Burden)) -> f64 {
     let busier = |(one, other): (&Burden, &Burden)| {
         let ([minute, ten], [other_minute, other_ten]) = (one.uses(), other.uses());
@@ -108,7 +108,7 @@ pub(super) fn relief(before: (&Burden, &Burden), after: (&Burden, &Burden)) -> f
 }
 
 impl Picture<'_> {
-    /// Of the nodes that tell.
+    /// Returns the load of each node that reports its resources.
     pub(super) fn burdens(&self) -> BTreeMap<u64, Burden> {
         let tells = |node: &Node| {
             let machine = self.observed.machines.get(&node.node_id).filter(|machine| machine.cores > 0)?;
@@ -120,7 +120,7 @@ impl Picture<'_> {
             for replica in &shard.replicas {
                 let Some(burden) = burdens.get_mut(&replica.node_id) else { continue };
                 let [minute, ten] = self.cores(shard, replica.replica_id);
-                // The node tells only what it used in the last minute; shards tell how that differs from the last ten.
+                // A node reports only a one-minute average. Its ten-minute average is estimated from its replicas'.
                 burden.cores = add(burden.cores, [0.0, ten - minute], 1.0);
                 burden.bytes += bytes;
                 burden.space += bytes;
@@ -132,16 +132,16 @@ impl Picture<'_> {
         burdens
     }
 
-    /// What a replica costs its node.
+    /// Returns a replica's CPU use.
     pub(super) fn cores(&self, shard: &Shard, replica: u64) -> Cores {
         self.observed.costs.get(&(shard.shard_id, replica)).copied().unwrap_or_default()
     }
 
-    /// Milliseconds since the last step that spread load with a shard has ended.
+    /// Returns the milliseconds since the shard's last load-based move ended.
     pub(super) fn since_shift(&self, shard: &Shard, shift: &LoadShift) -> u64 {
         let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
         let ended_ms = last.map_or(0, |action| if runs(action) { u64::MAX } else { action.ended_ms });
-        // Clocks of two controllers differ, and one that is set back must not hold a shard for long.
+        // Controllers' clocks differ, and a clock that was set back must not pin a shard for long.
         let since = self.observed.now_ms.abs_diff(shift.at_ms);
         if ended_ms > shift.at_ms { since.min(self.observed.now_ms.saturating_sub(ended_ms)) } else { since }
     }
@@ -153,7 +153,7 @@ impl Picture<'_> {
             burden.cores = add(burden.cores, [minute, ten], 1.0);
         }
         if let Some(burden) = burdens.get_mut(&shift.from_node_id) {
-            // A replica that is gone takes its own average over ten minutes along.
+            // A removed replica no longer contributes its ten-minute average.
             let left = if replica_on(shard, shift.from_node_id).is_some() { ten } else { minute };
             burden.cores = add(burden.cores, [minute, left], -1.0);
         }

@@ -1,6 +1,6 @@
-//! What shards cost in the small cluster of the scripts, as its nodes measure it.
+//! Test support: simulates the CPU and disk measurements that nodes report in the controller's golden scripts.
 //!
-//! Not here: how that cluster lives (world).
+//! Not here: the rest of the simulated cluster (`world`).
 
 use std::collections::BTreeMap;
 
@@ -8,18 +8,18 @@ use super::observed::{Cores, Group, Machine};
 use super::transfers::Transfers;
 use crate::catalog::records::Records;
 
-/// Of every node.
+/// CPU cores of every node.
 const CORES: u32 = 4;
 const DISK: u64 = 1000;
 
 const TIME_CONSTANTS: [f64; 2] = [60.0, 600.0];
 
-/// What a shard costs its leader, and each of the others.
+/// The CPU cores that a shard uses on its leader and on each follower.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Load {
     pub(super) leader: f64,
     pub(super) follower: f64,
-    /// Comes and goes every so many seconds; 0: stays.
+    /// The load switches on and off at this interval in seconds; 0 for constant load.
     pub(super) wave: u64,
 }
 
@@ -31,12 +31,12 @@ pub(super) struct Costs {
     pub(super) transfers: Transfers,
     replicas: BTreeMap<(u64, u64), Cores>,
     nodes: BTreeMap<u64, f64>,
-    /// When the processes of nodes began that were started again.
+    /// The start time of each restarted node.
     started: BTreeMap<u64, u64>,
 }
 
 impl Costs {
-    /// A shard was cut where half of its load is.
+    /// Divides a shard's load evenly between it and its split child.
     pub(super) fn halve(&mut self, shard: u64, child: u64) {
         let whole = self.loads.get(&shard).copied().unwrap_or_default();
         let half = Load { leader: whole.leader / 2.0, follower: whole.follower / 2.0, ..whole };
@@ -73,7 +73,7 @@ impl Costs {
         (self.replicas, self.nodes) = (replicas, nodes);
     }
 
-    /// What a node measured is forgotten with its process.
+    /// Resets a node's measurements, as a restart does.
     pub(super) fn restart(&mut self, records: &Records, node: u64) {
         self.started.insert(node, self.seconds);
         self.nodes.remove(&node);
@@ -102,7 +102,7 @@ impl Costs {
     }
 }
 
-/// An average that follows what is now.
+/// Advances an exponential moving average.
 fn follow(average: f64, now: f64, seconds: u64, constant: f64) -> f64 {
     now + (average - now) * (-(seconds as f64) / constant).exp()
 }

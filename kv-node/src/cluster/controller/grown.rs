@@ -1,9 +1,11 @@
-//! Which shards are cut because they hold too much, and which are joined because they hold little. Pure.
+//! Plans automatic splits of large shards and merges of small adjacent ones. No I/O.
 //!
-//! Invariants: one at a time, since each takes a number from the same counter; a shard whose keyspace says no stays as it is; only what
-//! the cluster cut by itself is joined by itself, and nothing that would soon be cut again.
+//! Invariants:
+//! - one starts per round, since each allocates an id from the same counter;
+//! - a keyspace with automatic splits turned off is left alone;
+//! - only automatic splits are undone by automatic merges, and not if the result would soon be split again.
 //!
-//! Not here: how a shard is cut or joined (split, merge); what is too much for a node (balance).
+//! Not here: executing splits and merges (`split`, `merge`), load-based splits (`balance`).
 
 use std::collections::BTreeMap;
 
@@ -18,20 +20,20 @@ use super::step::{Cut, Step};
 use crate::catalog::edits::levels::of_cluster;
 use crate::catalog::edits::merges;
 
-/// For people who read sizes in GiB.
+/// The unit of sizes in messages.
 const MEBIBYTE: u64 = 1 << 20;
 
-/// Neighbours are joined if together they hold at most this part of what a shard is cut above.
+/// Adjacent shards are merged if their total size is at most the split threshold divided by this.
 const SMALL: u64 = 4;
 
-/// So much is copied at most to join a shard with the one before it.
+/// The most data that an automatic merge may copy.
 const COPIED_BYTES: u64 = 64 * MEBIBYTE;
 
-/// Cores that both take together at most, over ten minutes: what was cut for its load stays so.
+/// Maximum ten-minute CPU use of both shards together, so that a load-based split is not undone.
 const IDLE_CORES: f64 = 0.1;
 
 impl Picture<'_> {
-    /// Whether the cluster may cut a shard by itself.
+    /// Whether the shard may be split or merged automatically.
     pub(super) fn may_cut(&self, shard: &Shard) -> bool {
         let keyspace = self.records.keyspaces.get(&shard.keyspace_id);
         let is_automatic = keyspace.is_some_and(|keyspace| keyspace.split() != SplitMode::Off);
@@ -42,19 +44,20 @@ impl Picture<'_> {
             && !self.observed.uncut.contains(&shard.shard_id)
     }
 
-    /// What a shard of this one's keyspace holds at most.
+    /// Returns the size above which the shard is split.
     fn most_bytes(&self, shard: &Shard) -> Option<u64> {
         let keyspace = self.records.keyspaces.get(&shard.keyspace_id)?;
         Some(if keyspace.split_bytes == 0 { SPLIT_BYTES } else { keyspace.split_bytes })
     }
 
-    /// The smallest two neighbours of those that stayed small.
+    /// Starts merging the smallest eligible pair of adjacent shards.
     pub(super) fn join_smallest(&self) -> Option<Step> {
         let Observed { now_ms, merge_after_ms, .. } = *self.observed;
         if merge_after_ms == 0 {
             return None;
         }
-        // Both have been as they are for that long: a load that comes every hour finds what was cut for it.
+        // Both ranges must have been unchanged for that long, so that splits for an hourly load survive until it
+        // returns.
         let is_quiet =
             |shard: &&Shard| now_ms.saturating_sub(shard.range_changed_ms) >= merge_after_ms && self.may_cut(shard);
         let quiet: Vec<&Shard> = self.idle_shards().filter(is_quiet).collect();
@@ -77,16 +80,16 @@ impl Picture<'_> {
         let pairs = quiet.iter().filter(|giver| giver.joinable && !has_past(giver)).filter_map(joined);
         let (bytes, taker) = pairs.min_by_key(|(bytes, _)| *bytes)?;
         let request = MergeShardsRequest { shard_id: taker.shard_id, epoch: taker.epoch };
-        let why = format!("it and the next one hold {} MiB together", bytes.div_ceil(MEBIBYTE));
+        let why = format!("it and the next shard hold {} MiB together", bytes.div_ceil(MEBIBYTE));
         let (change, action) = merges::merge(self.records, &request, &why, self.observed.now_ms).ok()?;
         let why = format!(
-            "action {} joins shards {} and {}: {why}",
+            "action {} merges shards {} and {}: {why}",
             action.action_id, taker.shard_id, action.merged_shard_id
         );
         Some(Step::Catalog { change, why, check: None })
     }
 
-    /// The largest shard of those that hold more than they may.
+    /// Starts splitting the largest shard that exceeds its split threshold.
     pub(super) fn cut_largest(&self) -> Option<Step> {
         let excess = |shard: &Shard| {
             let most = self.most_bytes(shard)?;
@@ -96,7 +99,7 @@ impl Picture<'_> {
         let large = self.idle_shards().filter_map(|shard| Some((excess(shard)?, shard)));
         let ((bytes, most), shard) = large.max_by_key(|((bytes, _), _)| *bytes)?;
         let leader_node = self.observed.groups.get(&shard.shard_id)?.leader_node;
-        let why = format!("it holds {} MiB, and is cut above {} MiB", bytes / MEBIBYTE, most / MEBIBYTE);
+        let why = format!("it holds {} MiB, above the split threshold of {} MiB", bytes / MEBIBYTE, most / MEBIBYTE);
         Some(Step::Cut(Cut { shard: shard.shard_id, epoch: shard.epoch, leader_node, by_load: false, why }))
     }
 }

@@ -1,9 +1,10 @@
-//! When the cluster's feature level rises. Pure.
+//! Activates a pending feature level (the cluster version that gates new formats) after a rolling upgrade. No I/O.
 //!
-//! Invariants: a level is in force only once every member has noted it for good, so that none can come back with a build that
-//! does not know it; what all have noted is in force, also if the catalog forgot it (`kv-node unsafe-recover-shard`).
+//! Invariants: a level becomes active only once every member has persisted it, so none can return with a build that
+//! does not support it. A level that all have persisted is activated even if the catalog lost it in
+//! `kv-node unsafe-recover-shard`.
 //!
-//! Not here: what a person asks for (catalog, edits, levels).
+//! Not here: the operator's request to finish an upgrade (`catalog::edits::levels`).
 
 use kv_proto::levels::BY_ITSELF;
 
@@ -16,17 +17,17 @@ use crate::catalog::records::Record;
 use crate::catalog::view::is_member;
 
 impl Picture<'_> {
-    /// The next step on the way to a higher level, if one is due.
+    /// Returns the next step towards a higher feature level, if one is due.
     pub(super) fn raise_level(&self) -> Option<Step> {
         let mut cluster = self.records.cluster.clone()?;
         let (level, next) = of_cluster(&cluster);
         let (known, noted) = (self.lowest(|levels| levels.known)?, self.lowest(|levels| levels.noted)?);
         let why = if noted > level {
             cluster.feature_level = noted;
-            format!("all nodes have noted feature level {noted}: it is in force")
+            format!("all nodes have persisted feature level {noted}: it is now active")
         } else if next < BY_ITSELF && known >= BY_ITSELF {
             cluster.next_feature_level = BY_ITSELF;
-            format!("all nodes know feature level {BY_ITSELF}: they note it")
+            format!("all nodes support feature level {BY_ITSELF}: it is now pending")
         } else {
             return None;
         };
@@ -35,7 +36,7 @@ impl Picture<'_> {
         catalog(change, &why)
     }
 
-    /// Over all members; None unless each answers.
+    /// Returns the minimum over all members; `None` if any is unreachable.
     fn lowest(&self, of: impl Fn(&Levels) -> u32) -> Option<u32> {
         let members = self.records.nodes.values().filter(|node| is_member(node));
         let levels = members.map(|node| self.observed.levels.get(&node.node_id).map(&of));

@@ -1,10 +1,11 @@
-//! The next step of a merge, from what stands in the catalog and what the leaders of both shards say. Pure.
+//! Plans the next step of merging two adjacent shards, from the catalog and the status of both leaders. No I/O.
 //!
-//! The keys go over piece by piece. After each the catalog follows, so that the shards serve between two pieces.
+//! Keys move from the source (right) shard to the target (left) shard in chunks. The source is frozen while a chunk
+//! moves. The catalog is updated after each chunk, so both shards serve requests in between.
 //!
-//! Invariants: a shard that was frozen goes on as soon as it is certain which keys are left to it, whoever leads the catalog then.
+//! Invariants: a frozen shard resumes as soon as its remaining range is certain, even if the controller has changed.
 //!
-//! Not here: which shards are joined (grown); what the groups do (kv-raft, merge).
+//! Not here: choosing shards to merge (`resize`), moving the data (kv-raft).
 
 use bytes::Bytes;
 use kv_proto::keys::Layout;
@@ -19,37 +20,37 @@ use crate::catalog::edits::nodes::ended;
 use crate::catalog::records::{Record, RecordKey, Records};
 use crate::catalog::view::layout;
 
-/// After so long nothing more is begun: what went over stays there.
+/// No further chunk is started after this time. Keys that have moved stay in the target.
 const GIVE_UP_MS: u64 = 600_000;
 
-/// How both shards are after a step, as their groups say.
+/// The boundary between the two shards after a step, as their Raft groups report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Border {
-    /// Where the one ends that takes the keys over, encoded.
+    /// The encoded end key of the target shard.
     pub end: Bytes,
-    /// Its range epoch.
+    /// The target's range epoch.
     pub takers_epoch: u64,
-    /// That of the other one.
+    /// The source's range epoch.
     pub givers_epoch: u64,
-    /// Why no more keys go over, if that is so.
+    /// Why the merge cannot continue, if it cannot.
     pub refusal: Option<String>,
 }
 
-/// What comes next.
+/// Returns the merge's next step.
 #[must_use]
 pub fn next(records: &Records, observed: &Observed, action: &Action, taker: &Shard) -> Option<Step> {
     let Some(giver) = records.shards.get(&action.merged_shard_id) else {
         return Some(end(action, ActionState::Failed, "the other shard no longer exists", observed.now_ms));
     };
     let [Some(taking), Some(giving)] = [taker, giver].map(|shard| observed.groups.get(&shard.shard_id)) else {
-        return report(action, "waiting: one of the shards has no leader that answers");
+        return report(action, "waiting: one of the shards has no reachable leader");
     };
     let is_late = observed.now_ms.saturating_sub(action.started_ms) > GIVE_UP_MS;
     // A merged shard has the later of both times, which would expire the other shard's keys early.
     let refusal = if taking.is_ahead || giving.is_ahead {
         Some("the timestamps of one of the shards are ahead of the clocks (see `kvctl doctor`)")
     } else {
-        is_late.then_some("it took too long")
+        is_late.then_some("the merge timed out")
     };
     let is_over = giving.frozen && taking.range_end == giver.end;
     let has_changed = taking.range_epoch > taker.range_epoch || giving.range_epoch > giver.range_epoch;
@@ -60,7 +61,7 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, taker: &Sha
         return Some(follow(action, [taker, giver], &border, observed.now_ms));
     }
     if !giving.frozen && refusal.is_some() {
-        // Or it could be frozen yet, by an entry that is on its way.
+        // Raise the source's range epoch, or a log entry in flight could still freeze it.
         let (key, range_epoch, leader_node) = (Bytes::new(), giving.range_epoch, giving.leader_node);
         let (shard, epoch, kind) = (giver.shard_id, giver.epoch, GroupStepKind::GiveUpSplit { key, range_epoch });
         return Some(Step::Group(GroupStep { shard, epoch, leader_node, kind }));
@@ -80,7 +81,7 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, taker: &Sha
     }))
 }
 
-/// The catalog follows what the groups did.
+/// Returns the step that records the new boundary in the catalog.
 #[must_use]
 pub fn follow(action: &Action, [taker, giver]: [&Shard; 2], border: &Border, now_ms: u64) -> Step {
     let mut change = Change::default();
@@ -100,7 +101,7 @@ pub fn follow(action: &Action, [taker, giver]: [&Shard; 2], border: &Border, now
             (ended(action, ActionState::Done, &progress, now_ms), progress)
         }
         Some(why) => {
-            let progress = format!("shard {giver} keeps what it has left: {why}");
+            let progress = format!("shard {giver} keeps its remaining keys: {why}");
             (ended(action, ActionState::Failed, &progress, now_ms), progress)
         }
         None => {
@@ -112,7 +113,7 @@ pub fn follow(action: &Action, [taker, giver]: [&Shard; 2], border: &Border, now
     Step::Catalog { change, why: format!("action {} on shard {taker}: {progress}", action.action_id), check: None }
 }
 
-/// A shard that does not give its keys ends the merge.
+/// Returns the step that fails the merge because the source refused to hand over its keys.
 #[must_use]
 pub fn refused(action: &Action, why: &str, now_ms: u64) -> Step {
     end(action, ActionState::Failed, &format!("shard {} keeps its keys: {why}", action.merged_shard_id), now_ms)

@@ -1,9 +1,8 @@
-//! What the nodes say of themselves at one moment, condensed for the plan.
+//! The observed state of the cluster: the status reports of all nodes, condensed as input for the controller's planner.
 //!
-//! Invariants: of several replicas that claim to lead a shard, and that a majority answers, only the one of the highest term
-//! is believed.
+//! Invariants: if several replicas claim to lead a shard with a quorum, the one with the highest term counts.
 //!
-//! Not here: asking the nodes (run).
+//! Not here: polling the nodes (`run`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,111 +17,111 @@ use super::silence::Silent;
 /// Entries a learner may be behind and still count as caught up: far less than a second of a busy shard.
 pub const CAUGHT_UP_ENTRIES: u64 = 256;
 
-/// Nodes greet each other with every heartbeat.
+/// A node counts as reachable if a peer heard from it this recently. Nodes contact each other at every heartbeat.
 const HEARD_WITHIN_MS: u64 = 5000;
 
-/// A group as its leader sees it.
+/// A shard's Raft group, as its leader reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// Where the leader is.
+    /// The leader's node.
     pub leader_node: u64,
-    /// Which replica leads.
+    /// The leader's replica id.
     pub leader: u64,
-    /// In which term.
+    /// The leader's Raft term.
     pub term: u64,
-    /// Replica ids; both sets while a change is half done.
+    /// The voters' replica ids; the union of both configurations during joint consensus.
     pub voters: BTreeSet<u64>,
-    /// Replica ids.
+    /// The learners' replica ids.
     pub learners: BTreeSet<u64>,
     /// Last index of the leader's log.
     pub last: u64,
-    /// What the others have on disk, by replica id.
+    /// Each follower's last durable log index, by replica id.
     pub matched: BTreeMap<u64, u64>,
-    /// How often its range was changed.
+    /// The version of the shard's key range.
     pub range_epoch: u64,
-    /// Where that ends, encoded.
+    /// The encoded end key of the shard's range.
     pub range_end: Bytes,
-    /// It serves nothing: another shard is taking its keys over.
+    /// Whether the shard is frozen for a merge, and serves no requests.
     pub frozen: bool,
-    /// Its timestamps are far ahead of the clocks.
+    /// Whether the shard's timestamps are far ahead of the clocks.
     pub is_ahead: bool,
 }
 
 /// The feature levels of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Levels {
-    /// The newest that its build knows.
+    /// The newest level that the node's build supports.
     pub known: u32,
-    /// The newest that its data folder may be used at.
+    /// The level persisted in the node's data directory.
     pub noted: u32,
 }
 
-/// What a node has to work with, and how much of it is used.
+/// A node's CPU and disk capacity and use.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Machine {
-    /// Cores it may use; 0 of one that does not tell.
+    /// Available CPU cores; 0 if the node does not report them.
     pub cores: u32,
-    /// Cores it used lately.
+    /// Recent CPU use in cores.
     pub cores_used: f64,
-    /// Bytes of its disk.
+    /// Disk size in bytes.
     pub disk_total: u64,
-    /// Of these, free ones.
+    /// Free disk space in bytes.
     pub disk_free: u64,
-    /// Since its process began, and with it what it measures.
+    /// Time since the process, and with it the measurements, started.
     pub uptime_seconds: u64,
 }
 
-/// Cores over the last minute, and over the last ten.
+/// CPU use in cores, averaged over one minute and over ten.
 pub type Cores = [f64; 2];
 
-/// One round of asking everyone.
+/// The result of polling all nodes once.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
     /// Wall clock of the controller.
     pub now_ms: u64,
-    /// Nodes that answered.
+    /// Nodes that responded.
     pub alive: BTreeSet<u64>,
-    /// Nodes that answered, or that one that answered has just heard of.
+    /// Nodes that responded, or that a responding node has just heard from.
     pub heard: BTreeSet<u64>,
-    /// Nodes that were silent lately.
+    /// Nodes that are or recently were unreachable.
     pub silent: Silent,
-    /// Of those that answered, nodes whose disk is nearly full.
+    /// Responding nodes whose disk is nearly full.
     pub full: BTreeSet<u64>,
-    /// Free bytes of those that answered, beyond those with which they begin to refuse writes.
+    /// Each responding node's free bytes above its `disk_free_min`.
     pub room: BTreeMap<u64, u64>,
-    /// Bytes of each shard that has a leader, as of a minute ago at most; of none whose range has changed since.
+    /// The size of each shard with a leader, at most a minute old. Absent if the shard's range has changed since.
     pub bytes: BTreeMap<u64, u64>,
-    /// Of those that answered.
+    /// The feature levels of the responding nodes.
     pub levels: BTreeMap<u64, Levels>,
-    /// Of those that answered, nodes that may lead.
+    /// Responding nodes that may lead.
     pub may_lead: BTreeSet<u64>,
     /// Replicas that exist, as (shard, replica).
     pub held: BTreeSet<(u64, u64)>,
-    /// Of these, replicas in quarantine.
+    /// Quarantined replicas, as (shard, replica).
     pub damaged: BTreeSet<(u64, u64)>,
     /// Groups that have a leader, by shard.
     pub groups: BTreeMap<u64, Group>,
-    /// Shards whose leader could not be moved lately: they wait, the others do not wait for them.
+    /// Shards whose leader transfer failed recently. They are skipped so that they do not block other shards.
     pub stuck: BTreeSet<u64>,
-    /// Shards that lately turned out to have no key to be cut at.
+    /// Shards in which no split key was found recently.
     pub uncut: BTreeSet<u64>,
-    /// Neighbours that stayed small for so long may be merged; 0 for none.
+    /// Adjacent shards may be merged after staying small for this long; 0 disables merges.
     pub merge_after_ms: u64,
-    /// Whether leaders and replicas may be moved just for balance now.
+    /// Whether the cluster has been stable for long enough to balance it.
     pub calm: bool,
-    /// Of those that answered.
+    /// The resources of the responding nodes.
     pub machines: BTreeMap<u64, Machine>,
-    /// What replicas cost their nodes, as (shard, replica); nothing of those that cost nothing.
+    /// CPU use by (shard, replica). Idle replicas are absent.
     pub costs: BTreeMap<(u64, u64), Cores>,
-    /// Whether these say how it is now: no leader has moved just before.
+    /// Whether the load figures are reliable, which they are not just after a leader has moved.
     pub measured: bool,
 }
 
-/// What a controller observed last; nothing where none is at work.
+/// The controller's latest observation; empty on a node whose controller is inactive.
 pub type Sight = Arc<ArcSwapOption<Observed>>;
 
 impl Observed {
-    /// Condenses the answers, by node id.
+    /// Condenses status responses, given by node id.
     #[must_use]
     pub fn new(now_ms: u64, answers: &BTreeMap<u64, NodeStatus>) -> Self {
         let mut observed = Self { now_ms, ..Self::default() };
@@ -164,7 +163,7 @@ impl Observed {
             self.damaged.insert((replica.shard_id, replica.replica_id));
         }
         let known = self.groups.get(&replica.shard_id).map_or(0, |group| group.term);
-        // One that a majority does not answer could take no step.
+        // A leader without a quorum could not execute any step.
         if replica.role != "leader" || replica.no_quorum || replica.term < known {
             return;
         }
@@ -185,14 +184,14 @@ impl Observed {
         self.bytes.insert(replica.shard_id, replica.data_bytes);
     }
 
-    /// What the shards hold, to be remembered.
+    /// Returns the shard sizes for reuse in later rounds.
     #[must_use]
     pub fn sizes(&self) -> Sizes {
         let epoch = |shard: &u64| self.groups.get(shard).map_or(0, |group| group.range_epoch);
         self.bytes.iter().map(|(shard, bytes)| (*shard, (epoch(shard), *bytes))).collect()
     }
 
-    /// Takes sizes that were measured before. A shard whose range has changed since has another one, which nobody knows yet.
+    /// Uses sizes that were measured earlier, except for shards whose range has changed since.
     #[must_use]
     pub fn with_sizes(mut self, sizes: &Sizes) -> Self {
         let is_same = |shard: &u64, epoch: u64| self.groups.get(shard).is_some_and(|group| group.range_epoch == epoch);
@@ -206,7 +205,7 @@ impl Observed {
 pub type Sizes = BTreeMap<u64, (u64, u64)>;
 
 impl Group {
-    /// Whether the group knows the replica at all.
+    /// Whether the replica is a voter or learner of the group.
     #[must_use]
     pub fn names(&self, replica: u64) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)

@@ -1,6 +1,6 @@
-//! What the controller would do next for balance, and how busy it sees each node, for people. Pure.
+//! The report behind `kvctl balance`: each node's load, and the balancer's next steps or the reason it waits. No I/O.
 //!
-//! Invariants: the steps are those of the plan itself, from what the controller observed last.
+//! Invariants: the steps come from the real planner, run on the controller's latest observation.
 
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{GetBalanceResponse, Node, NodeLoad};
@@ -12,38 +12,39 @@ use crate::catalog::records::Records;
 use crate::catalog::view::is_member;
 use crate::catalog::zones::Zones;
 
-/// The answer to whoever asks; `observed` is None where the controller has not looked around yet.
+/// Builds the report. `observed` is `None` until the controller has polled the nodes.
 #[must_use]
 pub fn outlook(records: &Records, observed: Option<&Observed>) -> GetBalanceResponse {
     let paused = records.cluster.as_ref().is_some_and(|cluster| cluster.balance_paused);
     let Some(observed) = observed else {
-        let waiting = "the controller has just begun on another node, and looks around first".to_owned();
+        let waiting = "the controller has just moved to another node and has not polled the nodes yet".to_owned();
         return GetBalanceResponse { paused, waiting, ..Default::default() };
     };
     let zones = Zones::of(records);
     let picture = Picture { records, observed, zones: &zones };
     let steps = picture.balance().told;
-    let first = || picture.needed().first().map(|step| format!("something else goes first: {step}"));
+    let first = || picture.needed().first().map(|step| format!("another step has priority: {step}"));
     let waiting = picture.keeps_from_balance().or_else(first);
     let waiting = waiting.or_else(|| if steps.is_empty() { picture.lacks() } else { None }).unwrap_or_default();
     GetBalanceResponse { paused, nodes: picture.loads(), steps, waiting }
 }
 
 impl Picture<'_> {
-    /// What the plan would have to know to spread load.
+    /// Returns the missing precondition for load-based balancing, if any.
     fn lacks(&self) -> Option<String> {
         let mut holders = self.records.shards.values().flat_map(|shard| &shard.replicas);
         if let Some(silent) = holders.find(|replica| !self.observed.alive.contains(&replica.node_id)) {
-            return Some(format!("node {} holds replicas and does not answer", silent.node_id));
+            return Some(format!("node {} holds replicas and is unreachable", silent.node_id));
         }
         let (level, _) = self.records.cluster.as_ref().map(of_cluster)?;
         if level < SPLITS {
             return Some(format!(
-                "only counts of replicas and leaders matter below feature level {SPLITS}: `kvctl upgrade finish`, once every node runs this build"
+                "only replica and leader counts are balanced below feature level {SPLITS}: run `kvctl upgrade \
+                 finish` once every node runs this build"
             ));
         }
         (!self.observed.measured)
-            .then(|| "a leader moved in the last 30 s: what was measured does not count yet".to_owned())
+            .then(|| "a leader moved in the last 30 s, so load measurements are not reliable yet".to_owned())
     }
 
     fn loads(&self) -> Vec<NodeLoad> {

@@ -1,6 +1,6 @@
-//! The catalog beside what was observed, with the look-ups that plans need. Pure.
+//! The input of the controller's planners: desired state (the catalog) and observed state, with shared lookups. No I/O.
 //!
-//! Not here: what follows from it (plan, repair, balance).
+//! Not here: the planners (`plan`, `repair`, `balance`).
 
 use kv_proto::limits::REPLICAS_ROOM;
 use kv_proto::pb::admin::v1::{Action, ActionKind, KeyspaceState, Node, NodeState, Replica, Shard};
@@ -10,7 +10,7 @@ use super::step::{GroupStep, GroupStepKind, Step};
 use crate::catalog::records::{Records, runs};
 use crate::catalog::zones::Zones;
 
-/// What a plan is made from.
+/// The desired and observed state from which a plan is made.
 #[derive(Clone, Copy)]
 pub(super) struct Picture<'a> {
     pub(super) records: &'a Records,
@@ -19,7 +19,7 @@ pub(super) struct Picture<'a> {
 }
 
 impl<'a> Picture<'a> {
-    /// Shards that exist and that no action works on.
+    /// Returns the shards that are neither being created nor deleted, and have no running action.
     pub(super) fn idle_shards(&self) -> impl Iterator<Item = &'a Shard> + use<'a> {
         let records = self.records;
         let deleting = move |shard: &&Shard| {
@@ -38,8 +38,8 @@ impl<'a> Picture<'a> {
         Step::Group(GroupStep { shard: shard.shard_id, epoch: shard.epoch, leader_node, kind })
     }
 
-    /// Whether an action counts as going on. One that waits for a node or a leader that does not answer copies nothing,
-    /// and must not keep others from going on for as long as that lasts. Nor do cuts and merges wait for others: a shard may be frozen.
+    /// Whether an action counts towards the concurrency limit. An action that waits for an unreachable node or leader
+    /// copies nothing, and must not block others. Splits and merges are exempt too, because a shard may be frozen.
     pub(super) fn takes_a_place(&self, action: &Action) -> bool {
         let answers = |node: &u64| *node == 0 || self.observed.alive.contains(node);
         let copies_little = matches!(action.kind(), ActionKind::Split | ActionKind::Merge);
@@ -63,31 +63,32 @@ impl<'a> Picture<'a> {
             && group.caught_up(replica.replica_id)
     }
 
-    /// Whether a node that takes nothing now is worth waiting for: it may just be starting again.
+    /// Whether an unreachable node is worth waiting for, because it may just be restarting.
     pub(super) fn is_back_soon(&self, node: u64) -> bool {
         let Observed { alive, silent, .. } = self.observed;
         !alive.contains(&node) && !silent.is_doubtful(node)
     }
 
-    /// Nodes whose disks a replica might fill. With two of three replicas a shard serves, on full disks it does not.
+    /// Returns the nodes whose disk a replica of the shard might fill. A shard serves with two of three replicas, but
+    /// not on full disks.
     pub(super) fn without_room_for(&self, shard: &Shard) -> impl Iterator<Item = u64> + '_ {
         let needed = self.observed.bytes.get(&shard.shard_id).map_or(0, |bytes| bytes.saturating_mul(REPLICAS_ROOM));
         self.observed.room.iter().filter(move |(_, room)| **room < needed).map(|(node, _)| *node)
     }
 
-    /// Whether a node is given new replicas: it answers, has room, and was not silent for long just now.
+    /// Whether a node can receive replicas: it is reachable, has disk space, and had no long outage recently.
     pub(super) fn takes(&self, node: u64) -> bool {
         let Observed { alive, full, silent, .. } = self.observed;
         alive.contains(&node) && !full.contains(&node) && !silent.is_doubtful(node)
     }
 
-    /// Whether every node answers that holds a replica.
+    /// Whether every node that hosts a replica is reachable.
     pub(super) fn holders_answer(&self) -> bool {
         let mut replicas = self.records.shards.values().flat_map(|shard| &shard.replicas);
         replicas.all(|replica| self.observed.alive.contains(&replica.node_id))
     }
 
-    /// Nodes that can take replicas now. Asked for each shard, so it looks at no shard.
+    /// Counts the active, reachable nodes. Called once per shard, so it must not iterate over shards.
     pub(super) fn usable_nodes(&self) -> usize {
         let usable = |node: &&Node| node.state() == NodeState::Active && self.observed.alive.contains(&node.node_id);
         self.records.nodes.values().filter(usable).count()

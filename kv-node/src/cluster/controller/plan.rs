@@ -1,12 +1,11 @@
-//! From the catalog and what was observed to the steps of this round. Pure.
+//! The controller's planner: compares the catalog with the observed cluster and returns one round's steps. No I/O.
 //!
-//! Order: what is finished is written down; running actions go on; shards without an action are brought to agree with
-//! their group; then new actions begin, drained nodes are emptied leaders first; last, and only while all is calm, load is
-//! spread.
+//! In order: record completed work, advance running actions, align the descriptors of idle shards with their Raft
+//! groups, move leaders off draining nodes, and start new actions. Load is balanced last, and only in a stable cluster.
 //!
-//! Invariants: balance never begins anything while something else is to do.
+//! Invariants: balancing starts nothing while other work is pending.
 //!
-//! Not here: which new actions there should be (repair, balance); the steps of one action (actions).
+//! Not here: choosing new actions (`repair`, `balance`), the steps of one action (`actions`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Action, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
@@ -23,10 +22,10 @@ use crate::catalog::edits::nodes::holds;
 use crate::catalog::records::{Record, Records, runs};
 use crate::catalog::zones::Zones;
 
-/// Most ended actions kept for people to look at.
+/// Maximum number of ended actions kept for operators to inspect.
 const ENDED_KEPT: usize = 100;
 
-/// All steps of this round.
+/// Returns all steps of this round.
 #[must_use]
 pub fn plan(records: &Records, observed: &Observed) -> Vec<Step> {
     if records.cluster.is_none() {
@@ -43,7 +42,7 @@ pub fn plan(records: &Records, observed: &Observed) -> Vec<Step> {
 }
 
 impl Picture<'_> {
-    /// What is to do in any case, balance left out.
+    /// Returns the required steps, which take priority over balancing.
     pub(super) fn needed(&self) -> Vec<Step> {
         if let Some(step) = self.note_recoveries() {
             return vec![step];
@@ -59,13 +58,13 @@ impl Picture<'_> {
         steps.extend(self.drain_leaders());
         steps.extend(self.begin());
         steps.extend(self.cut_largest());
-        // After what depends on the same records.
+        // Last, so that earlier steps that are conditional on the node records do not conflict.
         steps.extend(self.note_nodes());
         steps.extend(self.forget_ended());
         steps
     }
 
-    /// Shards that elected their first leader, and keyspaces all of whose shards did.
+    /// Marks shards that elected their first leader as created, and keyspaces as ready once all their shards are.
     fn settle_creation(&self) -> Option<Step> {
         let mut change = Change::default();
         let elected = |shard: &&Shard| shard.creating && self.observed.groups.contains_key(&shard.shard_id);
@@ -117,7 +116,7 @@ impl Picture<'_> {
             .collect()
     }
 
-    /// What was counted of silent nodes, for the controllers to come and for people.
+    /// Persists the downtime of unreachable nodes, for later controllers and for operators.
     fn note_nodes(&self) -> Option<Step> {
         let mut change = Change::default();
         for node in self.records.nodes.values() {
@@ -125,10 +124,10 @@ impl Picture<'_> {
                 change.put(Record::Node(Node { silence, ..node.clone() }));
             }
         }
-        catalog(change, "notes which nodes are silent")
+        catalog(change, "records which nodes are unreachable")
     }
 
-    /// Drained nodes that are empty, and lost ones whose replicas have been replaced.
+    /// Marks empty draining nodes as drained, and lost nodes as removed once their replicas are replaced.
     fn nodes_done(&self) -> Option<Step> {
         let mut change = Change::default();
         for node in self.records.nodes.values().filter(|node| holds(self.records, node.node_id).is_empty()) {
@@ -146,7 +145,7 @@ impl Picture<'_> {
             };
             change.put(Record::Node(Node { state: next.into(), ..node.clone() }));
         }
-        catalog(change, "nodes hold nothing any more")
+        catalog(change, "departing nodes have no replicas left")
     }
 
     fn go_on(&self) -> Vec<Step> {
@@ -161,21 +160,21 @@ impl Picture<'_> {
         running.filter_map(|action| actions::next(self.records, self.observed, action)).collect()
     }
 
-    /// What a cancelled action left behind.
+    /// Cleans up after cancelled and interrupted actions.
     fn settle(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         for shard in self.idle_shards() {
             let Some(group) = self.observed.groups.get(&shard.shard_id) else { continue };
             if let Some(taker) = self.cut_short(shard, group) {
                 let request = MergeShardsRequest { shard_id: taker.shard_id, epoch: taker.epoch };
-                let why = "an earlier merge was cut short";
+                let why = "an earlier merge was interrupted";
                 if let Ok((change, action)) = merges::merge(self.records, &request, why, self.observed.now_ms) {
                     steps.extend(catalog(change, &format!("action {}: {why}", action.action_id)));
                 }
                 continue;
             }
             if group.range_epoch > shard.range_epoch && !group.frozen && group.range_end == shard.end {
-                // A change of its range was given up: what is planned next goes by the epoch since then.
+                // A split or merge was aborted. Later plans must use the new range epoch.
                 let mut change = Change::default();
                 change.put(Record::Shard(reshaped(shard, group.range_epoch, self.observed.now_ms)));
                 steps.extend(catalog(change, &format!("shard {} keeps its range", shard.shard_id)));
@@ -191,15 +190,15 @@ impl Picture<'_> {
             } else if let Some((after, check)) = actions::settled(self.records, shard, group) {
                 let mut change = Change::default();
                 change.put(Record::Shard(after));
-                let why = format!("shard {}: the catalog follows the group", shard.shard_id);
+                let why = format!("shard {}: updates the catalog to match the Raft group", shard.shard_id);
                 steps.push(Step::Catalog { change, why, check });
             }
         }
         steps
     }
 
-    /// The shard that was taking over keys of this one when that ended, without the catalog having learnt all of it: merging them again
-    /// finds out where their border is. A controller that was replaced may still have had a step done.
+    /// Returns the target of an interrupted merge of this shard whose result the catalog lacks. Merging them again
+    /// determines their boundary. This happens if a step of a replaced controller was still applied.
     fn cut_short<'a>(&'a self, shard: &Shard, group: &Group) -> Option<&'a Shard> {
         if !group.frozen && group.range_epoch <= shard.range_epoch {
             return None;
@@ -209,7 +208,7 @@ impl Picture<'_> {
         (group.frozen || taking.range_end != taker.end).then_some(taker)
     }
 
-    /// A node that drains leads nothing for longer than it must.
+    /// Transfers leadership away from draining nodes.
     fn drain_leaders(&self) -> Vec<Step> {
         let leads_on_draining = |shard: &&Shard| {
             let group = self.observed.groups.get(&shard.shard_id);
@@ -235,6 +234,6 @@ impl Picture<'_> {
         for action in ended.into_iter().take(surplus).filter(|action| !needed(action)) {
             change.delete(crate::catalog::RecordKey::Action(action.action_id));
         }
-        catalog(change, "forgets old actions")
+        catalog(change, "deletes old actions")
     }
 }

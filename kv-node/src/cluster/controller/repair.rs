@@ -1,11 +1,13 @@
-//! What shards need: replicas off nodes that leave or are gone, wrong ones replaced, as many voters as their keyspace asks
-//! for. Pure.
+//! Plans repairs: moves replicas off draining, lost and dead nodes, replaces corrupt replicas, and restores the
+//! replication factor. No I/O.
 //!
-//! Invariants: at most [`ACTIONS_MAX`] actions go on at once, so that snapshots do not crowd the network; a silent node's
-//! replicas are replaced only where those that answer are a majority without it, and only while most nodes answer, and never onto a disk that this might fill; what leaves a zone stays in it, or goes to one without a
-//! replica of the shard, while there is such a node.
+//! Invariants:
+//! - at most [`ACTIONS_MAX`] actions run at once, so that snapshots do not saturate the network;
+//! - an unreachable node's replica is replaced only if its shard has a quorum without it and most nodes are reachable,
+//!   and never onto a disk that it might fill;
+//! - where possible, a replica moves within its zone or to a zone without a replica of the shard.
 //!
-//! Not here: the steps of one action (actions); how silence is counted (silence).
+//! Not here: the steps of one action (`actions`), measuring downtime (`downtime`).
 
 use std::collections::BTreeSet;
 
@@ -21,11 +23,11 @@ use crate::catalog::placement::Loads;
 use crate::catalog::records::Record;
 use crate::catalog::zones::others;
 
-/// Most actions that go on at once: each may copy a whole shard.
+/// Maximum number of concurrent actions: each may copy a whole shard.
 pub(super) const ACTIONS_MAX: usize = 4;
 
 impl Picture<'_> {
-    /// New actions: all in one change, since each takes a number from the same counter.
+    /// Starts repair actions. They share one catalog change, since each allocates an id from the same counter.
     pub(super) fn begin(&self) -> Option<Step> {
         let mut cluster = self.records.cluster.clone()?;
         let mut free = ACTIONS_MAX
@@ -52,20 +54,20 @@ impl Picture<'_> {
         catalog(change, "begins actions")
     }
 
-    /// What a shard needs, if anything, with the reason.
+    /// Returns the repair action that a shard needs, if any.
     fn repair(&self, shard: &Shard, gone: &BTreeSet<u64>, loads: &mut Loads, action_id: u64) -> Option<Action> {
         let leaves = |node: &u64| matches!(self.state(*node), NodeState::Draining | NodeState::Lost);
         let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
-        // First: a shard that lacks a voter needs the node that is free more than one that is to be drained.
+        // Replacing a dead voter has priority over a drain when both need the same free node.
         if let Some((from, to)) = self.replace_gone(shard, gone, loads) {
             let minutes = self.observed.silent.nodes.get(&from).map_or(0, |silent| silent.as_secs() / 60);
-            let reason = format!("node {from} has been silent for {minutes} minutes");
+            let reason = format!("node {from} has been unreachable for {minutes} minutes");
             return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
         }
         if let Some(from) = shard.replicas.iter().map(|replica| replica.node_id).filter(leaves).min() {
             let is_lost = self.state(from) == NodeState::Lost;
             let reason =
-                if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} drains") };
+                if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} is draining") };
             if let Some(to) = elsewhere(shard, from, BTreeSet::new(), loads) {
                 return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
             }
@@ -84,7 +86,7 @@ impl Picture<'_> {
             return None;
         }
         while nodes.len() < wanted {
-            // A learner that is there already is a head start.
+            // Prefer an existing learner, which already has the data.
             let is_new = |node: &u64| !nodes.contains(node) && self.observed.alive.contains(node);
             let learner = shard
                 .replicas
@@ -98,8 +100,8 @@ impl Picture<'_> {
         Some(Action { reason, ..voters(shard, &nodes, action_id, &caller) })
     }
 
-    /// Nodes that were silent for too long; none while they are half of all that hold replicas: then it is a network or the
-    /// power that is gone, and the few that are left could not hold what all held.
+    /// Returns the nodes that have been unreachable for too long. Returns none while at least half of the nodes with
+    /// replicas are unreachable: that suggests a network or power outage, and the others could not hold all the data.
     fn gone(&self) -> BTreeSet<u64> {
         let replicas = self.records.shards.values().flat_map(|shard| &shard.replicas);
         let holders: BTreeSet<u64> = replicas.map(|replica| replica.node_id).collect();
@@ -109,8 +111,8 @@ impl Picture<'_> {
         silent.iter().copied().filter(is_gone).collect()
     }
 
-    /// The voter of a node that is gone, and the node that takes its place. The node stays a member: if it comes back it
-    /// gives up what was replaced, and takes replicas again.
+    /// Returns a dead node with a voter of the shard, and the node to replace it. The dead node stays a member: if it
+    /// returns, it destroys the replaced replicas and accepts new ones.
     fn replace_gone(&self, shard: &Shard, gone: &BTreeSet<u64>, loads: &mut Loads) -> Option<(u64, u64)> {
         let voters = voter_nodes(shard);
         let from = *voters.intersection(gone).next()?;
@@ -121,8 +123,8 @@ impl Picture<'_> {
         Some((from, elsewhere(shard, from, self.without_room_for(shard).collect(), loads)?))
     }
 
-    /// A replica whose content is wrong: to another node if there is one, else away, and back as a new one; that only
-    /// while all others are there, since the group is smaller meanwhile.
+    /// Replaces a corrupt replica by moving it to another node. Without a spare node, it is removed and later added
+    /// again, but only while all other voters are healthy, since the group is smaller in between.
     fn replace(
         &self,
         shard: &Shard,
@@ -147,15 +149,15 @@ impl Picture<'_> {
         safe.then(|| removal(shard, wrong.node_id, action_id, &Caller { force: &force, ..*caller }))
     }
 
-    /// As many as the keyspace asks for, or a person; in a smaller cluster the largest odd number that fits, since an even one
-    /// survives no more than the odd one below it.
+    /// Returns the desired voter count: the keyspace's replication factor or the operator's override. In a smaller
+    /// cluster it is the largest odd number that fits, since an even number tolerates no more failures.
     fn voters_wanted(&self, shard: &Shard) -> usize {
         let asked = self.records.keyspaces.get(&shard.keyspace_id).map_or(1, |keyspace| keyspace.replicas);
         let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
         if shard.fewer_voters {
             return size(shard.voters.min(asked));
         }
-        // Builds before feature level SPLITS noted what a person forced nowhere else.
+        // Before feature level SPLITS, an operator's override was recorded only in the action.
         let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
         if last.is_some_and(|action| action.state() == ActionState::Done && is_persons(action)) {
             return 0;
@@ -164,14 +166,14 @@ impl Picture<'_> {
         if nodes >= asked { asked } else { nodes.saturating_sub(1) / 2 * 2 + 1 }
     }
 
-    /// Whether the drain of a node was forced to do with fewer replicas.
+    /// Whether the node's drain was forced, which allows shards to continue with fewer replicas.
     fn was_forced(&self, node: u64) -> bool {
         let forced = |action: &Action| action.from_node_id == node && action.forced.iter().any(|name| name == BY_DRAIN);
         self.state(node) == NodeState::Draining && self.records.actions.values().any(forced)
     }
 }
 
-/// The node that takes the place of one that leaves a shard; notes it.
+/// Chooses the target node for a replica that leaves `from`, and counts the replica there.
 fn elsewhere(shard: &Shard, from: u64, mut excluded: BTreeSet<u64>, loads: &mut Loads) -> Option<u64> {
     excluded.insert(from);
     let to = loads.least(&others(shard, from), &excluded)?;

@@ -1,9 +1,11 @@
-//! The loop around the plan: look, plan, execute.
+//! The placement controller's loop: poll the nodes, plan, and execute the steps. All of its I/O is here.
 //!
-//! Invariants: nothing is done while shard 1 is led elsewhere; a plan that asks for anything is made again from the
-//! records as shard 1's leader has them now; each round ends before the next begins.
+//! Invariants:
+//! - the controller is active only while this node leads shard 1, which stores the catalog;
+//! - a non-empty plan is recomputed from a linearizable read of the catalog before it is executed;
+//! - rounds do not overlap.
 //!
-//! Not here: what to do (plan).
+//! Not here: deciding on steps (`plan`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,72 +44,72 @@ use crate::cluster::peers::Peers;
 use crate::config::{Config, live};
 use crate::time::now_ms;
 
-/// Between rounds while nothing is to do; balance and the end of an outage are noticed this late.
+/// Minimum interval between idle rounds, and so the delay in noticing an imbalance or the end of an outage.
 const IDLE: Duration = Duration::from_secs(2);
 
-/// Each round asks every node for an account of all its replicas, which is most of what a thousand idle shards cost. So where rounds
-/// take long, there are so many times that between them, up to [`IDLE_MAX`].
+/// The idle interval is this multiple of a round's duration, up to [`IDLE_MAX`]. Each round fetches the status of all
+/// replicas, which is the main cost of a thousand idle shards.
 const IDLE_REST: u32 = 100;
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// Between rounds while something goes on.
+/// Interval between rounds while work is in progress.
 const BUSY: Duration = Duration::from_millis(150);
 
-/// A change of the catalog begins the next round at once, but after so many times what the last one took, or [`BUSY`] if that is less: a
-/// thousand new shards elect their leaders one after the other, and each round reads all there are.
+/// A catalog change triggers the next round after this multiple of the last round's duration, at most [`BUSY`]. A
+/// thousand new shards elect their leaders one by one, and every round reads all of them.
 const REST: u32 = 4;
 
-/// Between looks whether shard 1 is led here.
+/// Interval between checks whether this node leads shard 1.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Nothing is balanced until everything has been quiet for this long: after a restart leaders come home slowly.
+/// Balancing waits until the cluster has been stable for this long, so leaders return gradually after a restart.
 const CALM_AFTER: Duration = Duration::from_secs(5);
 
-/// A leader that could not be moved is left where it is for this long, when it is moved for balance only.
+/// How long the balancer skips a shard after a failed leader transfer.
 const STUCK: Duration = Duration::from_secs(30);
 
-/// Between two looks at how large shards are.
+/// Interval between refreshes of the shard sizes.
 const SIZES: Duration = Duration::from_secs(30);
 
-/// A shard that has no key to be cut at is left whole for this long.
+/// How long a shard is not split after no split key was found.
 const UNCUT: Duration = Duration::from_secs(600);
 
-/// Steps on groups at once.
+/// Maximum number of concurrent steps on Raft groups.
 const STEPS_AT_ONCE: usize = 8;
 
-/// Nodes asked at once.
+/// Maximum number of concurrent status requests.
 const NODES_AT_ONCE: usize = 32;
 
 /// Longest wait for one step on a group.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs where shard 1's leader is.
+/// The placement controller. Every node has one, which is active while the node leads shard 1.
 pub struct Controller {
     cluster_id: String,
     host: Arc<Host>,
     current: Arc<CurrentCatalog>,
     peers: Peers,
-    /// Told of every change of the catalog.
+    /// Notified of every catalog change that the controller makes.
     changed: Arc<Notify>,
     disturbed: Instant,
     alive: BTreeSet<u64>,
-    /// What this controller counted since it took over.
+    /// The downtime of unreachable nodes.
     silences: Silences,
-    /// As the node was started.
+    /// The node's configuration at startup.
     config: Arc<Config>,
-    /// The last look at the nodes.
+    /// When the nodes were last polled.
     looked: Instant,
     /// Shards whose leader could not be moved, and when.
     stuck: BTreeMap<u64, Instant>,
-    /// Where leaders were.
+    /// Tracks the time since a leader last moved.
     transfers: Transfers,
-    /// What each shard held when its size was last asked for, and when that was.
+    /// The last measured shard sizes, and when they were measured.
     sizes: Option<(Instant, Sizes)>,
-    /// What was observed last, for whoever asks; nothing while another controller is at work.
+    /// The latest observation, shared with the admin service; empty while this controller is inactive.
     sight: Sight,
-    /// Shards that had no key to be cut at, and when.
+    /// Shards in which no split key was found, and when.
     uncut: BTreeMap<u64, Instant>,
-    /// The records as of the last look, and the entry of shard 1 they were read at.
+    /// The cached catalog records, and the log entry of shard 1 at which they were read.
     read: Option<(Option<LogId>, Arc<Records>)>,
 }
 
@@ -145,20 +147,20 @@ impl Controller {
         }
     }
 
-    /// Shows there what it observes.
+    /// Makes the controller publish each observation in this slot.
     #[must_use]
     pub fn showing(self, sight: &Sight) -> Self {
         Self { sight: Arc::clone(sight), ..self }
     }
 
-    /// Has it go by these settings, unless the cluster has others.
+    /// Sets the node's configuration. Cluster settings override it.
     #[must_use]
     pub fn configured(self, config: Arc<Config>) -> Self {
         Self { config, ..self }
     }
 
-    /// Until cancelled. What waits for other nodes then is given up: they may be stopping as well, and what became of it the next
-    /// leader's controller finds out as if this node had crashed.
+    /// Runs until cancelled. Calls in flight are then abandoned, since the other nodes may be stopping too. The next
+    /// controller discovers their outcome, as it would after a crash.
     pub async fn run(mut self, cancel: CancellationToken) {
         let mut leads = false;
         let mut version = self.current.watch();
@@ -198,7 +200,7 @@ impl Controller {
         }
     }
 
-    /// One round; tells whether anything goes on.
+    /// Runs one round. Returns whether work is in progress.
     async fn round(&mut self, replica: &Replica) -> bool {
         let Some(records) = self.local_records().await else { return true };
         let mut observed = self.observe(&records).await;
@@ -218,7 +220,7 @@ impl Controller {
         if plan(&records, &observed).is_empty() {
             return records.actions.values().any(crate::catalog::records::runs);
         }
-        // Something is to do: decide from what the leader has now.
+        // There is work to do, so plan again from a linearizable read.
         let records = match store::read(replica).await {
             Ok(records) => records,
             Err(error) => {
@@ -249,7 +251,7 @@ impl Controller {
         true
     }
 
-    /// What is applied here, without asking anyone: changes are conditional, so an old state does no harm.
+    /// Returns the locally applied records. They may be stale, which is harmless because changes are conditional.
     async fn local_records(&mut self) -> Option<Arc<Records>> {
         let view = match self.host.context().data().view(SYSTEM_SHARD) {
             Ok(view) => view,
@@ -279,7 +281,8 @@ impl Controller {
 
     async fn observe(&mut self, records: &Records) -> Observed {
         let members = records.nodes.values().filter(|node| view::is_member(node)).map(|node| node.node_id);
-        // Sizes cost the nodes something, and change slowly; they must be new before the replicas of a silent node are replaced.
+        // Sizes are costly to measure and change slowly, but must be fresh before an unreachable node's replicas are
+        // replaced.
         let known = self.sizes.take().filter(|(asked, _)| asked.elapsed() < SIZES);
         let without_sizes = known.is_some() && records.nodes.values().all(|node| node.silence.is_none());
         let asked = GetNodeStatusRequest { without_sizes, ..Default::default() };
@@ -288,7 +291,7 @@ impl Controller {
         let answers = stream::iter(members.collect::<Vec<_>>()).map(ask).buffer_unordered(NODES_AT_ONCE);
         let answered = |(node, answer): (u64, Result<NodeStatus, ServiceError>)| async move {
             answer
-                .inspect_err(|error| tracing::debug!(node, %error, "does not answer"))
+                .inspect_err(|error| tracing::debug!(node, %error, "status request failed"))
                 .ok()
                 .map(|status| (node, status))
         };
@@ -308,13 +311,13 @@ impl Controller {
         self.disturbed.elapsed() >= CALM_AFTER
     }
 
-    /// False if the catalog is not as the plan thought.
+    /// Applies a catalog step. Returns false if the write failed, for example because the plan is outdated.
     async fn change(&self, replica: &Replica, records: &Records, step: Step) -> bool {
         let Step::Catalog { change, why, check } = step else { return true };
         if let Some(check) = check
             && let Err(reason) = self.check(&check).await
         {
-            tracing::info!(shard = check.shard, why, reason, "not yet");
+            tracing::info!(shard = check.shard, why, reason, "catalog change postponed");
             return true;
         }
         match store::apply(replica, records, &change).await {
@@ -330,7 +333,7 @@ impl Controller {
         }
     }
 
-    /// Finds the key at which a shard is cut, and what begins that; a shard that has none is left alone for a while.
+    /// Gets a split key from the shard's leader and returns the step that starts the split. Backs off if that fails.
     async fn cut(&mut self, records: &Records, cut: &Cut) -> Option<Step> {
         let step = WireStep::FindSplitKey(FindSplitKeyStep { by_load: cut.by_load });
         let request = self.request(cut.shard, cut.epoch, step);
@@ -341,28 +344,29 @@ impl Controller {
         });
         match begun {
             Ok((change, action)) => {
-                let why = format!("action {} cuts shard {}: {}", action.action_id, cut.shard, cut.why);
+                let why = format!("action {} splits shard {}: {}", action.action_id, cut.shard, cut.why);
                 Some(Step::Catalog { change, why, check: None })
             }
             Err(error) => {
-                tracing::info!(shard = cut.shard, %error, "a shard is not cut now");
+                tracing::info!(shard = cut.shard, %error, "cannot split the shard now");
                 self.uncut.insert(cut.shard, Instant::now());
                 None
             }
         }
     }
 
-    /// Has the next keys of a shard go to the one before it, and the catalog follow. What does not end here is found frozen by the next round.
+    /// Moves the next chunk of a merge and returns the step that records it. After an interruption, the next round
+    /// finds the source frozen.
     async fn merge(&self, records: &Records, step: &Merge) -> Option<Step> {
         let action = records.actions.get(&step.action)?;
         let [taker, giver] = [&step.taker, &step.giver].map(|side| records.shards.get(&side.shard));
         let (taker, giver) = (taker?, giver?);
         match self.border(step, giver).await {
             Ok(border) => Some(merge::follow(action, [taker, giver], &border, now_ms())),
-            // It went on with all it had, or was never frozen.
+            // The source resumed with all its keys, or was never frozen.
             Err(ServiceError::Refused { why, .. }) => Some(merge::refused(action, &why, now_ms())),
             Err(error) => {
-                tracing::info!(shard = taker.shard_id, giver = giver.shard_id, %error, "no keys went over; the next round looks again");
+                tracing::info!(shard = taker.shard_id, giver = giver.shard_id, %error, "merge step failed; the next round retries");
                 None
             }
         }
@@ -384,7 +388,8 @@ impl Controller {
             failpoint!("merge.ceded");
             let taken = ask(&step.taker, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
             if taken.range_end == giver.start {
-                refusal = Some("somebody reads a moment that only one of them still has: try again later".to_owned());
+                refusal =
+                    Some("a client reads a snapshot that only one of the shards still has: try again later".to_owned());
             }
             (ceded.range_epoch, taken)
         };
@@ -398,7 +403,7 @@ impl Controller {
         Ok(Border { end, takers_epoch, givers_epoch, refusal })
     }
 
-    /// Whether the group's committed membership really dropped what is about to leave the catalog.
+    /// Verifies that the group has committed the removal of the replicas that are about to leave the catalog.
     async fn check(&self, check: &GroupCheck) -> Result<(), String> {
         let request = self.request(check.shard, check.epoch, WireStep::Report(ReportStep {}));
         let response = self.peers.replica_step(NodeId(check.leader_node), request, STEP_TIMEOUT).await;
@@ -410,14 +415,14 @@ impl Controller {
         }
     }
 
-    /// Takes a step; the shard if its leader could not be moved.
+    /// Executes a step on a Raft group. Returns the shard's id if a leader transfer failed.
     async fn group(&self, step: Step) -> Option<u64> {
         let Step::Group(step) = step else { return None };
         let GroupStep { shard, epoch, leader_node, .. } = step;
         tracing::info!(%step, "step");
         let request = self.request(shard, epoch, wire(&step.kind));
         if let Err(error) = self.peers.replica_step(NodeId(leader_node), request, STEP_TIMEOUT).await {
-            tracing::info!(%step, %error, "the step was not taken; the next round looks again");
+            tracing::info!(%step, %error, "step failed; the next round retries");
             return matches!(step.kind, GroupStepKind::TransferLeader { .. }).then_some(shard);
         }
         None

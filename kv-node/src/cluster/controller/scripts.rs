@@ -1,18 +1,23 @@
-//! Runs the scripts of `scripts/` in a small cluster.
+//! Test support: runs the controller's golden scripts in `scripts/` against a simulated cluster.
 //!
-//! Commands: `nodes N`, `keyspace NAME replicas=N shards=N [kind=range]`, `plan` (shows only), `round [N]`, `settle` (rounds until
-//! nothing is to do), `show`, `drain N [force=NAME]`, `undrain N`, `kill N`, `start N`, `lost N`, `remove N [force=NAME]`,
-//! `move SHARD from=N to=N`, `learner SHARD node=N`, `promote SHARD node=N`, `voters SHARD nodes=N,N`,
-//! `drop SHARD node=N [force=NAME]`, `cancel ACTION`, `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no key to be cut at),
-//! `slow N`, `fast N`, `full N`, `tight N` (no room for another replica), `calm`, `pass SECONDS` (dead nodes are silent for so long), `deaf N` (answers everybody but the
-//! controller), `takeover` (by the next controller), `unwatched SECONDS` (no controller runs), `silences`,
-//! `newest` (the newest feature level is in force), `node N [zone=NAME] [weight=N]`, `leaders KEYSPACE zones=NAME,NAME`, `size SHARD bytes=N`,
-//! `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (of 4 cores a node), `watch MINUTES` (what balance does meanwhile),
-//! `pause`, `resume`, `outlook` (as people are told), `knows N level=N` (the node runs another build), `finish` (an upgrade),
-//! `split SHARD at=KEY`, `merge SHARD [first=KEY]` (with the next one, whose keys before that one go first), `freeze SHARD` (as by a controller
-//! that dies), `overtake SHARD` (its range was changed otherwise), `hold` (keeps a plan), `late` (executes the kept plan), `actions`.
+//! Commands:
+//! - setup: `nodes N`, `node N [zone=NAME] [weight=N]`, `keyspace NAME replicas=N shards=N [kind=range]`,
+//!   `leaders KEYSPACE zones=NAME,NAME`, `newest` (activates the newest feature level);
+//! - controller: `plan` (only prints), `round [N]`, `settle` (runs rounds until idle), `hold` (saves a plan), `late`
+//!   (executes the saved plan), `takeover` (by a new controller), `calm` (allows balancing);
+//! - admin requests: `drain N [force=NAME]`, `undrain N`, `remove N [force=NAME]`, `move SHARD from=N to=N`,
+//!   `learner SHARD node=N`, `promote SHARD node=N`, `voters SHARD nodes=N,N`, `drop SHARD node=N [force=NAME]`,
+//!   `cancel ACTION`, `split SHARD at=KEY`, `merge SHARD [first=KEY]` (the first chunk ends at KEY), `pause`, `resume`,
+//!   `finish` (an upgrade);
+//! - node state: `kill N`, `start N`, `lost N`, `slow N`, `fast N`, `full N`, `tight N` (no space for another replica),
+//!   `deaf N` (unreachable only for the controller), `knows N level=N` (runs another build);
+//! - shard state: `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no split key),
+//!   `freeze SHARD` (as a crashed controller leaves it), `overtake SHARD` (raises its range epoch),
+//!   `size SHARD bytes=N`, `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (a node has 4 cores);
+//! - time: `pass SECONDS`, `unwatched SECONDS` (with no controller), `watch MINUTES` (prints balancing steps);
+//! - output: `show`, `actions`, `silences` (recorded downtime), `outlook` (the balance report).
 //!
-//! Not here: how that cluster lives (world).
+//! Not here: the simulated cluster (`world`).
 
 use std::error::Error;
 
@@ -209,7 +214,7 @@ impl goldenscript::Runner for World {
             "knows" => {
                 let (node, known) = (id()?, u32::try_from(number(&mut arguments, "level")?)?);
                 if known < self.levels_of(node).noted {
-                    return Err("its build refuses the folder".into());
+                    return Err("its build refuses the data directory".into());
                 }
                 self.levels.insert(node, Levels { known, ..self.levels_of(node) });
                 Ok(String::new())
@@ -292,7 +297,7 @@ impl goldenscript::Runner for World {
     }
 }
 
-/// Plays a script; fails where something else happens than it says.
+/// Runs a script, and fails if the output differs from the recorded output.
 pub(super) fn run(script: &str) {
     let path = format!("{}/src/cluster/controller/scripts/{script}", env!("CARGO_MANIFEST_DIR"));
     let mut world = World { silences: Silences::new(SILENCE_MAX), ..World::default() };

@@ -1,13 +1,16 @@
-//! How long nodes have been silent, and which of them count as gone. Pure.
+//! The controller's failure detector: measures how long nodes have been unreachable, and decides when one is dead. No
+//! I/O.
 //!
-//! What is counted is silence that a controller saw, by a clock that never jumps; the catalog keeps the sum, so the next
-//! controller goes on from there. Time in which nobody looked does not count: after a night without power nobody is gone.
+//! Only downtime that a controller observed counts, measured by a monotonic clock. The catalog stores the total for the
+//! next controller. So no node is declared dead after a power outage of the whole cluster.
 //!
-//! Invariants: a node that anybody hears of is not silent, so a controller whose own links are cut counts nothing; what was
-//! counted is forgotten only once the node has been heard of for a tenth of the limit, so one that comes back for moments
-//! is gone in the end; a silent node costs the catalog a dozen writes at most.
+//! Invariants:
+//! - a node that any peer hears from is reachable, so a fault in the controller's own links adds no downtime;
+//! - downtime is reset only after the node has been reachable for a tenth of the limit, so a flapping node is
+//!   eventually declared dead;
+//! - an outage costs at most a dozen catalog writes.
 //!
-//! Not here: what becomes of the replicas (plan).
+//! Not here: replacing a dead node's replicas (`repair`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,54 +20,54 @@ use kv_proto::pb::admin::v1::{Node, NodeSilence};
 use crate::catalog::Records;
 use crate::catalog::view::is_member;
 
-/// More time than this between two looks was not watched: the controller itself may have stood still.
+/// A longer gap between two polls is not counted: the controller itself may have been paused.
 const UNWATCHED: Duration = Duration::from_secs(60);
 
-/// Writes while a node is silent, until it counts as gone.
+/// How often a node's downtime is written to the catalog before the node is declared dead.
 const WRITES: u32 = 10;
 
-/// What one controller has counted.
+/// Accumulates the downtime of unreachable nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Silences {
     max: Duration,
-    /// None before the first look, which goes on from the catalog.
+    /// `None` before the first poll, which resumes from the totals in the catalog.
     counts: Option<BTreeMap<u64, Count>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Count {
     silent: Duration,
-    /// Since it was heard of again.
+    /// Time since the node became reachable again.
     heard: Duration,
 }
 
-/// The nodes that are silent, or were lately.
+/// The downtime of the nodes that are or recently were unreachable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Silent {
-    /// From when on a node is gone; zero: never.
+    /// The downtime at which a node is declared dead; zero for never.
     pub max: Duration,
-    /// How long each has been silent.
+    /// Accumulated downtime by node.
     pub nodes: BTreeMap<u64, Duration>,
 }
 
 impl Silences {
-    /// Of a controller that takes over; a node that is silent for `max` is gone, with zero none ever is.
+    /// Creates a tracker that declares a node dead after `max`, or never if `max` is zero.
     #[must_use]
     pub fn new(max: Duration) -> Self {
         Self { max, counts: None }
     }
 
-    /// Changes from when on a node is gone; what was counted stays.
+    /// Changes the limit and keeps the accumulated downtime.
     pub fn set_max(&mut self, max: Duration) {
         self.max = max;
     }
 
-    /// Begins anew, from what the catalog says.
+    /// Discards the totals in memory. The next poll reloads them from the catalog.
     pub fn forget(&mut self) {
         self.counts = None;
     }
 
-    /// Adds the time since the last look.
+    /// Adds the time since the last poll, and returns the totals.
     pub fn note(&mut self, records: &Records, heard: &BTreeSet<u64>, passed: Duration) -> Silent {
         let passed = if passed > UNWATCHED { Duration::ZERO } else { passed };
         let before = self.counts.take().unwrap_or_else(|| recorded(records));
@@ -74,7 +77,7 @@ impl Silences {
             let count = if heard.contains(&node) {
                 before.map(|count| Count { heard: count.heard + passed, ..count })
             } else {
-                // One that was heard of at the last look may have fallen silent just now.
+                // A node that was reachable at the last poll may have failed only just now.
                 let silent = before.map_or(Duration::ZERO, |count| count.silent + passed);
                 Some(Count { silent, heard: Duration::ZERO })
             };
@@ -86,7 +89,7 @@ impl Silences {
     }
 }
 
-/// What the controllers before this one counted.
+/// Returns the totals that earlier controllers stored.
 fn recorded(records: &Records) -> BTreeMap<u64, Count> {
     let silent = records.nodes.values().filter_map(|node| Some((node.node_id, node.silence?.counted_ms)));
     let count = |counted_ms| Count { silent: Duration::from_millis(counted_ms), heard: Duration::ZERO };
@@ -94,19 +97,19 @@ fn recorded(records: &Records) -> BTreeMap<u64, Count> {
 }
 
 impl Silent {
-    /// Whether the node has been silent for too long.
+    /// Whether the node has been unreachable for long enough to be declared dead.
     #[must_use]
     pub fn is_gone(&self, node: u64) -> bool {
         !self.max.is_zero() && self.nodes.get(&node).is_some_and(|silent| *silent >= self.max)
     }
 
-    /// Whether the node was silent for so long lately that it is given nothing new yet.
+    /// Whether the node's recent downtime is too long to give it new replicas.
     #[must_use]
     pub fn is_doubtful(&self, node: u64) -> bool {
         self.nodes.get(&node).is_some_and(|silent| *silent >= step(self.max))
     }
 
-    /// What the catalog should say of the node's silence, if that is something else than it says now.
+    /// Returns the new value of the node's downtime record if the catalog needs an update.
     #[must_use]
     pub fn record(&self, node: &Node, now_ms: u64) -> Option<Option<NodeSilence>> {
         let Some(silent) = self.nodes.get(&node.node_id) else { return node.silence.map(|_| None) };
@@ -115,7 +118,7 @@ impl Silent {
             let since_ms = now_ms.saturating_sub(counted_ms);
             return (*silent >= step(self.max)).then_some(Some(NodeSilence { since_ms, counted_ms, max_ms }));
         };
-        // Once the node is gone, or if that never happens, there is nothing left to count for.
+        // Further writes are useless once the node is dead, or if there is no limit.
         let counts = before.counted_ms < max_ms;
         let grew = counted_ms >= before.counted_ms.saturating_add(millis(step(self.max))) || counted_ms >= max_ms;
         let is_due = before.max_ms != max_ms || (counts && grew);
@@ -123,7 +126,7 @@ impl Silent {
     }
 }
 
-/// Silence that is worth a write, and the time after which a node that came back is believed.
+/// Returns the downtime between two catalog writes, which is also how long a node must stay up to reset its total.
 fn step(max: Duration) -> Duration {
     if max.is_zero() { Duration::from_secs(60) } else { max / WRITES }
 }

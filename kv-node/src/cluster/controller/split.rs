@@ -1,12 +1,12 @@
-//! The next step of a split, from what stands in the catalog and what the shard's leader says. Pure.
+//! Plans the next step of splitting a shard, from the catalog and the status of the shard's leader. No I/O.
 //!
-//! The action names the key and the new shard, so that whoever leads next cuts at the same place. The group makes the split by itself, and
-//! the catalog follows; until then the nodes that hold the shard know of it.
+//! The action records the split key and the new shard's id, so a new controller repeats the same split. The Raft group
+//! performs the split, and the catalog records it afterwards. Until then only the shard's own nodes know of it.
 //!
-//! Invariants: a split that takes too long is given up only once the group can never make it any more, since a shard that is in no
-//! catalog would be destroyed.
+//! Invariants: a split that times out is marked failed only once the group can no longer apply it, because a shard that
+//! is missing from the catalog would be destroyed.
 //!
-//! Not here: which shards are cut (plan); what the group does (kv-raft, split).
+//! Not here: choosing shards to split (`resize`, `balance`), applying the split (kv-raft).
 
 use kv_proto::pb::admin::v1::{Action, ActionState, Shard};
 
@@ -17,14 +17,14 @@ use crate::catalog::edits::merges::reshaped;
 use crate::catalog::edits::nodes::ended;
 use crate::catalog::records::{Record, RecordKey};
 
-/// After so long it is given up: it takes milliseconds once the shard has a leader and its transactions end.
+/// A split is aborted after this time. It takes milliseconds once the shard has a leader and no pending transactions.
 const GIVE_UP_MS: u64 = 60_000;
 
-/// What comes next.
+/// Returns the split's next step.
 #[must_use]
 pub fn next(observed: &Observed, action: &Action, shard: &Shard) -> Option<Step> {
     let Some(group) = observed.groups.get(&shard.shard_id) else {
-        return report(action, "waiting: the shard has no leader that answers");
+        return report(action, "waiting: the shard has no reachable leader");
     };
     if group.range_epoch > shard.range_epoch {
         return Some(settle(observed, action, shard, group));
@@ -40,7 +40,7 @@ pub fn next(observed: &Observed, action: &Action, shard: &Shard) -> Option<Step>
     Some(Step::Group(GroupStep { shard, epoch, leader_node: group.leader_node, kind }))
 }
 
-/// The catalog follows what the group did.
+/// Returns the step that records the split's result in the catalog.
 fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) -> Step {
     let mut change = Change::default();
     let mut parent = reshaped(shard, group.range_epoch, observed.now_ms);
@@ -48,14 +48,14 @@ fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) ->
         parent.end = action.split_key.clone();
         let (shard_id, start, end) = (action.new_shard_id, action.split_key.clone(), shard.end.clone());
         let (first_start, first_end, joinable) = (None, None, !action.reason.is_empty());
-        // What was moved of the parent says nothing of its child, which may be moved at once.
+        // The parent's last load-based move does not apply to the child, which may be moved at once.
         let child = Shard { shard_id, start, end, first_start, first_end, joinable, shift: None, ..parent.clone() };
         change.put(Record::Shard(child));
-        (ActionState::Done, format!("shard {shard_id} begins there"))
+        (ActionState::Done, format!("split off shard {shard_id}"))
     } else {
         (
             ActionState::Failed,
-            "given up: transactions over several shards did not end, or the shard had no leader".to_owned(),
+            "aborted: transactions over several shards did not finish, or the shard had no leader".to_owned(),
         )
     };
     let why = format!("action {} on shard {}: {progress}", action.action_id, shard.shard_id);
@@ -63,7 +63,7 @@ fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) ->
     Step::Catalog { change, why, check: None }
 }
 
-/// What an action waits for, written down when it changes.
+/// Returns a step that updates an action's progress text, if the text has changed.
 pub(super) fn report(action: &Action, words: &str) -> Option<Step> {
     if action.progress == words {
         return None;

@@ -1,6 +1,6 @@
-//! What a plan is made of.
+//! The steps of the placement controller's plan: catalog writes, Raft membership changes, shard splits and merges.
 //!
-//! Not here: how steps are carried out (run).
+//! Not here: executing steps (`run`).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,33 +14,33 @@ use crate::catalog::change::Change;
 pub enum Step {
     /// A change of the catalog.
     Catalog {
-        /// What to write.
+        /// The records to write.
         change: Change,
-        /// In one line, for the log.
+        /// A one-line description for the log.
         why: String,
-        /// Must be seen from the group's leader right before.
+        /// A precondition to verify at the group's leader just before the write.
         check: Option<GroupCheck>,
     },
     /// A step on a group's membership.
     Group(GroupStep),
-    /// Finds a key to cut a shard at, and begins to.
+    /// Finds a split key and starts a split.
     Cut(Cut),
-    /// Has the first keys of a shard go to the one before it.
+    /// Moves the next chunk of keys from a shard to its left neighbour.
     Merge(Merge),
 }
 
-/// One part of a merge.
+/// The move of one chunk of a merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merge {
-    /// The action that this belongs to.
+    /// The id of the merge action.
     pub action: u64,
-    /// The shard that takes the keys over.
+    /// The shard that receives the keys.
     pub taker: Side,
-    /// The shard that has them.
+    /// The shard that gives up the keys.
     pub giver: Side,
-    /// Keys of one slot go together.
+    /// Whether keys of one hash slot must move together.
     pub is_hashed: bool,
-    /// It was frozen by a step that did not end: what became of that is found out.
+    /// Whether an interrupted step left the source frozen. This step then determines that step's outcome.
     pub is_frozen: bool,
 }
 
@@ -49,15 +49,15 @@ pub struct Merge {
 pub struct Side {
     /// The shard.
     pub shard: u64,
-    /// Its epoch.
+    /// The shard's epoch.
     pub epoch: u64,
     /// The node that leads, as observed.
     pub leader_node: u64,
-    /// How often its range was changed, as observed.
+    /// The observed version of the shard's key range.
     pub range_epoch: u64,
 }
 
-/// A shard that the cluster cuts by itself.
+/// An automatic split whose split key is still to be chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
     /// The shard.
@@ -66,26 +66,26 @@ pub struct Cut {
     pub epoch: u64,
     /// The node that leads, as observed.
     pub leader_node: u64,
-    /// Half of the requests on either side, rather than half of the data.
+    /// Whether to halve the requests rather than the data.
     pub by_load: bool,
-    /// The reason, for people.
+    /// The reason, for operators.
     pub why: String,
 }
 
-/// Replicas that the group's committed membership must not name any more.
+/// A check that a Raft group has committed the removal of replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCheck {
     /// The shard.
     pub shard: u64,
-    /// Its epoch.
+    /// The shard's epoch.
     pub epoch: u64,
-    /// The node to ask.
+    /// The node that leads, as observed.
     pub leader_node: u64,
-    /// Neither voters nor learners.
+    /// Replicas that must be neither voters nor learners.
     pub gone: BTreeSet<u64>,
 }
 
-/// A step the leader of a group takes.
+/// A step that the leader of a Raft group executes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStep {
     /// The shard.
@@ -94,18 +94,18 @@ pub struct GroupStep {
     pub epoch: u64,
     /// The node that leads, as observed.
     pub leader_node: u64,
-    /// What it does.
+    /// The operation.
     pub kind: GroupStepKind,
 }
 
-/// See [`GroupStep`].
+/// The operation of a [`GroupStep`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupStepKind {
     /// Adds a replica as a learner.
     AddLearner {
-        /// Its id.
+        /// The learner's replica id.
         replica: u64,
-        /// Where it is.
+        /// The learner's node.
         node: u64,
     },
     /// Joint consensus to exactly these voters.
@@ -115,28 +115,28 @@ pub enum GroupStepKind {
     },
     /// Drops a learner.
     RemoveLearner {
-        /// Its id.
+        /// The learner's replica id.
         replica: u64,
     },
-    /// Hands leadership over.
+    /// Transfers leadership.
     TransferLeader {
-        /// To whom.
+        /// The new leader's replica id.
         replica: u64,
     },
-    /// Cuts the shard in two.
+    /// Splits the shard in two.
     Split {
-        /// Where the new one begins, encoded.
+        /// The encoded start key of the new shard.
         key: Bytes,
-        /// The new one.
+        /// The new shard's id.
         child: u64,
         /// The range epoch that this was planned from.
         range_epoch: u64,
     },
-    /// Has the group never make a split that was planned from this range epoch.
+    /// Raises the range epoch, so that the group can never apply a split that was planned from it.
     GiveUpSplit {
-        /// As of the split.
+        /// The key of the aborted split.
         key: Bytes,
-        /// As of the split.
+        /// The range epoch that the aborted split was planned from.
         range_epoch: u64,
     },
 }
@@ -151,9 +151,9 @@ impl fmt::Display for Step {
         match self {
             Self::Catalog { why, .. } => f.write_str(why),
             Self::Group(step) => step.fmt(f),
-            Self::Cut(Cut { shard, epoch, why, .. }) => write!(f, "shard {shard} epoch {epoch} is cut: {why}"),
+            Self::Cut(Cut { shard, epoch, why, .. }) => write!(f, "shard {shard} epoch {epoch} is split: {why}"),
             Self::Merge(Merge { taker, giver, is_frozen, .. }) => {
-                let does = if *is_frozen { "finds out what it took of" } else { "takes keys of" };
+                let does = if *is_frozen { "checks which keys it took from" } else { "takes keys from" };
                 write!(
                     f,
                     "shard {} at node {} {does} shard {} at node {}",
@@ -174,7 +174,7 @@ impl fmt::Display for GroupStep {
             GroupStepKind::RemoveLearner { replica } => write!(f, "remove learner {replica}"),
             GroupStepKind::TransferLeader { replica } => write!(f, "transfer leadership to replica {replica}"),
             GroupStepKind::Split { key, child, .. } => write!(f, "split off shard {child} at {}", key.escape_ascii()),
-            GroupStepKind::GiveUpSplit { key, .. } => write!(f, "give up the split at {}", key.escape_ascii()),
+            GroupStepKind::GiveUpSplit { key, .. } => write!(f, "abort the split at {}", key.escape_ascii()),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A small cluster in which steps do what they say: nodes create what the catalog wants, learners catch up, groups change. One
-//! round is one plan and its execution.
+//! Test support: an in-memory model of a cluster that executes the controller's plans. Nodes create the replicas in the
+//! catalog, learners catch up, and Raft groups change their membership.
 //!
-//! Not here: what scripts can say (scripts).
+//! Not here: the script commands (`scripts`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -48,9 +48,9 @@ pub(super) struct World {
     pub(super) calm: bool,
     pub(super) kept: Option<(Records, Vec<Step>)>,
     pub(super) costs: Costs,
-    /// Shards that have no key to be cut at.
+    /// Shards that have no split key.
     pub(super) whole: BTreeSet<u64>,
-    /// Where the next keys end that one shard takes of another, if they are not all.
+    /// The end key of the next merge chunk; `None` moves all keys.
     pub(super) piece: Option<String>,
 }
 
@@ -88,7 +88,7 @@ impl World {
         self.levels.get(&node).copied().unwrap_or(Levels { known: FIRST, noted: FIRST })
     }
 
-    /// Nodes note the level that is on its way, unless their build does not know it.
+    /// Makes nodes persist the pending feature level if their build supports it.
     pub(super) fn note_level(&mut self) {
         let next = self.records.cluster.as_ref().map_or(FIRST, |cluster| levels::of_cluster(cluster).1);
         for node in self.records.nodes.keys().copied().filter(|node| !self.dead.contains(node)) {
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// What happens between two rounds without the controller: nodes follow the catalog, groups elect, learners catch up.
+    /// Simulates the time between two rounds: nodes apply the catalog, groups elect leaders, and learners catch up.
     pub(super) fn live(&mut self) {
         self.note_level();
         let mut held = BTreeSet::new();
@@ -224,7 +224,7 @@ impl World {
         Ok(())
     }
 
-    /// As the leaders of both would: what is frozen already goes on with what the other has not taken.
+    /// Simulates a merge step. A source that is already frozen resumes with the keys that the target has not taken.
     fn merge(&mut self, base: &Records, step: &Merge) -> Result<(), String> {
         let action = base.actions.get(&step.action).ok_or("no action")?;
         let shard = |side: &Side| base.shards.get(&side.shard).ok_or("no shard");
@@ -315,21 +315,21 @@ impl World {
         format!("shard {id} epoch {epoch}: {} leader {leader} preferred {preferred}", replicas.join(" "))
     }
 
-    /// One look at the nodes after so long.
+    /// Advances time and polls the nodes once.
     pub(super) fn pass(&mut self, seconds: u64) {
         let heard = self.records.nodes.keys().copied().filter(|node| self.is_up(*node)).collect();
         self.silences.note(&self.records, &heard, Duration::from_secs(seconds));
         self.costs.pass(seconds, &self.records, &self.groups);
     }
 
-    /// What balance does in so many minutes.
+    /// Advances time, and returns the balancing steps taken.
     pub(super) fn watch(&mut self, minutes: u64) -> Done {
         let mut lines = String::new();
         for look in 1..=minutes * 60 / LOOK_SECONDS {
             self.pass(LOOK_SECONDS);
             let minute = look * LOOK_SECONDS / 60;
             let is_told =
-                |line: &&str| line.starts_with("balances") || line.contains(" is cut: ") || line.contains(" joins ");
+                |line: &&str| line.starts_with("balances") || line.contains(" is split: ") || line.contains(" merges ");
             for line in self.settle()?.lines().filter(is_told) {
                 let _ = writeln!(lines, "minute {minute}: {line}");
             }
@@ -356,7 +356,7 @@ impl World {
 
     pub(super) fn silences(&self) -> String {
         let silent = self.records.nodes.values().filter_map(|node| Some((node.node_id, node.silence?)));
-        silent.map(|(node, silence)| format!("node {node} silent for {} s\n", silence.counted_ms / 1000)).collect()
+        silent.map(|(node, silence)| format!("node {node} unreachable for {} s\n", silence.counted_ms / 1000)).collect()
     }
 
     pub(super) fn actions(&self) -> String {

@@ -1,16 +1,16 @@
-//! Decides which time this node uses, and whether its wall clock is good enough for it to lead. Pure.
+//! Decides which time this node uses, and whether its wall clock is good enough for it to lead. No I/O.
 //!
 //! The time is the first of these that exists:
 //!
-//! 1. the wall clock that a majority of the answering nodes, this one included, agree on;
+//! 1. the wall clock that a majority of the reachable nodes, this one included, agree on;
 //! 2. a time confirmed earlier whose node's wall clock still agrees with it, this node's first;
 //! 3. any other time confirmed earlier, this node's first;
-//! 4. after a timeout, the earlier of two wall clocks that disagree, or this node's if no peer answers.
+//! 4. after a timeout, the earlier of two wall clocks that disagree, or this node's if no peer is reachable.
 //!
 //! Until then the node has no time: a machine that has just booted may be off by years, and a commit timestamp cannot be
 //! taken back. A confirmed time runs on the monotonic clock, so it survives a step of the wall clock and the loss of all peers.
 //!
-//! Not here: measuring clocks (kv-raft, transport); using the time (kv-raft, clock); the loop that asks (`node/clock`).
+//! Not here: measuring clocks (kv-raft, transport); using the time (kv-raft, clock); the polling loop (`node/clock`).
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ const THIRD_CLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node without a time waits for any peer. It then uses its wall clock for the shards whose only voter it is.
 const FIRST_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same timeout for a wall clock that is far from the newest commit. A machine that boots without a network reaches neither
-/// its peers nor a time server, and one commit with its time would expire keys for good.
+/// Replaces [`FIRST_PEER_TIMEOUT`] if the wall clock is far from the newest commit. A machine that boots without a
+/// network reaches neither its peers nor a time server, and one commit with its time would expire keys irreversibly.
 const SUSPECT_CLOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How far a wall clock may be from the newest commit before it is suspect.
@@ -38,9 +38,9 @@ pub enum Verdict {
     /// Not decided yet.
     #[default]
     Open,
-    /// It may lead.
+    /// The node may lead.
     Trusted,
-    /// It may not, for this reason.
+    /// The node must not lead, for this reason.
     Off(String),
 }
 
@@ -49,11 +49,11 @@ pub enum Verdict {
 pub struct Comparison<'a> {
     /// This node's clocks.
     pub own: ClockSample,
-    /// The clocks of the peers that answer.
+    /// The clocks of the reachable peers.
     pub peers: &'a [ClockSample],
     /// The number of nodes in the cluster, this one included; 0 if it is not known.
     pub members: usize,
-    /// For how long the number of answering peers has been the same.
+    /// For how long the number of reachable peers has been the same.
     pub unchanged_for: Duration,
     /// The time of the last change of the catalog. A clock that shows an earlier time is probably wrong.
     pub not_before: i64,
@@ -98,7 +98,7 @@ impl Comparison<'_> {
             0 => Verdict::Open,
             // With one peer this node may be the only one that can lead. It then does so with the time from `basis`.
             1 if self.undisturbed(&self.own).is_some() || self.has_waited_for_third_clock() => Verdict::Trusted,
-            1 if self.unchanged_for >= REPORT_AFTER => self.off("the only node that answers"),
+            1 if self.unchanged_for >= REPORT_AFTER => self.off("the only reachable node"),
             1 => before,
             answering => self.off(&format!("{} of {answering} nodes", answering - self.peers_near(self.own.wall))),
         }
@@ -112,7 +112,7 @@ impl Comparison<'_> {
         self.peers.iter().filter(|peer| self.agree(peer.wall, wall)).count()
     }
 
-    /// Whether most answering nodes have this wall clock. One node alone is a majority only in a cluster of one.
+    /// Whether most reachable nodes have this wall clock. One node alone is a majority only in a cluster of one.
     fn has_majority(&self, wall: i64) -> bool {
         let agreeing = self.peers_near(wall) + usize::from(self.agree(self.own.wall, wall));
         agreeing * 2 > self.peers.len() + 1 && (agreeing > 1 || self.members == 1)

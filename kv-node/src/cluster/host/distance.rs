@@ -1,29 +1,31 @@
-//! Whether nodes are too far apart for their election timeouts. Pure.
+//! Checks whether the network round-trip time to a peer is too long for the Raft election timeouts. No I/O.
 //!
-//! A vote that takes longer than `election_timeout_min` comes too late, so beyond that nobody is elected. And a leader writes
-//! while a majority answered what it asked within `election_timeout_max`: what it asks next sets out when the answer before
-//! is there, so with more than half of that between them it falls silent again and again.
+//! If a vote takes longer than `election_timeout_min`, no leader can be elected. And a leader accepts writes only while
+//! a majority has acknowledged a message sent within the last `election_timeout_max`. It sends the next message after
+//! the previous response, so with a round trip above half of that timeout, writes stall repeatedly.
 //!
-//! Not here: measuring the way (kv-raft, transport).
+//! Not here: measuring the round-trip time (`kv_raft::transport`).
 
 use std::time::Duration;
 
 use crate::config::Config;
 
-/// Election timeouts that suit a way are so many times as long as the way there and back.
+/// The recommended election timeout as a multiple of the round-trip time.
 const ROUND_TRIPS: u32 = 3;
 
-/// Timeouts are advised in steps of so many milliseconds.
+/// Recommended timeouts are rounded up to a multiple of this.
 const STEP_MS: u128 = 100;
 
-/// Why so long a way to a node and back is too much for these settings, and which suit it; None if it is not.
+/// Returns the problem and the recommended timeouts if the round-trip time is too long for this configuration.
 #[must_use]
 pub fn too_far(config: &Config, round_trip: Duration) -> Option<String> {
     let (min, max) = (config.election_timeout_min, config.election_timeout_max);
     let problem = if round_trip >= min {
-        format!("no leader can be elected across it, since votes must come within election_timeout_min ({min:?})")
+        format!(
+            "no leader can be elected over this link, since votes must arrive within election_timeout_min ({min:?})"
+        )
     } else if round_trip * 2 + config.heartbeat_interval > max {
-        format!("leaders are out of touch between heartbeats, and writes wait, with election_timeout_max at {max:?}")
+        format!("leaders lose their quorum between heartbeats, and writes wait, with election_timeout_max at {max:?}")
     } else {
         return None;
     };
@@ -47,7 +49,7 @@ mod tests {
     fn two_regions_are_no_distance_and_two_continents_are_told_which_settings_suit_them() {
         assert_eq!([1, 80, 150, 175].map(at), [const { None }; 4]);
         let far = at(240).unwrap();
-        assert!(far.starts_with("leaders are out of touch"), "{far}");
+        assert!(far.starts_with("leaders lose their quorum"), "{far}");
         assert!(far.contains("election_timeout_min to 800ms and election_timeout_max to 1000ms"), "{far}");
         let too_far = at(350).unwrap();
         assert!(too_far.starts_with("no leader can be elected"), "{too_far}");

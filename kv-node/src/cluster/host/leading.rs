@@ -1,23 +1,26 @@
-//! Whether the replicas of this node may lead. Pure.
+//! Decides whether this node's replicas may be Raft leaders, given the state of its clock and disk. No I/O.
 //!
-//! Invariants: a clock that is off always refuses; one that is not judged yet only while the shard has other voters; a full
-//! disk only while another voter is on a living node with room, since a shard that nobody leads could not even be read.
+//! Invariants:
+//! - a skewed clock always prevents leading;
+//! - an unverified clock prevents it only if the shard has other voters;
+//! - a full disk prevents it only if another voter is on a live node with free space, since a shard without a leader
+//!   cannot even be read.
 //!
-//! Not here: handing leadership over (kv-raft, membership); measuring (clocks; disk).
+//! Not here: leader transfer (kv-raft), checking the clock and the disk (`clocks`, `node::disk`).
 
 use super::clocks::Verdict;
 
 /// Why this node should not lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusals {
-    /// What it holds of its clock.
+    /// The result of the last clock comparison.
     pub clock: Verdict,
-    /// Its disk is nearly full.
+    /// Set, with a description, while the disk is nearly full.
     pub disk: Option<String>,
 }
 
 impl Refusals {
-    /// The reason, for people.
+    /// Returns the reason for operators, if there is one.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match &self.clock {
@@ -26,7 +29,8 @@ impl Refusals {
         }
     }
 
-    /// Whether a replica may lead; `is_alone` tells whether its shard has no other voter, `has_heir` whether one has room.
+    /// Whether a replica may lead. `is_alone` returns whether it is its shard's only voter, and `has_heir` whether
+    /// another voter has free disk space.
     #[must_use]
     pub fn allow(&self, is_alone: impl FnOnce() -> bool, has_heir: impl FnOnce() -> bool) -> bool {
         let is_trusted = self.clock == Verdict::Trusted || (self.clock == Verdict::Open && is_alone());

@@ -1,6 +1,6 @@
-//! From the catalog and what is held here to what must be created and destroyed. Pure.
+//! Compares the replicas that the catalog assigns to this node with those it has, and lists which to create or destroy.
 //!
-//! Not here: doing it (host).
+//! Not here: executing the steps, or any other I/O (`host`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use crate::catalog::{CatalogView, ShardInfo};
 /// One replica to create or destroy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostStep {
-    /// The catalog wants it and it is not here.
+    /// Creates a replica that the catalog assigns to this node.
     Create(ReplicaSpec),
-    /// It is here and the catalog dropped it.
+    /// Destroys a replica that was removed from the catalog.
     Destroy {
-        /// Its shard.
+        /// The replica's shard.
         shard: ShardId,
-        /// Its id.
+        /// The replica's id.
         replica: ReplicaId,
     },
 }
 
-/// What to do. A shard whose old replica must go first gets its new one in the next round.
+/// Returns the steps of one pass. If a shard's old replica must be destroyed, its new one is created in the next pass.
 #[must_use]
 pub fn plan(
     view: &CatalogView,
@@ -41,7 +41,7 @@ pub fn plan(
     let destroy = held.iter().filter(|(shard, replica)| is_dropped(view, **shard, **replica));
     let destroy = destroy.map(|(shard, replica)| HostStep::Destroy { shard: *shard, replica: *replica });
     let wanted = view.shards().filter_map(|info| Some((info, info.replica_on(node)?)));
-    // A shard that was cut off another one is born here with the entry that cut them, if this node has not applied that yet.
+    // An overlapping stored range means that this node has yet to apply a split, which will create the replica.
     let is_stored = |info: &ShardInfo| {
         stored.iter().any(|record| record.shard == info.id() || record.range.intersection(&info.range).is_some())
     };
@@ -62,14 +62,16 @@ pub fn plan(
     destroy.chain(create).collect()
 }
 
-/// What a new replica holds before it has applied anything. It may get the log from its beginning, and must do with each entry what others did.
+/// Returns a new replica's initial range and range epoch. It may replay the log from the start, and must then apply
+/// each entry exactly as the other replicas did.
 fn first_range(info: &ShardInfo) -> (KeyRange, u64) {
     let start = info.descriptor.first_start.as_ref().unwrap_or(info.range.start());
     let first = info.descriptor.first_end.as_ref().and_then(|end| KeyRange::new(start.clone(), end.clone()));
     first.map_or_else(|| (info.range.clone(), info.descriptor.range_epoch), |first| (first, 0))
 }
 
-/// The first voters of a group, for the one replica that begins it; None for all others and once it has begun.
+/// Returns the initial voters if this replica must initialize its Raft group; `None` for other replicas and existing
+/// groups.
 #[must_use]
 pub fn initial_voters(info: &ShardInfo, replica: ReplicaId) -> Option<BTreeMap<ReplicaId, NodeId>> {
     let descriptor = &info.descriptor;
@@ -85,8 +87,8 @@ fn is_dropped(view: &CatalogView, shard: ShardId, replica: ReplicaId) -> bool {
             let names = info.descriptor.replicas.iter().any(|known| known.replica_id == replica.0);
             !names && replica.0 < info.descriptor.next_replica_id
         }
-        // Deleted, unless the view is older than the shard: views never go back, but a node that lost the file of its
-        // last one begins with whatever it is told first. The catalog's own shard is there before any view is.
+        // The shard was deleted, unless the view predates it. Views never go back, but a node that lost its cache file
+        // starts with the first catalog it receives. The system shard exists before any view.
         None => view.is_gone(shard),
     }
 }

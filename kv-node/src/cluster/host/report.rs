@@ -1,6 +1,6 @@
-//! A replica's account of itself as the admin API shows it.
+//! Converts a replica's Raft state and load into the status messages of the admin API.
 //!
-//! Not here: the node's own account (node, status).
+//! Not here: the status of the whole node (`node::status`).
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use kv_proto::pb::admin::v1::{OldestLock, ReplicaLag, ReplicaLoad, ReplicaStatus
 use kv_raft::transaction::Unfinished;
 use kv_raft::types::{self, ReplicaState};
 
-/// What a replica cost lately.
+/// Converts a replica's recent load.
 #[must_use]
 pub fn replica_load(load: types::ReplicaLoad) -> ReplicaLoad {
     let types::ReplicaLoad { writes, reads, bytes, cores, cores_long } = load;
     ReplicaLoad { writes, reads, bytes, cores, cores_long }
 }
 
-/// With the node it lives on and the epoch the node knows.
+/// Converts a replica's state, adding its node and the shard epoch that the node knows.
 #[must_use]
 pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaStatus {
     let lag = |follower: &kv_raft::types::FollowerState| ReplicaLag {

@@ -1,9 +1,11 @@
-//! The first node of a cluster makes it: shard 1 with itself as the only voter, and the first records.
+//! Creates a new cluster on its first node: starts shard 1 (the metadata Raft group) with this node as its only voter,
+//! and writes the initial catalog.
 //!
-//! Invariants: each stage can be cut short and begun again: the cluster id and the instance id are drawn once and kept
-//! in the identity, the group begins only if its log is empty, and the records are written only if there are none.
+//! Invariants: every stage can be repeated after a crash. The cluster id and instance id are generated once and stored
+//! in the identity file, the group is initialized only if its log is empty, and records are written only if there are
+//! none.
 //!
-//! Not here: every other node (membership).
+//! Not here: how the other nodes join (`membership`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,34 +25,37 @@ use crate::identity::Identity;
 use crate::time::now_ms;
 use crate::version::VERSION;
 
-/// The node that begins a cluster.
+/// The id of the node that creates a cluster.
 pub const FIRST_NODE: NodeId = NodeId(1);
 
 const FIRST_REPLICA: ReplicaId = ReplicaId(1);
 
-/// Between looks at what is not there yet.
+/// Delay between attempts to write the initial records.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a cluster was not made.
+/// Why a cluster could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// Shard 1 does not start.
-    #[error("shard 1 does not start")]
+    /// Shard 1 failed to start.
+    #[error("cannot start shard 1")]
     Start(#[from] StartError),
-    /// Its records cannot be written.
-    #[error("the first records cannot be written")]
+    /// Writing the initial records failed.
+    #[error("cannot write the initial catalog")]
     Store(#[from] StoreError),
-    /// The records there are of another cluster.
-    #[error("shard 1 in this data folder belongs to cluster {found}, the identity says {ours}; nothing was changed")]
+    /// The stored records belong to another cluster.
+    #[error(
+        "shard 1 in this data directory belongs to cluster {found}, but the identity file names {ours}; nothing \
+     was changed"
+    )]
     Foreign {
-        /// In the records.
+        /// The cluster id in the records.
         found: String,
-        /// In the identity.
+        /// The cluster id in the identity file.
         ours: String,
     },
 }
 
-/// Begins shard 1 and writes the first records; does what is left to do of it.
+/// Starts shard 1 and writes the initial records, skipping stages that are complete.
 pub async fn bootstrap(host: &Arc<Host>, identity: &Identity, config: &Config) -> Result<(), BootstrapError> {
     let replica = match host.replica(SYSTEM_SHARD) {
         Some(replica) => replica,
@@ -67,7 +72,7 @@ pub async fn bootstrap(host: &Arc<Host>, identity: &Identity, config: &Config) -
     }
 }
 
-/// Shard 1's first replica, which begins its group.
+/// Returns the parameters of shard 1's first replica, which initializes the Raft group.
 #[must_use]
 pub fn first_replica() -> ReplicaSpec {
     ReplicaSpec {
@@ -97,7 +102,7 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
         ..Node::default()
     };
     let sizes = (config.bootstrap_nodes(), config.default_shards());
-    // Whoever gives the first node a secret means to have a closed cluster.
+    // A first node with a cluster secret creates a secure cluster.
     let has_secret = !config.cluster_secret_file.as_os_str().is_empty();
     let mode = if has_secret { SecurityMode::Required } else { SecurityMode::Open };
     let change = first_records(&identity.cluster_id, node, sizes, config.known_feature_level, mode);

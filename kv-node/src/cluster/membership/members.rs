@@ -1,12 +1,14 @@
-//! A member finds the others by who they are, and asks them whether they take it for the node that it is.
+//! Peer discovery, and the identity check of a restarting member. Peers reject a process that duplicates a running node
+//! or runs on an outdated copy of its data directory.
 //!
-//! Addresses are those of the catalog and those of the node's own list (`join`), since all nodes may have been given new ones
-//! together. Who answers says so himself.
+//! The node tries the addresses in the catalog and in its `join` setting, since all nodes may have changed their
+//! addresses at once. Peers are recognized by the instance id in their response, not by their address.
 //!
-//! Invariants: a member runs no replica before everybody who answers takes it for its node; nobody is waited for who does not
-//! answer; nothing here needs a leader.
+//! Invariants: a member starts no replica until every reachable peer accepts it; unreachable peers are not waited for;
+//! nothing here needs a leader.
 //!
-//! Not here: who is taken for which node (kv-raft, transport); what the catalog is told (node, start).
+//! Not here: deciding whether to accept a peer (`kv_raft::transport`), updating the catalog's addresses
+//! (`node::start`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,50 +26,53 @@ use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
 
-/// What to do about a process that is not taken for its node.
-const EMPTY: &str = "start it with an empty data folder, and it joins as a new node";
+/// Default advice for a process that its peers reject.
+const EMPTY: &str = "start it with an empty data directory, and it joins as a new node";
 
-/// What to do about two processes of one node that only have each other's word.
+/// Advice for two processes with the same node id that only reject each other.
 const RIVAL: &str = "stop one of the two";
 
-/// Between two rounds of a node that is refused. Its peers forget it after some more.
+/// Retry interval of a rejected node. Its peers forget it after a few missed intervals.
 const REFUSED: Duration = Duration::from_secs(1);
 
-/// The same while the process before it may only seem to be alive, and for how many rounds it may.
-const TAKEN: (Duration, u32) = (Duration::from_millis(50), 40);
+/// Retry interval while peers may merely not have noticed that the previous process has exited.
+const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Between two looks for members that are not reached.
+/// How many retries use [`FAST_RETRY_INTERVAL`].
+const FAST_RETRIES_MAX: u32 = 40;
+
+/// Interval between searches for disconnected members.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What looking for members takes.
+/// Finds the other members and introduces this process to them.
 #[derive(Clone, Copy)]
 pub struct Members<'a> {
-    /// Who looks.
+    /// This node's identity.
     pub identity: &'a Identity,
-    /// Its list, and how long an answer may take.
+    /// Provides the `join` list and the response timeout.
     pub config: &'a Config,
-    /// Asks.
+    /// Sends the requests.
     pub peers: &'a Peers,
-    /// Says who there is, and is told where.
+    /// Lists the members and records their discovered addresses.
     pub current: &'a CurrentCatalog,
-    /// Introduces this process.
+    /// Provides this process's handshake.
     pub transport: &'a Transport,
 }
 
-/// What came of asking everybody.
+/// The result of one round of introductions.
 pub struct Asked {
-    /// Who does not take this process for its node.
+    /// A node that rejects this process, and its reason.
     refusal: Option<(NodeId, Refusal)>,
-    /// Who answered.
+    /// The nodes that responded.
     answered: BTreeSet<NodeId>,
-    /// The addresses at which a member did.
+    /// The node that responded at each address.
     taken: BTreeMap<String, NodeId>,
-    /// Whether nobody was silent, who may be starting as well.
+    /// Whether no request timed out. A node that timed out may be starting too.
     is_complete: bool,
 }
 
 impl Asked {
-    /// Whether everybody answered at once and nobody refuses this process.
+    /// Whether no request timed out and no node rejects this process.
     #[must_use]
     pub fn is_welcome(&self) -> bool {
         self.is_complete && self.refusal.is_none()
@@ -75,13 +80,13 @@ impl Asked {
 }
 
 impl Members<'_> {
-    /// Asks all members, wherever they are, whether they take this process for its node.
+    /// Introduces this process to all members, at all their known addresses.
     pub async fn ask_all(&self, cancel: &CancellationToken) -> Result<Asked, JoinError> {
         cancel.run_until_cancelled(self.ask(self.addresses(|_| true).await)).await.ok_or(JoinError::Stopped)
     }
 
-    /// Asks on until nobody who answers refuses this process. One that another node called outdated waits for that node's own word:
-    /// others may not know. `waits` is told by whom it is refused, and why.
+    /// Repeats the introductions until no reachable node rejects this process. A rejection for outdated data stands
+    /// until the same node withdraws it, since others may not know. `waits` receives the rejecting node and the reason.
     pub async fn confirm(
         &self,
         mut asked: Asked,
@@ -104,13 +109,13 @@ impl Members<'_> {
                     help => help,
                 };
                 waits(*by, &format!("{why}; {help}"));
-                let is_brief = !refusal.outdated && taken < TAKEN.1;
+                let is_brief = !refusal.outdated && taken < FAST_RETRIES_MAX;
                 taken += 1;
                 if !is_brief && why != said {
-                    tracing::error!(node = %own, why, help, "this process takes part in nothing");
+                    tracing::error!(node = %own, why, help, "this process is excluded from the cluster");
                     said = why;
                 }
-                let pause = if is_brief { TAKEN.0 } else { REFUSED };
+                let pause = if is_brief { FAST_RETRY_INTERVAL } else { REFUSED };
                 cancel.run_until_cancelled(tokio::time::sleep(pause)).await.ok_or(JoinError::Stopped)?;
             } else if round > 0 {
                 return Ok(());
@@ -120,9 +125,10 @@ impl Members<'_> {
         }
     }
 
-    /// Looks for members that are not reached, until cancelled.
+    /// Searches for disconnected members until cancelled.
     pub async fn follow(&self, cancel: &CancellationToken) {
-        // Members that advertise names answer at the list's addresses too: while one is away, each would call all others every second.
+        // Members that advertise DNS names also respond at the `join` addresses. Remember those addresses, or every
+        // node would call all others each second while one is down.
         let (mut taken, mut were_connected) = (BTreeSet::new(), BTreeSet::new());
         while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
             let connected: BTreeSet<NodeId> =
@@ -133,7 +139,7 @@ impl Members<'_> {
                 taken.clear();
             }
             if view.members().any(|node| is_missing(NodeId(node.node_id))) {
-                // What it says of this process its links hear as well.
+                // Rejections can be ignored here: the Raft transport receives them too.
                 let asked = cancel.run_until_cancelled(self.ask(&self.addresses(is_missing).await - &taken)).await;
                 let answers = asked.into_iter().flat_map(|asked| asked.taken);
                 taken.extend(answers.filter(|(_, node)| connected.contains(node)).map(|(address, _)| address));
@@ -142,13 +148,13 @@ impl Members<'_> {
         }
     }
 
-    /// Where a member may be: all addresses known of those that are looked for, and those of the list where no other one is.
+    /// Returns the addresses to try: those of the missing members, and the `join` addresses that no other member uses.
     async fn addresses(&self, looked_for: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
         let list = super::expand(&self.config.join).await;
         addresses(&self.current.load(), &list, &self.config.advertise, looked_for)
     }
 
-    /// Asks who is there and takes in where they are.
+    /// Introduces this process at each address, and records which member responds there.
     async fn ask(&self, addresses: BTreeSet<String>) -> Asked {
         let within = self.config.election_timeout_max;
         let ask = |address: String| async move {
@@ -169,13 +175,13 @@ impl Members<'_> {
         let hellos: Vec<_> = answers.into_iter().filter_map(|(_, answer)| answer.hello).collect();
         let answered = hellos.iter().map(|hello| NodeId(hello.from_node_id)).collect();
         let refusals = hellos.into_iter().filter_map(|hello| Some((NodeId(hello.from_node_id), hello.refusal?)));
-        // Others know better than another process of this node; then what stays so is said first.
+        // Prefer a peer's rejection to that of a duplicate of this node, and then a permanent reason.
         let refusal = refusals.max_by_key(|(by, refusal)| (*by != self.identity.node(), refusal.outdated));
         Asked { refusal, answered, taken, is_complete }
     }
 }
 
-/// What a member answers whoever asks who it is.
+/// Builds a member's response to an introduction.
 #[must_use]
 pub fn answer(identity: &Identity, transport: &Transport, request: &IntroduceRequest) -> IntroduceResponse {
     IntroduceResponse {
@@ -200,8 +206,8 @@ fn addresses(view: &CatalogView, list: &[String], own: &str, looked_for: impl Fn
     missing.difference(&reached).map(|address| (*address).to_owned()).collect()
 }
 
-/// Where the other members are, by what was answered at these addresses. What a member says of itself counts; one of a build
-/// that does not say is where it answered, unless it answered where it was known to be as well.
+/// Returns the other members' addresses. A member's advertised address wins. An older build that reports none is
+/// located where it responded, unless it also responded at its known address.
 fn whereabouts(
     view: &CatalogView,
     own: &Identity,
@@ -213,7 +219,7 @@ fn whereabouts(
         let id = NodeId(node.node_id);
         let said = match &answer.hello {
             _ if id == own.node() => continue,
-            // It is refused itself, so the node is elsewhere.
+            // The responding process is itself rejected, so the real node is elsewhere.
             Some(hello) if hello.from_node_id == 0 => continue,
             Some(hello) => &hello.address,
             None => address,

@@ -1,14 +1,14 @@
-//! Who begins a cluster when several nodes are started with one list of addresses: the first of the list, once every
-//! other one has said that it is empty too.
+//! Decides which node creates the cluster when several start with the same seed list (`--bootstrap --join`): the first
+//! in the list, once all others have confirmed that they are empty too.
 //!
 //! Invariants:
-//! - of one list at most one node begins, and none while a node of the list belongs to a cluster or does not answer: a
-//!   silent one may hold the data of a cluster, and a second cluster beside it would look like one that lost everything;
-//! - one name for several nodes is the list of all addresses that it has had. That only grows, so no node confirms two lists that
-//!   each lack the first of the other;
-//! - the verdict is pure and is made from answers of one round.
+//! - at most one node of a list creates a cluster, and none does while a listed node is a member or unreachable. An
+//!   unreachable node may hold a cluster's data, and a second cluster would look like total data loss;
+//! - a single DNS name stands for all addresses that it has ever resolved to. This list only grows, so no node confirms
+//!   two lists that each lack the other's first node;
+//! - the decision depends only on the responses of one round.
 //!
-//! Not here: being let in (membership); the first records (bootstrap).
+//! Not here: joining (`membership`), creating the cluster (`bootstrap`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,33 +23,33 @@ use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
 
-/// One node's time to say who it is.
+/// Timeout of one request to a seed.
 const ASK: Duration = Duration::from_secs(2);
 
 /// How a new node gets into a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// It begins the cluster.
+    /// The node creates the cluster.
     Begin,
-    /// There is one: it asks to be let in.
+    /// The node joins an existing cluster.
     Join,
 }
 
-/// The node that looks, and what it was told.
+/// This node's identity and seed list.
 #[derive(Clone, Copy, Debug)]
 struct Own<'a> {
     instance_id: &'a [u8],
     address: &'a str,
     seeds: &'a [String],
-    /// If the seeds are the addresses of one name: how many nodes must be behind them.
+    /// The number of nodes to wait for, if the seeds come from a single DNS name.
     expected: Option<usize>,
 }
 
-/// What each seed answered, in the order of the list.
+/// Each seed's response, in list order.
 type Answers = [Result<IntroduceResponse, String>];
 
-/// Asks all seeds again and again until one round tells the way; `waits` is told why not yet. `list` is what this node tells
-/// others that it was given.
+/// Polls all seeds until it is clear whether to create or join a cluster. `waits` receives the reason for waiting.
+/// `list` is the seed list that this node reports to the others.
 pub async fn meet(
     peers: &Peers,
     identity: &Identity,
@@ -79,7 +79,7 @@ pub async fn meet(
         match decide(own, &answers) {
             Ok(way) => return Ok(way),
             Err(why) if why != said => {
-                tracing::info!(why, "waiting for the other nodes of the list");
+                tracing::info!(why, "waiting for the other nodes in the join list");
                 waits(&why);
                 said = why;
             }
@@ -89,7 +89,7 @@ pub async fn meet(
     }
 }
 
-/// The way in, or why it is not known yet.
+/// Returns whether to create or join a cluster, or why that is still undecided.
 fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
     let clusters: BTreeSet<&str> = answers.iter().flatten().map(|answer| answer.cluster_id.as_str()).collect();
     let clusters: Vec<&str> = clusters.into_iter().filter(|cluster| !cluster.is_empty()).collect();
@@ -100,7 +100,7 @@ fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
     }
     let nodes: BTreeSet<_> = answers.iter().flatten().map(|answer| &answer.instance_id).collect();
     if let Some(expected) = own.expected.filter(|expected| nodes.len() < *expected) {
-        return Err(format!("{} of {expected} nodes answer at {}", nodes.len(), own.seeds.join(",")));
+        return Err(format!("{} of {expected} nodes are reachable at {}", nodes.len(), own.seeds.join(",")));
     }
     // A name that reaches several nodes would make each of them the first of the list.
     if own.expected.is_none() && !own.seeds.iter().any(|seed| seed == own.address) {
@@ -109,13 +109,13 @@ fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
     let mut seeds = own.seeds.iter().zip(answers);
     match seeds.next() {
         Some((first, answer)) if !is_own(own, first, answer) => {
-            return Err(format!("{first}, the first of the list, has not begun the cluster"));
+            return Err(format!("{first}, the first in the list, has not created the cluster yet"));
         }
         Some(_) | None => {}
     }
     for (seed, answer) in seeds.filter(|(seed, answer)| !is_own(own, seed, answer)) {
         match answer {
-            Err(why) => return Err(format!("{seed} does not answer and may hold the data of a cluster: {why}")),
+            Err(why) => return Err(format!("{seed} is unreachable and may hold the data of a cluster: {why}")),
             Ok(answer) if !answer.seeds.is_empty() && answer.seeds != own.seeds => {
                 return Err(format!("{seed} was given another list: {}", answer.seeds.join(",")));
             }
@@ -125,7 +125,7 @@ fn decide(own: Own<'_>, answers: &Answers) -> Result<Way, String> {
     Ok(Way::Begin)
 }
 
-/// Whether the seed is this node, under whatever name; by its address only while it cannot reach itself.
+/// Whether a seed is this node: by instance id, or by address if the node cannot reach itself.
 fn is_own(own: Own<'_>, seed: &str, answer: &Result<IntroduceResponse, String>) -> bool {
     match answer {
         Ok(answer) => answer.instance_id == own.instance_id,
@@ -169,11 +169,11 @@ mod tests {
         assert_eq!(way("a", ["-", "b", "c"]), Ok(Way::Begin), "a node that cannot reach itself knows its address");
         assert_eq!(way("a", ["a", "b", "c /"]), Ok(Way::Begin), "one that only joins may have any list");
         for node in ["b", "c"] {
-            assert!(way(node, ["a", "b", "c"]).unwrap_err().contains("a:1, the first of the list"));
-            assert!(way(node, ["-", "b", "c"]).unwrap_err().contains("a:1, the first of the list"));
+            assert!(way(node, ["a", "b", "c"]).unwrap_err().contains("a:1, the first in the list"));
+            assert!(way(node, ["-", "b", "c"]).unwrap_err().contains("a:1, the first in the list"));
         }
-        assert!(way("a", ["a", "b", "-"]).unwrap_err().contains("c:1 does not answer"));
-        assert!(way("a", ["a", "-", "-"]).unwrap_err().contains("b:1 does not answer"));
+        assert!(way("a", ["a", "b", "-"]).unwrap_err().contains("c:1 is unreachable"));
+        assert!(way("a", ["a", "-", "-"]).unwrap_err().contains("b:1 is unreachable"));
     }
 
     #[test]

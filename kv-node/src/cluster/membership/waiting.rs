@@ -1,8 +1,9 @@
-//! What a node answers before it takes part in a cluster: who it is to other nodes, "not ready" and why to everything else.
+//! A temporary gRPC server for a node that has not joined its cluster yet. It identifies the node to its peers, and
+//! fails all other calls with `NOT_READY` and the reason.
 //!
-//! Invariants: it changes nothing; its port is free for the services of the member once [`Waiting::end`] returns.
+//! Invariants: it changes no state; its port is free for the real services once [`Waiting::end`] returns.
 //!
-//! Not here: what a member answers (services); what nodes make of each other's answers (members).
+//! Not here: the services of a member (`services`), evaluating introductions (`members`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,20 +24,20 @@ use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, places};
 use crate::observe::readiness::Readiness;
 
-/// A waiting node is let in at any moment.
+/// Retry hint for clients: the node may be admitted at any time.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Its answers take no time; only a caller that does not read them delays the end.
+/// Shutdown timeout. Responses are immediate, so only a client that does not read them causes a delay.
 const END: Duration = Duration::from_secs(1);
 
-/// Who a waiting node says it is.
+/// Builds the node's response to an introduction.
 pub type Introduce = dyn Fn(&IntroduceRequest) -> IntroduceResponse + Send + Sync;
 
-/// The listener while the node waits.
+/// The server that runs until the node has joined.
 pub struct Waiting(Serving);
 
 impl Waiting {
-    /// Begins to answer, at a handle of the port where the member listens later.
+    /// Starts serving on the port that the node's real services use later.
     #[must_use]
     pub fn start(port: Port, introduce: Box<Introduce>, config: &Config) -> Self {
         let readiness = Arc::clone(&port.readiness);
@@ -68,7 +69,7 @@ fn not_ready(readiness: &Readiness) -> ServiceError {
     ServiceError::NotReady { why, retry_after: RETRY }
 }
 
-/// A node that takes part in nothing.
+/// A peer service that supports only introductions.
 struct Waits {
     introduce: Box<Introduce>,
     readiness: Arc<Readiness>,

@@ -1,7 +1,7 @@
-//! Which records under one trace id are attempts of one request. Pure.
+//! Groups the request records of one trace id into client requests and their retries. No I/O.
 //!
-//! Invariants: an attempt follows one of the same call that failed so that callers try again; any other record begins a request, since
-//! a trace may hold many.
+//! Invariants: a record is a retry only if it follows a retryable failure of the same RPC. Any other record starts a
+//! new request, since a trace may contain many.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,38 +12,38 @@ use super::record::{Detailed, Record, Stages};
 
 /// The only stage of a record that stands for several attempts.
 pub const STAGE: &str = "attempts";
-/// Clocks that are kept in step differ by less.
+/// The assumed maximum offset between synchronized clocks.
 pub(super) const CLOCKS_US: u64 = 10_000;
-/// No caller pauses for longer between attempts.
+/// The longest backoff of a client between two attempts.
 const PAUSE_MAX_US: u64 = 10_000_000;
-/// Of requests that go on, of those that ended, and of the attempts of each: a few mebibytes in all.
+/// Limits on open requests, on ended ones, and on the attempts of each: a few MiB in total.
 const REQUESTS_MAX: usize = 256;
 const ATTEMPTS_MAX: usize = 64;
 
-/// What a caller waits for that tries again after this failure; None if it does not.
+/// Describes what a client waits for when it retries after this error reason; `None` if it does not retry.
 pub(super) fn awaited(failure: &str) -> Option<&'static str> {
     Some(match failure {
         "NO_LEADER" | "NOT_LEADER" | "OUTCOME_UNKNOWN" => "a leader",
-        "STALE_ROUTE" | "SHARD_NOT_FOUND" => "a shard that was moved or cut",
+        "STALE_ROUTE" | "SHARD_NOT_FOUND" => "a shard that was moved or split",
         "LOCKED" | "YIELDED" => "other transactions",
         "OVERLOADED" => "a node that was overloaded",
-        "DEADLINE_EXCEEDED" => "an answer that did not come",
+        "DEADLINE_EXCEEDED" => "a response that did not arrive",
         "CLOCK_AHEAD" => "a clock to catch up",
         "NOT_READY" | "READ_ONLY" | "INTERNAL" => "a node that could serve it",
         _ => return None,
     })
 }
 
-/// The requests that this node answered more than once, each as its attempts.
+/// The attempts of the requests that clients retried at this node.
 #[derive(Default)]
 pub(super) struct Retried {
     going_on: BTreeMap<(u128, &'static str), Vec<Detailed>>,
-    /// Only those that were slow.
+    /// Completed requests; only slow ones are kept.
     ended: VecDeque<Vec<Detailed>>,
 }
 
 impl Retried {
-    /// Takes note of a record with this trace id.
+    /// Records an attempt with this trace id.
     pub(super) fn note(&mut self, id: u128, attempt: Detailed, slow_us: u64) {
         let (name, goes_on) = ((id, attempt.record.call), awaited(attempt.record.failure).is_some());
         let mut attempts = self.going_on.remove(&name).unwrap_or_default();
@@ -62,7 +62,7 @@ impl Retried {
         }
     }
 
-    /// Ends those whose callers have not come back.
+    /// Ends the requests that their clients have stopped retrying.
     pub(super) fn sweep(&mut self, now_us: u64, slow_us: u64) {
         for (name, attempts) in std::mem::take(&mut self.going_on) {
             if is_given_up(&attempts, now_us) {
@@ -83,7 +83,7 @@ impl Retried {
         self.ended.iter().chain(self.going_on.values()).flatten()
     }
 
-    /// Each from its first attempt to the end of its last.
+    /// Returns one record per request, from the start of its first attempt to the end of its last.
     pub(super) fn requests(&self) -> impl Iterator<Item = Detailed> {
         self.ended.iter().chain(self.going_on.values()).filter_map(|attempts| as_one(attempts))
     }
@@ -108,9 +108,9 @@ pub(super) fn is_forward(record: &RequestRecord) -> bool {
     record.stages.first().is_some_and(|stage| stage.name == "forward")
 }
 
-/// Whether `copy` is what another node saw of `attempt`, which was sent on to it.
+/// Whether `copy` is the record of `attempt` on the node that it was forwarded to.
 pub(super) fn is_copy(copy: &RequestRecord, attempt: &RequestRecord) -> bool {
-    // Failures follow each other closely, so only an answer is given the benefit of the clocks.
+    // Failures follow each other closely, so clock skew is tolerated only for a success.
     let leeway = if is_forward(attempt) && copy.failure.is_empty() && !is_forward(copy) { CLOCKS_US } else { 0 };
     let meanwhile = attempt.began_us.saturating_sub(leeway)..=ended_us(attempt).saturating_add(leeway);
     (is_forward(attempt) || !attempt.failure.is_empty())
@@ -118,7 +118,7 @@ pub(super) fn is_copy(copy: &RequestRecord, attempt: &RequestRecord) -> bool {
         && meanwhile.contains(&copy.began_us.saturating_add(copy.took_us / 2))
 }
 
-/// A request as its caller saw it.
+/// A request as its client saw it, including retries.
 pub struct Request<'a> {
     /// The attempts before the last, by time.
     pub(super) failed: Vec<&'a RequestRecord>,
@@ -126,7 +126,7 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Those that the records of all nodes under one id make up, the slowest first.
+    /// Groups all nodes' records of one id into requests, slowest first.
     #[must_use]
     pub fn all(records: &'a [RequestRecord]) -> Vec<Self> {
         let mut attempts: Vec<_> =
@@ -160,7 +160,7 @@ impl<'a> Request<'a> {
         ended_us(self.last).saturating_sub(self.began_us())
     }
 
-    /// What it waited for longest between its attempts, and for how long.
+    /// Returns the main cause of waiting between attempts, and its total in microseconds.
     pub(super) fn longest_wait(&self) -> Option<(&'static str, u64)> {
         let mut waits = BTreeMap::<_, u64>::new();
         for (failed, next) in self.attempts().zip(self.attempts().skip(1)) {
@@ -169,7 +169,7 @@ impl<'a> Request<'a> {
         waits.into_iter().max_by_key(|(_, waited_us)| *waited_us)
     }
 
-    /// As one record, with the outcome of its last attempt.
+    /// Returns one record for the whole request, with the outcome of its last attempt.
     #[must_use]
     pub fn to_pb(&self) -> RequestRecord {
         let (began_us, took_us) = (self.began_us(), self.took_us());

@@ -1,9 +1,10 @@
-//! Why a request took as long as it did: from its records, and what the nodes of its shards saw meanwhile. Pure.
+//! Explains a request's latency by correlating its records with elections and stalls on the nodes of its shards. No
+//! I/O.
 //!
-//! Invariants: a stall is named only if it lasted a good part of the request; a cause is named once, where it is: a follower that
-//! waits for its disk is a slow disk.
+//! Invariants: a stall is reported only if it lasted for a significant part of the request. Each node contributes only
+//! its root cause: a follower that waits for its disk is reported as a slow disk.
 //!
-//! Not here: gathering all that (services, activity).
+//! Not here: collecting the records and events (`services::activity`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,19 +13,20 @@ use kv_proto::pb::admin::v1::{Cause, Event, EventKind, ExplainResponse, RequestR
 
 use super::attempts::{CLOCKS_US, Request, ended_us, is_copy, is_forward};
 
-/// A caller that waited for a dead leader leaves no record until it finds the next one, one attempt's time later at most.
+/// How far before a request to search for elections. A client that waits for a dead leader leaves no record until it
+/// reaches the new one, at most one attempt timeout later.
 const ELECTION_BEFORE_US: u64 = 2_000_000;
-/// A stall counts from this part of the slowest attempt on.
+/// A stall counts if it lasts at least the slowest attempt's duration divided by this.
 const PART: u64 = 5;
-/// More attempts and causes than these tell a person nothing new.
+/// Limits on the attempts and causes shown; more would add no information.
 const ATTEMPTS_SHOWN: usize = 20;
 const CAUSES_MAX: usize = 8;
 
-/// What one node of a request's shards saw.
+/// The events on one node that hosts a shard of the request.
 pub struct Witness {
-    /// Which.
+    /// The node's id.
     pub node: u64,
-    /// Within [`window`].
+    /// The node's events within [`window`].
     pub events: Vec<Event>,
 }
 
@@ -32,7 +34,7 @@ fn span(records: &[RequestRecord]) -> (u64, u64) {
     (records.iter().map(|record| record.began_us).min().unwrap_or(0), records.iter().map(ended_us).max().unwrap_or(0))
 }
 
-/// From when to when events may matter.
+/// Returns the time range, in microseconds, in which events may have affected the request.
 #[must_use]
 pub fn window(records: &[RequestRecord]) -> (u64, u64) {
     let (began, ended) = span(records);
@@ -43,14 +45,14 @@ fn time(micros: u64) -> String {
     kv_proto::words::limit(Duration::from_micros(micros))
 }
 
-/// The answer; `slow` is from when on requests are kept.
+/// Builds the explanation. `slow` is the `slow_request` threshold.
 #[must_use]
 pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Duration) -> ExplainResponse {
     let requests = Request::all(&records);
     let Some(request) = requests.first() else {
         let summary = format!(
-            "No node that answers has a record of this request. It reached none, its node restarted since, or later requests took its \
-             place, which they soon do if it took less than {slow:?}."
+            "No reachable node has a record of this request. It reached no node, its node has restarted, or \
+             newer requests evicted the record, which happens quickly if it took less than {slow:?}."
         );
         return ExplainResponse { summary, ..Default::default() };
     };
@@ -73,13 +75,13 @@ pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[Witness], slow: Dur
     ExplainResponse { summary, causes, requests: records, ..Default::default() }
 }
 
-/// Where an attempt was sent on to, more is known of it.
+/// Returns the more detailed record from the node that the attempt was forwarded to, or else the attempt itself.
 fn served<'a>(attempt: &'a RequestRecord, records: &'a [RequestRecord]) -> &'a RequestRecord {
     let copies = records.iter().filter(|copy| is_copy(copy, attempt) && !is_forward(copy));
     copies.filter(|copy| copy.failure == attempt.failure).max_by_key(|copy| copy.took_us).unwrap_or(attempt)
 }
 
-/// What the caller saw, and then what the node saw that answered in the end.
+/// Summarizes the request as the client saw it, and then as the node that finally served it did.
 fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
     let (last, served) = (request.last, served(request.last, records));
     let mut text = format!("{} took {}", last.call, time(request.took_us()));
@@ -89,7 +91,7 @@ fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
         text += &format!(" The last attempt took {}", time(last.took_us));
     }
     if served.node_id != last.node_id {
-        text += &format!(". Node {} sent it on, and it spent {}", last.node_id, time(served.took_us));
+        text += &format!(". Node {} forwarded it, and it spent {}", last.node_id, time(served.took_us));
     }
     text + &at_node(served)
 }
@@ -108,8 +110,8 @@ fn at_node(record: &RequestRecord) -> String {
             "queue" => "waiting behind earlier writes or locks",
             "commit" => "waiting for the disks of a majority",
             "apply" => "being applied",
-            "answer" => "waiting to be answered",
-            "forward" => "at the node that it was sent on to",
+            "answer" => "waiting for the response to be sent",
+            "forward" => "at the node that it was forwarded to",
             "transaction" => "waiting for its shards to prepare",
             _ => "confirming the leader and reading",
         };
@@ -130,7 +132,8 @@ fn elections(records: &[RequestRecord], witnesses: &[Witness]) -> Vec<Cause> {
     };
     let cause = |(node_id, event): (u64, &Event)| {
         let when = if event.ended_us < began {
-            "before the request first reached a node: its caller may have waited for the former leader until then"
+            "before the request first reached a node: the client may have waited for the former leader until \
+             then"
         } else {
             "after the request first reached a node"
         };
@@ -148,7 +151,7 @@ fn stalls(request: &RequestRecord, witnesses: &[Witness]) -> Vec<Cause> {
         is_meanwhile && event.longest_us >= request.took_us / PART && request.took_us >= CLOCKS_US
     };
     let mut found: Vec<_> = seen(witnesses).filter(|(_, event)| matters(event)).collect();
-    // Of each node the deepest cause: whoever applies or acknowledges waits for the disk.
+    // Rank each node's root cause first: applying and acknowledging both wait for the disk.
     found.sort_by_key(|(_, event)| {
         let weight = if event.kind() == EventKind::SlowDisk { PART } else { 1 };
         std::cmp::Reverse(event.longest_us.saturating_mul(weight))
@@ -233,7 +236,7 @@ mod tests {
     #[test]
     fn the_summary_begins_with_what_the_caller_saw() {
         let forwarded = [(2, 790, 20, "", "forward"), (1, 789, 18, "", "apply")];
-        let end = "took 20ms. Node 2 sent it on, and it spent 18ms on node 1, being applied.";
+        let end = "took 20ms. Node 2 forwarded it, and it spent 18ms on node 1, being applied.";
         assert_eq!(said(&forwarded), format!("This put {end}"));
         let failed = [(2, 0, 4, "NO_LEADER", ""), (3, 1, 1, "NOT_LEADER", ""), (3, 400, 1, "NO_LEADER", "")];
         assert_eq!(

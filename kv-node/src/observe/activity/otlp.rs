@@ -1,8 +1,9 @@
-//! Spans from records, as the OpenTelemetry protocol has them. Pure.
+//! Encodes request records as OpenTelemetry (OTLP) spans. No I/O.
 //!
-//! The messages hold the fields of `opentelemetry.proto.trace.v1` that are set here; the published crate brings a whole SDK with them.
+//! The messages define only the fields of `opentelemetry.proto.trace.v1` that are used, because the published crate
+//! depends on the whole SDK.
 //!
-//! Not here: sending them (node, spans).
+//! Not here: sending the spans (`node::spans`).
 
 use bytes::Bytes;
 use kv_proto::ids::NodeId;
@@ -12,7 +13,7 @@ use super::record::Detailed;
 use crate::catalog::CatalogView;
 use crate::version::VERSION;
 
-/// The call that takes an [`Export`].
+/// The gRPC method that accepts an [`Export`].
 pub const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 const KIND_INTERNAL: i32 = 1;
@@ -30,7 +31,8 @@ pub struct Export {
 struct ResourceSpans {
     #[prost(message, required, tag = "1")]
     resource: Resource,
-    /// Encoded [`ScopeSpans`] one after the other, which read as one. Kept apart, each span would be measured at every level above it.
+    /// Concatenated [`ScopeSpans`], which protobuf merges into one. Encoding them in advance avoids computing each
+    /// span's length at every nesting level.
     #[prost(bytes = "vec", tag = "2")]
     scope_spans: Vec<u8>,
 }
@@ -95,7 +97,7 @@ fn attribute(key: &'static str, value: impl ToString) -> Attribute {
     Attribute { key: key.into(), value: AnyValue { string_value: value.to_string() } }
 }
 
-/// A span for each request, and below it one for each of its stages.
+/// Builds a span for each request, with a child span for each of its stages.
 #[must_use]
 pub fn export(requests: &[Detailed], node: NodeId, view: &CatalogView) -> Export {
     let mut scope_spans = Vec::new();

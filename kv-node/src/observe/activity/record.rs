@@ -1,4 +1,4 @@
-//! What is kept of one request, and what it is called.
+//! The timing record of one request, and the request id by which `kvctl slow` lists it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,66 +12,66 @@ use kv_raft::timeline::{Passage, micros, now_us};
 
 use crate::catalog::CatalogView;
 
-/// Of every request.
+/// The short record that is kept of every request.
 #[derive(Clone, Copy, Debug)]
 pub struct Record {
-    /// When it came.
+    /// When the request arrived.
     pub arrived: Instant,
-    /// Until it was answered.
+    /// The time until the response, in microseconds.
     pub took_us: u32,
-    /// 0 if that is not known.
+    /// The request's shard; 0 if unknown.
     pub shard: ShardId,
-    /// As metrics name it.
+    /// The RPC's label in metrics.
     pub call: &'static str,
-    /// The reason of its error; empty without one.
+    /// The error reason; empty on success.
     pub failure: &'static str,
 }
 
 const _: () = assert!(size_of::<Record>() <= 64);
 
-/// Of a request that somebody may ask for.
+/// The detailed record of a slow or traced request.
 #[derive(Clone, Copy, Debug)]
 pub struct Detailed {
-    /// Counts the records of its node.
+    /// The record's sequence number on its node.
     pub number: u64,
-    /// What every request has.
+    /// The short record.
     pub record: Record,
-    /// When it came, by the wall clock.
+    /// The arrival time in microseconds since the Unix epoch.
     pub began_us: u64,
-    /// Its name.
+    /// The request's trace context.
     pub trace: Option<TraceContext>,
-    /// Where its time went.
+    /// The breakdown of the request's latency.
     pub stages: Stages,
-    /// Another node sent it on, and has a record of it too.
+    /// Whether another node forwarded the request, and so has a record of it too.
     pub is_copy: bool,
 }
 
-/// Where the time of a request went.
+/// The breakdown of a request's latency.
 #[derive(Clone, Copy, Debug)]
 pub enum Stages {
-    /// Nobody looked, or it failed.
+    /// The stages were not measured, or the request failed.
     Unknown,
-    /// All into this one.
+    /// All time was spent in the named stage.
     One(&'static str),
-    /// Through the log, in this entry.
+    /// The request was a write, with these times of its Raft log entry.
     Written(Passage),
 }
 
 impl Detailed {
-    /// With no more than its record says.
+    /// Wraps a short record, without trace context or stages.
     #[must_use]
     pub fn new(number: u64, record: Record) -> Self {
         let began_us = now_us().saturating_sub(micros(record.arrived.elapsed()));
         Self { number, record, began_us, trace: None, stages: Stages::Unknown, is_copy: false }
     }
 
-    /// When it was answered, by the wall clock.
+    /// Returns the response time in microseconds since the Unix epoch.
     #[must_use]
     pub fn ended_us(&self) -> u64 {
         self.began_us.saturating_add(self.record.took_us.into())
     }
 
-    /// Names with their microseconds, one after the other.
+    /// Returns each stage's name and duration in microseconds, in order.
     #[must_use]
     pub fn stages(&self) -> Vec<(&'static str, u64)> {
         let took = u64::from(self.record.took_us);
@@ -91,14 +91,14 @@ impl Detailed {
         }
     }
 
-    /// The name of its keyspace, while its shard exists.
+    /// Returns the keyspace's name; empty if the shard no longer exists.
     #[must_use]
     pub fn keyspace<'v>(&self, view: &'v CatalogView) -> &'v str {
         let keyspace = view.shard(self.record.shard).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
         keyspace.map_or("", |keyspace| &keyspace.name)
     }
 
-    /// As it crosses the wire.
+    /// Converts the record to its wire format.
     #[must_use]
     pub fn to_pb(&self, node: NodeId, view: &CatalogView) -> RequestRecord {
         let id = self.trace.map_or(RequestId::Numbered(node, self.number), |trace| RequestId::Trace(trace.id()));
@@ -117,12 +117,12 @@ impl Detailed {
     }
 }
 
-/// What a request is asked for by.
+/// The id by which a request is looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestId {
-    /// Given by its caller: all attempts have it, on all nodes.
+    /// The client's trace id, which all attempts on all nodes share.
     Trace(u128),
-    /// Given by the node that answered.
+    /// The responding node and its record number.
     Numbered(NodeId, u64),
 }
 

@@ -1,6 +1,6 @@
-//! Requests over time: a day of sums, and an hour of where they went. Pure.
+//! In-memory time series of requests: a day of counts and p99 latency, and an hour's heat map by key range. No I/O.
 //!
-//! Not here: metrics, which Prometheus keeps for longer.
+//! Not here: Prometheus metrics, for longer retention (`metrics`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,36 +9,36 @@ use kv_proto::pb::admin::v1::{ActivityPoint, GetActivityResponse, HeatRow};
 use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::timeline::keep;
 
-/// The shortest step.
+/// The resolution of the series.
 pub const TICK_MS: u64 = 10_000;
-/// Of an answer.
+/// The number of points in a response.
 pub const STEPS: usize = 60;
-/// A day, in 340 KiB.
+/// Ticks kept: one day, in 340 KiB.
 pub const TICKS_MAX: usize = 8640;
-/// One request stands for so many in the heat map.
+/// One in this many requests is sampled for the heat map.
 pub const HEAT_ONE_IN: u32 = 64;
 /// An hour of the busiest parts of each tick, in 1.5 MiB at most.
 const HEAT_TICKS_MAX: usize = 360;
 const HEAT_PARTS_MAX: usize = 128;
-/// Of a heat map.
+/// The number of rows of a heat map.
 const ROWS: u16 = 32;
-/// A bucket is the exponent of a time as a float, and the first three bits behind it.
+/// A latency's histogram bucket is its `f32` exponent and the first three bits of the mantissa.
 const BUCKET_SHIFT: u32 = 20;
 
-/// As what a request counts.
+/// The counter that a request adds to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
-    /// It was served, and changed nothing.
+    /// A successful read.
     Read,
-    /// It went through the log.
+    /// A request that went through the Raft log.
     Write,
-    /// It was not served.
+    /// A failed request.
     Failure,
-    /// Another node counts it: the one that sent it on, or that its caller is sent to.
+    /// None: the forwarding node, or the node that the client is redirected to, counts the request.
     Elsewhere,
 }
 
-/// The requests of the tick that goes on.
+/// The counts and latency histogram of the current tick.
 pub(super) struct Tally {
     point: ActivityPoint,
     buckets: [u64; 256],
@@ -78,14 +78,14 @@ impl Tally {
 /// A row of a heat map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
-    /// Of a hash keyspace, from this slot on.
+    /// The hash slots of a hash keyspace that start at this slot.
     Slots(u16),
-    /// Of a range keyspace.
+    /// A shard of a range keyspace.
     Shard(ShardId),
 }
 
 impl Part {
-    /// The one that a slot is in.
+    /// Returns the row that contains a slot.
     #[must_use]
     pub fn of(slot: Slot) -> Self {
         Self::Slots(slot.get() - slot.get() % (SLOTS / ROWS))
@@ -104,7 +104,7 @@ impl Part {
 
 type Place = (KeyspaceId, Part);
 
-/// Ticks in which anything was asked, by their numbers since 1970.
+/// The ticks that had requests, numbered from the Unix epoch.
 #[derive(Default)]
 pub struct Series {
     points: VecDeque<(u64, ActivityPoint)>,
@@ -130,7 +130,7 @@ impl Series {
         keep(&mut self.heat, (tick, busiest), HEAT_TICKS_MAX);
     }
 
-    /// Steps of so many ticks, up to a moment.
+    /// Returns [`STEPS`] points of `ticks` ticks each, ending at `until_ms`, and the heat map of `keyspace`.
     #[must_use]
     pub fn read(&self, until_ms: u64, ticks: u64, keyspace: Option<KeyspaceId>) -> GetActivityResponse {
         let step = |tick: u64| {
@@ -173,7 +173,7 @@ fn busiest(mut rows: Vec<HeatRow>) -> Vec<HeatRow> {
     rows
 }
 
-/// What several nodes tell of the same steps, as one.
+/// Merges the series that several nodes return for the same time range.
 #[must_use]
 pub fn sum(answers: impl Iterator<Item = GetActivityResponse>) -> GetActivityResponse {
     let (mut all, mut rows) =
