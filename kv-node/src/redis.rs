@@ -9,13 +9,13 @@
 //!
 //! Not here: connections (kv-redis, `listen`); command semantics (kv-values).
 
-pub mod rights;
+pub mod permissions;
 pub mod service;
 
-mod door;
+mod frontend;
 mod expired;
 mod sweep;
-mod lanes;
+mod job_batches;
 mod deliver;
 mod rounds;
 mod rows;
@@ -29,8 +29,8 @@ use kv_client::latest::Lane as Numbers;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::Door;
-use kv_redis::node::Lane;
+use kv_redis::Frontend;
+use kv_redis::node::ShardQueueId;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -43,10 +43,10 @@ use crate::serve::Server;
 use crate::watch::Feeds;
 
 /// How long a job is retried. It outlasts a few elections, because many Redis clients never retry.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
-const ROUND_MIN: Duration = Duration::from_secs(1);
+const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The limit on concurrent rounds, and separately on unqueued jobs. Each occupies a blocking thread, and may wait for a
 /// read that needs another.
@@ -56,15 +56,15 @@ const THREADS_MAX: usize = 32;
 pub struct Redis {
     server: Server,
     /// Jobs from this node's clients that wait for the next job batch of their shard queue.
-    jobs: Queues<lanes::Waiting>,
+    jobs: Queues<job_batches::QueuedJob>,
     /// Job batches that wait for the next round of a shard that this node leads.
-    bundles: Queues<rounds::Waiting>,
+    job_batches: Queues<rounds::QueuedBatch>,
     /// The memory budget for jobs. It is separate from the node's request budget, which the jobs' writes need.
     budget: Arc<Admission>,
     /// The memory budget for connection buffers. It is separate so that clients that do not read cannot starve jobs.
     buffers: Arc<Admission>,
-    threads_of_lanes: Arc<Semaphore>,
-    threads_alone: Arc<Semaphore>,
+    queue_threads: Arc<Semaphore>,
+    unqueued_threads: Arc<Semaphore>,
     numbers: Arc<Numbers>,
     feeds: OnceLock<Arc<Feeds>>,
     tasks: TaskTracker,
@@ -77,17 +77,17 @@ impl Redis {
     pub fn new(server: Server) -> Arc<Self> {
         let [budget, buffers] =
             [(); 2].map(|()| Arc::new(Admission::new(u32::MAX, server.shared().config.memory().requests)));
-        let [threads_of_lanes, threads_alone] = [(); 2].map(|()| Arc::new(Semaphore::new(THREADS_MAX)));
-        let (jobs, bundles, feeds, tasks, stop) = Default::default();
+        let [queue_threads, unqueued_threads] = [(); 2].map(|()| Arc::new(Semaphore::new(THREADS_MAX)));
+        let (jobs, job_batches, feeds, tasks, stop) = Default::default();
         let numbers = Numbers::new();
         Arc::new(Self {
             server,
             jobs,
-            bundles,
+            job_batches,
             budget,
             buffers,
-            threads_of_lanes,
-            threads_alone,
+            queue_threads,
+            unqueued_threads,
             numbers,
             feeds,
             tasks,
@@ -96,10 +96,10 @@ impl Redis {
     }
 
     /// Starts the background tasks. Call this once the node serves watches.
-    pub fn start(self: &Arc<Self>, feeds: Arc<Feeds>, door: Arc<Door>) {
+    pub fn start(self: &Arc<Self>, feeds: Arc<Feeds>, frontend: Arc<Frontend>) {
         self.feeds.get_or_init(|| feeds);
         self.spawn(supervise("Redis sweep", Arc::clone(self), self.stop.clone(), |redis, _| redis.sweep()));
-        let notify = move |redis: Arc<Self>, _| redis.tell_expired(Arc::clone(&door));
+        let notify = move |redis: Arc<Self>, _| redis.notify_expired(Arc::clone(&frontend));
         self.spawn(supervise("Redis expiry notifications", Arc::clone(self), self.stop.clone(), notify));
     }
 
@@ -110,7 +110,7 @@ impl Redis {
         self.tasks.close();
         self.tasks.wait().await;
         self.jobs.close();
-        self.bundles.close();
+        self.job_batches.close();
     }
 
     /// Returns the state shared by the node's services.
@@ -125,26 +125,26 @@ impl Redis {
 
     /// Starts the task that drains a shard queue. A panic drops the items that the task has taken, which leaves their
     /// outcome unknown. The task then restarts, because no other task is started while the queue exists.
-    fn spawn_lane<F>(self: &Arc<Self>, lane: Lane, work: fn(Arc<Self>, Lane) -> F)
+    fn spawn_queue_task<F>(self: &Arc<Self>, queue_id: ShardQueueId, work: fn(Arc<Self>, ShardQueueId) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let redis = Arc::clone(self);
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(async move {
-            while contain_future(Scope::Redis, work(Arc::clone(&redis), lane)).await.is_err() {
+            while contain_future(Scope::Redis, work(Arc::clone(&redis), queue_id)).await.is_err() {
                 tokio::task::yield_now().await;
             }
         }));
     }
 
     /// Returns the error for a job that changed nothing. A timeout is replaced by its likely cause.
-    fn unapplied(&self, lane: Lane, error: ServiceError) -> ServiceError {
+    fn unapplied(&self, queue_id: ShardQueueId, error: ServiceError) -> ServiceError {
         if error.outcome() == Outcome::NotApplied
             && !matches!(error, ServiceError::DeadlineExceeded { .. } | ServiceError::NoLeader { .. })
         {
             return error;
         }
-        let cause = self.shared().explain(error, lane.shard.map(ShardId)).cause;
+        let cause = self.shared().explain(error, queue_id.shard.map(ShardId)).cause;
         crate::router::creating(if cause.is_empty() { "no leader responded in time" } else { &cause })
     }
 

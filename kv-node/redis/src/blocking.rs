@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_resp::Reply;
-use kv_values::round::Answer;
+use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
@@ -35,9 +35,10 @@ impl Drop for Blocked<'_> {
 pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes>) -> Result<Reply> {
     let (client, waits) = (&session.client, &session.shared.waits);
     let (database, began, ticket) = (client.settings().database, Instant::now(), waits.ticket());
-    let Answer { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
+    let JobResponse { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
     let Some(wait) = wait else { return Ok(nothing) };
-    let mut waiter = waits.join(ticket, (database, &wait.keys), wait.consumes.then(|| line(group, &words)))?;
+    let mut waiter =
+        waits.join(ticket, (database, &wait.keys), wait.consumes.then(|| wait_queue_name(group, &words)))?;
     let mut words = wait.retry.map_or(words, |retry| retry.words);
     let deadline = began + Duration::from_millis(wait.timeout_ms).min(TIMEOUT_MAX);
     let ((unblock, mut unblocked), _blocked) = (oneshot::channel(), Blocked(client));
@@ -52,7 +53,7 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
             () = sleep_until(deadline), if wait.timeout_ms > 0 => return Ok(nothing),
             () = waiter.woken() => {}
         }
-        let Answer { reply, wait, .. } = session.ask(database, words.clone()).await?;
+        let JobResponse { reply, wait, .. } = session.ask(database, words.clone()).await?;
         let is_hindered = matches!(&reply, Reply::Error(text) if text.starts_with("WRONGTYPE"));
         if wait.is_none() && !is_hindered {
             return Ok(reply);
@@ -64,7 +65,7 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
 
 /// Returns the name of the wait queue for clients that compete for the same elements. Each consumer group of a stream
 /// has its own, because groups read independently.
-fn line(group: &'static str, words: &[Bytes]) -> Bytes {
+fn wait_queue_name(group: &'static str, words: &[Bytes]) -> Bytes {
     let mut named = words.iter().skip(1).skip_while(|word| !word.eq_ignore_ascii_case(b"GROUP"));
     match named.nth(1).filter(|_| group == "stream") {
         Some(readers) => [b"group ", readers.as_ref()].concat().into(),

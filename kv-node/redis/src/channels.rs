@@ -15,7 +15,7 @@ use kv_proto::pb::redis::v1::{Publication, Subscription};
 use kv_resp::Reply;
 use parking_lot::RwLock;
 
-use crate::client::{ByKind, Client, DATABASES, Kind, State, reads_all};
+use crate::client::{ByKind, Client, DATABASES, State, SubscriptionKind, reads_all};
 use crate::failure::{Result, error};
 
 /// Fits the longest key plus the keyspace notification prefix. Together with the pattern limit, it bounds matching
@@ -27,12 +27,12 @@ const SUBSCRIPTION_BYTES_MAX: usize = 32 << 20;
 /// The memory charged per subscription, in addition to its name.
 const SUBSCRIPTION_OVERHEAD_BYTES: usize = 256;
 /// The subscription list sent to another node is truncated to this size, so that it fits one gRPC message.
-const TOLD_BYTES_MAX: usize = 3 << 20;
+const REPORTED_BYTES_MAX: usize = 3 << 20;
 
 #[derive(Default)]
-pub(crate) struct Channels(RwLock<ByKind<BTreeMap<Bytes, Audience>>>);
+pub(crate) struct Channels(RwLock<ByKind<BTreeMap<Bytes, Subscribers>>>);
 
-struct Audience {
+struct Subscribers {
     glob: Option<Glob>,
     clients: BTreeMap<u64, Arc<Client>>,
 }
@@ -48,10 +48,10 @@ impl Channels {
     pub(crate) fn subscribe(
         &self,
         client: &Arc<Client>,
-        (kind, word): (Kind, &'static str),
+        (kind, word): (SubscriptionKind, &'static str),
         names: &[Bytes],
     ) -> Result<()> {
-        let longest = if kind == Kind::Pattern { PATTERN_BYTES_MAX } else { CHANNEL_BYTES_MAX };
+        let longest = if kind == SubscriptionKind::Pattern { PATTERN_BYTES_MAX } else { CHANNEL_BYTES_MAX };
         if names.iter().any(|name| name.len() > longest) {
             return Err(error("ERR name too long: the limit is 8 KiB for a channel and 1 KiB for a pattern"));
         }
@@ -64,9 +64,10 @@ impl Channels {
             let name = Bytes::copy_from_slice(name);
             if state.subscriptions.of(kind).insert(name.clone()) {
                 state.subscription_bytes += weight(&name);
-                let glob = (kind == Kind::Pattern).then(|| Glob::new(&name));
-                let audience = all.of(kind).entry(name.clone()).or_insert(Audience { glob, clients: BTreeMap::new() });
-                audience.clients.insert(client.id, Arc::clone(client));
+                let glob = (kind == SubscriptionKind::Pattern).then(|| Glob::new(&name));
+                let subscribers =
+                    all.of(kind).entry(name.clone()).or_insert(Subscribers { glob, clients: BTreeMap::new() });
+                subscribers.clients.insert(client.id, Arc::clone(client));
             }
             confirm(client, &mut state, (kind, word), Some(name));
         }
@@ -75,7 +76,12 @@ impl Channels {
 
     /// Unsubscribes from `names`, or from all of this kind if it is empty. If `word` is set, confirms each with a push
     /// of that type.
-    pub(crate) fn unsubscribe(&self, client: &Client, (kind, word): (Kind, Option<&'static str>), names: &[Bytes]) {
+    pub(crate) fn unsubscribe(
+        &self,
+        client: &Client,
+        (kind, word): (SubscriptionKind, Option<&'static str>),
+        names: &[Bytes],
+    ) {
         let (mut all, mut state) = (self.0.write(), client.state.lock());
         let names =
             if names.is_empty() { state.subscriptions.of(kind).iter().cloned().collect() } else { names.to_vec() };
@@ -86,9 +92,9 @@ impl Channels {
             if state.subscriptions.of(kind).remove(&name) {
                 state.subscription_bytes -= weight(&name);
             }
-            if let Some(audience) = all.of(kind).get_mut(&name) {
-                audience.clients.remove(&client.id);
-                if audience.clients.is_empty() {
+            if let Some(subscribers) = all.of(kind).get_mut(&name) {
+                subscribers.clients.remove(&client.id);
+                if subscribers.clients.is_empty() {
                     all.of(kind).remove(&name);
                 }
             }
@@ -101,7 +107,7 @@ impl Channels {
     /// Removes all subscriptions of a client without sending confirmations.
     pub(crate) fn forget(&self, client: &Client) {
         if client.settings().is_subscribed {
-            for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
+            for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
                 self.unsubscribe(client, (kind, None), &[]);
             }
             client.state.lock().settings.is_subscribed = false;
@@ -112,14 +118,15 @@ impl Channels {
     pub(crate) fn deliver(&self, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
         let (all, about) = (self.0.read(), notified_database(channel));
         let (named, word) = if *is_sharded { (&all.shards, "smessage") } else { (&all.channels, "message") };
-        let mut count = named
-            .get(channel)
-            .map_or(0, |audience| audience.send(about, &[word.into(), channel.clone().into(), payload.clone().into()]));
-        for (pattern, audience) in all.patterns.iter().take_while(|_| !is_sharded && channel.len() <= CHANNEL_BYTES_MAX)
+        let mut count = named.get(channel).map_or(0, |subscribers| {
+            subscribers.send(about, &[word.into(), channel.clone().into(), payload.clone().into()])
+        });
+        for (pattern, subscribers) in
+            all.patterns.iter().take_while(|_| !is_sharded && channel.len() <= CHANNEL_BYTES_MAX)
         {
-            if audience.glob.as_ref().is_some_and(|glob| glob.matches(channel)) {
+            if subscribers.glob.as_ref().is_some_and(|glob| glob.matches(channel)) {
                 let words = [&Bytes::from("pmessage"), pattern, channel, payload];
-                count += audience.send(about, &words.map(|word| word.clone().into()));
+                count += subscribers.send(about, &words.map(|word| word.clone().into()));
             }
         }
         count
@@ -128,19 +135,20 @@ impl Channels {
     pub(crate) fn subscriptions(&self) -> Vec<Subscription> {
         let (all, mut bytes) = (self.0.read(), 0);
         let kinds = [(&all.patterns, true, false), (&all.channels, false, false), (&all.shards, false, true)];
-        let told = kinds.into_iter().flat_map(|(names, is_pattern, is_sharded)| {
-            names.iter().map(move |(name, audience)| Subscription {
+        let entries = kinds.into_iter().flat_map(|(names, is_pattern, is_sharded)| {
+            names.iter().map(move |(name, subscribers)| Subscription {
                 name: name.clone(),
                 is_pattern,
                 is_sharded,
-                subscribers: audience.clients.len() as u64,
+                subscribers: subscribers.clients.len() as u64,
             })
         });
-        told.take_while(|one| {
-            bytes += one.name.len() + 16;
-            bytes <= TOLD_BYTES_MAX
-        })
-        .collect()
+        entries
+            .take_while(|one| {
+                bytes += one.name.len() + 16;
+                bytes <= REPORTED_BYTES_MAX
+            })
+            .collect()
     }
 
     /// Returns the number of channels and patterns that have local subscribers.
@@ -150,7 +158,7 @@ impl Channels {
     }
 }
 
-impl Audience {
+impl Subscribers {
     /// Pushes a message to the subscribers. Permissions are checked for every message, because they can be revoked.
     fn send(&self, about: Option<u32>, items: &[Reply]) -> u64 {
         let mut count = 0;
@@ -171,8 +179,8 @@ impl Audience {
 
 /// Checks that the client may subscribe, which requires a read permission on any part of the selected database.
 pub(crate) fn may_listen(state: &State) -> Result<()> {
-    let rights = state.caller.rights(state.settings.database)?;
-    let may = rights.is_none_or(|rights| !rights.read.is_empty());
+    let permissions = state.caller.permissions(state.settings.database)?;
+    let may = permissions.is_none_or(|permissions| !permissions.read.is_empty());
     may.then_some(()).ok_or(error("NOPERM this user has no permissions to subscribe"))
 }
 
@@ -186,9 +194,12 @@ fn weight(name: &Bytes) -> usize {
     name.len() + SUBSCRIPTION_OVERHEAD_BYTES
 }
 
-fn confirm(client: &Client, state: &mut State, (kind, word): (Kind, &'static str), name: Option<Bytes>) {
+fn confirm(client: &Client, state: &mut State, (kind, word): (SubscriptionKind, &'static str), name: Option<Bytes>) {
     let ByKind { channels, patterns, shards } = &state.subscriptions;
     let (ordinary, sharded) = (channels.len() + patterns.len(), shards.len());
     state.settings.is_subscribed = ordinary + sharded > 0;
-    client.push(state, &[word.into(), name.into(), if kind == Kind::Shard { sharded } else { ordinary }.into()]);
+    client.push(
+        state,
+        &[word.into(), name.into(), if kind == SubscriptionKind::Shard { sharded } else { ordinary }.into()],
+    );
 }

@@ -35,7 +35,7 @@ pub enum Port {
 
 /// The kind of a pub/sub subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum SubscriptionKind {
     Channel,
     Pattern,
     Shard,
@@ -50,11 +50,11 @@ pub(crate) struct ByKind<T> {
 }
 
 impl<T> ByKind<T> {
-    pub(crate) fn of(&mut self, kind: Kind) -> &mut T {
+    pub(crate) fn of(&mut self, kind: SubscriptionKind) -> &mut T {
         match kind {
-            Kind::Channel => &mut self.channels,
-            Kind::Pattern => &mut self.patterns,
-            Kind::Shard => &mut self.shards,
+            SubscriptionKind::Channel => &mut self.channels,
+            SubscriptionKind::Pattern => &mut self.patterns,
+            SubscriptionKind::Shard => &mut self.shards,
         }
     }
 }
@@ -67,12 +67,12 @@ pub(crate) struct Client {
     pub(crate) local: SocketAddr,
     pub(crate) since: Instant,
     /// The connection's identity before AUTH, and after RESET.
-    pub(crate) stranger: Arc<dyn Caller>,
+    pub(crate) initial_caller: Arc<dyn Caller>,
     /// Cancelled when reading stops: the client disconnected or was killed, or the node is shutting down.
     pub(crate) gone: CancellationToken,
     pub(crate) waker: AtomicWaker,
     pub(crate) state: Mutex<State>,
-    has_mail: AtomicBool,
+    has_pushes: AtomicBool,
     is_killed: AtomicBool,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct State {
     /// Set while the client is blocked. Sending `true` unblocks it with an error, `false` as if it had timed out.
     pub(crate) unblock: Option<oneshot::Sender<bool>>,
     /// Encoded pushes that the connection task has not collected yet.
-    mail: BytesMut,
+    pushes: BytesMut,
 }
 
 /// Connection settings. Only the connection's own commands change them, and RESET restores the defaults.
@@ -99,7 +99,7 @@ pub(crate) struct State {
 pub(crate) struct Settings {
     pub(crate) database: u32,
     pub(crate) protocol: Protocol,
-    pub(crate) replies: Replies,
+    pub(crate) replies: ReplyMode,
     /// Set by READONLY: on the cluster port, reads are not redirected to the leader.
     pub(crate) reads_anywhere: bool,
     pub(crate) is_subscribed: bool,
@@ -109,7 +109,7 @@ pub(crate) struct Settings {
 
 /// The mode set by CLIENT REPLY.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Replies {
+pub(crate) enum ReplyMode {
     #[default]
     On,
     Off,
@@ -143,10 +143,10 @@ impl Client {
             subscriptions: ByKind::default(),
             subscription_bytes: 0,
             unblock: None,
-            mail: BytesMut::new(),
+            pushes: BytesMut::new(),
         });
-        let (waker, has_mail, is_killed) = Default::default();
-        Self { id, port, address, local, since, stranger: caller, gone, waker, state, has_mail, is_killed }
+        let (waker, has_pushes, is_killed) = Default::default();
+        Self { id, port, address, local, since, initial_caller: caller, gone, waker, state, has_pushes, is_killed }
     }
 
     pub(crate) fn caller(&self) -> Arc<dyn Caller> {
@@ -170,19 +170,19 @@ impl Client {
 
     /// Queues an out-of-band push. `state` must be this client's locked state.
     pub(crate) fn push(&self, state: &mut State, items: &[Reply]) {
-        if state.mail.len() > UNREAD_BYTES_MAX {
+        if state.pushes.len() > UNREAD_BYTES_MAX {
             return self.kill();
         }
-        encode_push(items, state.settings.protocol, &mut state.mail);
-        self.has_mail.store(true, Ordering::Release);
+        encode_push(items, state.settings.protocol, &mut state.pushes);
+        self.has_pushes.store(true, Ordering::Release);
         self.waker.wake();
     }
 
-    pub(crate) fn take_mail(&self) -> Option<BytesMut> {
-        self.has_mail.load(Ordering::Acquire).then(|| {
+    pub(crate) fn take_pushes(&self) -> Option<BytesMut> {
+        self.has_pushes.load(Ordering::Acquire).then(|| {
             let mut state = self.state.lock();
-            self.has_mail.store(false, Ordering::Release);
-            std::mem::take(&mut state.mail)
+            self.has_pushes.store(false, Ordering::Release);
+            std::mem::take(&mut state.pushes)
         })
     }
 }
@@ -194,5 +194,7 @@ pub(crate) fn has_all(ranges: &[UserRange]) -> bool {
 
 /// Returns whether the caller may read every key of a database.
 pub(crate) fn reads_all(caller: &dyn Caller, database: u32) -> bool {
-    caller.rights(database).is_ok_and(|rights| rights.is_none_or(|rights| has_all(&rights.read)))
+    caller
+        .permissions(database)
+        .is_ok_and(|permissions| permissions.is_none_or(|permissions| has_all(&permissions.read)))
 }

@@ -8,9 +8,9 @@ mod session;
 mod clients;
 mod pubsub;
 mod cluster;
-mod parts;
+mod bulk_delete;
 mod settings;
-mod delays;
+mod slow_log;
 mod describe;
 mod syntax;
 
@@ -37,7 +37,7 @@ type Later = for<'a> fn(&'a Session, Args<'a>) -> BoxFuture<'a, Result<Reply>>;
 
 /// How a command is executed.
 #[derive(Clone, Copy)]
-pub(crate) enum Run {
+pub(crate) enum Handler {
     /// Submitted to the node as a job.
     Job,
     /// Handled by the frontend without waiting for earlier commands.
@@ -57,7 +57,7 @@ pub(crate) enum Run {
     Quit,
 }
 
-impl Run {
+impl Handler {
     /// Returns whether the command runs immediately after MULTI instead of being queued.
     pub(crate) fn acts_in_transaction(self) -> bool {
         matches!(self, Self::Multi | Self::Exec | Self::Discard | Self::Watch | Self::Reset | Self::Quit)
@@ -78,7 +78,7 @@ pub(crate) struct Command {
     pub(crate) spec: Spec,
     /// The group that COMMAND DOCS reports.
     pub(crate) group: &'static str,
-    pub(crate) run: Run,
+    pub(crate) run: Handler,
     /// The command's index in [`all`].
     pub(crate) number: usize,
     /// Whether kv-values implements the command, so that it can be part of a job.
@@ -112,7 +112,7 @@ use commands;
 /// Wraps an `async fn` as a command handler.
 macro_rules! later {
     ($function:path) => {
-        $crate::commands::Run::Later(|session, args| Box::pin($function(session, args)))
+        $crate::commands::Handler::Later(|session, args| Box::pin($function(session, args)))
     };
 }
 use later;
@@ -121,11 +121,11 @@ const OWN: &[&[Command]] = &[
     session::COMMANDS,
     clients::COMMANDS,
     pubsub::COMMANDS,
-    parts::COMMANDS,
+    bulk_delete::COMMANDS,
     info::COMMANDS,
     cluster::COMMANDS,
     settings::COMMANDS,
-    delays::COMMANDS,
+    slow_log::COMMANDS,
     describe::COMMANDS,
 ];
 
@@ -133,12 +133,12 @@ static ALL: LazyLock<Vec<Command>> = LazyLock::new(|| {
     let mut all: BTreeMap<_, _> = OWN.iter().copied().flatten().map(|own| (own.spec.name, *own)).collect();
     for (group, &spec) in kv_values::commands::specs() {
         let (run, group) = match spec.name {
-            "ping" => (Run::Quick(session::ping), "connection"),
-            "echo" => (Run::Quick(|_, mut args| Ok(args.take()?.clone().into())), "connection"),
-            "time" => (Run::Now(session::time), group),
-            "publish" | "spublish" => (Run::Publish, "pubsub"),
-            "watch" => (Run::Watch, "transactions"),
-            _ => (Run::Job, group),
+            "ping" => (Handler::Quick(session::ping), "connection"),
+            "echo" => (Handler::Quick(|_, mut args| Ok(args.take()?.clone().into())), "connection"),
+            "time" => (Handler::Now(session::time), group),
+            "publish" | "spublish" => (Handler::Publish, "pubsub"),
+            "watch" => (Handler::Watch, "transactions"),
+            _ => (Handler::Job, group),
         };
         all.insert(spec.name, Command { spec, group, run, number: 0, is_evaluated: true, access: Access::User });
     }
@@ -159,7 +159,7 @@ pub(crate) fn find(words: &[Bytes]) -> Result<&'static Command> {
         [name, other, ..]
             if name.eq_ignore_ascii_case(b"ACL") && TABLE.find(&[name.clone(), other.clone()]).is_err() =>
         {
-            Err(kv_values::fault::error(
+            Err(kv_values::errors::error(
                 "ERR this ACL command is not supported: manage users and permissions with `kvctl user`",
             ))
         }
@@ -169,13 +169,13 @@ pub(crate) fn find(words: &[Bytes]) -> Result<&'static Command> {
 }
 
 /// Returns a special handler if a command that is normally a single job needs one, such as DEL with very many keys.
-pub(crate) fn instead(session: &Session, command: &Command, words: &[Bytes]) -> Option<Later> {
+pub(crate) fn special_handler(session: &Session, command: &Command, words: &[Bytes]) -> Option<Later> {
     let is_cluster = session.client.port == Port::Cluster;
     match command.spec.name {
-        "del" | "unlink" if words.len() > parts::KEYS_MAX + 1 => {
-            Some(|session, args| Box::pin(parts::delete(session, args)))
+        "del" | "unlink" if words.len() > bulk_delete::KEYS_MAX + 1 => {
+            Some(|session, args| Box::pin(bulk_delete::delete(session, args)))
         }
-        "flushdb" => Some(|session, args| Box::pin(parts::flush(session, args))),
+        "flushdb" => Some(|session, args| Box::pin(bulk_delete::flush(session, args))),
         // Cluster clients send these to every primary and combine the results, so each node must report only its own
         // slots.
         "keys" if is_cluster => Some(|session, args| Box::pin(cluster::keys(session, args))),
@@ -193,27 +193,27 @@ impl Command {
     pub(crate) fn permit(&self, session: &Session) -> Result<()> {
         let may = match self.access {
             Access::Anyone => true,
-            Access::User => session.standing().map(|_| true)?,
-            Access::Observer => session.standing()?.may_observe,
-            Access::Operator => session.standing()?.may_operate,
+            Access::User => session.identity().map(|_| true)?,
+            Access::Observer => session.identity()?.may_observe,
+            Access::Operator => session.identity()?.may_operate,
         };
         if may { Ok(()) } else { Err(denied(session, self.spec.name)) }
     }
 
     /// Runs the command. No other command of the connection may be in flight.
     pub(crate) async fn run(&self, session: &Session, words: &[Bytes]) -> Result<Reply> {
-        match (self.run, instead(session, self, words)) {
-            (Run::Quick(run) | Run::Now(run), _) => run(session, self.args(words)),
-            (Run::Later(run), _) | (_, Some(run)) => run(session, self.args(words)).await,
+        match (self.run, special_handler(session, self, words)) {
+            (Handler::Quick(run) | Handler::Now(run), _) => run(session, self.args(words)),
+            (Handler::Later(run), _) | (_, Some(run)) => run(session, self.args(words)).await,
             // EXEC clears the watched keys anyway.
-            (Run::Unwatch, _) => Ok(Reply::OK),
+            (Handler::Unwatch, _) => Ok(Reply::OK),
             (_, None) => Ok(session.ask(session.client.settings().database, words.to_vec()).await?.reply),
         }
     }
 }
 
 fn denied(session: &Session, name: &str) -> Failure {
-    let user = session.standing().unwrap_or_default().user;
+    let user = session.identity().unwrap_or_default().user;
     format!("NOPERM User {user} has no permissions to run the '{name}' command").into()
 }
 

@@ -26,17 +26,17 @@ use tokio::time::interval;
 pub use self::wire::Stream;
 use self::wire::Wire;
 use crate::client::{Port, Settings, UNREAD_BYTES_MAX};
-use crate::commands::{Command, Run};
+use crate::commands::{Command, Handler};
 use crate::failure::{Failure, Result};
-use crate::node::Pending;
-use crate::order::{Order, Turn};
+use crate::node::PendingJob;
+use crate::pipeline::{Dependency, Pipeline};
 use crate::request::{Decoded, words_of};
 use crate::session::Session;
 use crate::transaction::Transaction;
 
 /// If a client disconnects while a command has been in flight this long, it has given up and may retry. The command is
 /// then withdrawn, unless its execution has started.
-const ABANDONED: Duration = Duration::from_secs(2);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client is disconnected if its output buffer is full and more than this many reply bytes wait behind it.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
@@ -50,57 +50,57 @@ struct Connection {
     node: Option<u64>,
     /// A parsed request that must wait for earlier ones.
     next: Option<Decoded>,
-    order: Order,
-    owed: VecDeque<Owed>,
+    pipeline: Pipeline,
+    in_flight: VecDeque<InFlightRequest>,
     transaction: Transaction,
     /// The number of WATCH commands in flight.
     watches: usize,
     /// No further request is started.
-    is_over: bool,
+    is_closing: bool,
     /// No further reply is sent.
-    is_cut: bool,
+    is_dropping_replies: bool,
 }
 
 /// A request that has started and whose reply has not been buffered yet.
-struct Owed {
-    work: Work,
+struct InFlightRequest {
+    work: RequestState,
     /// `None` if the request could not be parsed or names no known command.
     command: Option<&'static Command>,
-    turn: Turn,
+    dependency: Dependency,
     bytes: usize,
     frame: Bytes,
     began: Instant,
     is_muted: bool,
 }
 
-impl Owed {
+impl InFlightRequest {
     fn is_abandoned(&self) -> bool {
         // A blocking command notices the disconnect itself.
-        self.began.elapsed() > ABANDONED && self.command.is_some_and(|command| !command.spec.effect.blocks())
+        self.began.elapsed() > ABANDON_TIMEOUT && self.command.is_some_and(|command| !command.spec.effect.blocks())
     }
 }
 
-enum Work {
+enum RequestState {
     /// Rejected before execution.
     Refused(Failure),
     Done(Result<Reply>),
-    Job(Pending),
+    Job(PendingJob),
     /// A WATCH command and its keys.
-    Watch(Pending, Vec<Bytes>),
+    Watch(PendingJob, Vec<Bytes>),
     Task(BoxFuture<'static, Result<Reply>>),
 }
 
 pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
     let gone = session.client.gone.clone();
     let (mut gone, mut connection) = (pin!(gone.cancelled().fuse()), Connection::new(stream, session));
-    let mut looks = None;
+    let mut poll_timer = None;
     poll_fn(|context| {
         if gone.poll_unpin(context).is_ready() {
             connection.wire.stop_reading();
-            looks = Some(interval(ABANDONED / 10));
+            poll_timer = Some(interval(ABANDON_TIMEOUT / 10));
         }
-        while looks.as_mut().is_some_and(|looks| looks.poll_tick(context).is_ready()) {
-            connection.is_cut |= connection.owed.front().is_some_and(Owed::is_abandoned);
+        while poll_timer.as_mut().is_some_and(|poll_timer| poll_timer.poll_tick(context).is_ready()) {
+            connection.is_dropping_replies |= connection.in_flight.front().is_some_and(InFlightRequest::is_abandoned);
         }
         connection.poll(context)
     })
@@ -108,17 +108,17 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, session: Session) {
     connection.session.client.gone.cancel();
     connection.session.shared.leave(&connection.session.client);
     connection.wire.close().await;
-    if connection.is_cut {
+    if connection.is_dropping_replies {
         // Dropping the receivers withdraws the jobs that have not started.
         return;
     }
-    while !connection.owed.is_empty() {
+    while !connection.in_flight.is_empty() {
         let _ = poll_fn(|context| connection.poll_first(context)).await;
-        connection.owed.pop_front();
+        connection.in_flight.pop_front();
     }
 }
 
-fn evaluated(session: &Session, pending: &mut Pending, context: &mut Context<'_>) -> Poll<Result<Reply>> {
+fn evaluated(session: &Session, pending: &mut PendingJob, context: &mut Context<'_>) -> Poll<Result<Reply>> {
     let answer = ready!(Pin::new(pending).poll(context)).map_err(|_| Failure::Close)??;
     session.shared.publish(answer.publications);
     Poll::Ready(Ok(answer.reply))
@@ -133,17 +133,17 @@ impl Drop for Connection {
 impl Connection {
     fn new(stream: Box<dyn Stream>, session: Session) -> Self {
         Self {
-            node: (session.client.port == Port::Cluster).then(|| session.shared.node.facts().node),
+            node: (session.client.port == Port::Cluster).then(|| session.shared.node.node_info().node),
             wire: Wire::new(stream, session.clone()),
             session,
             settings: Settings::default(),
             next: None,
-            order: Order::default(),
-            owed: VecDeque::new(),
+            pipeline: Pipeline::default(),
+            in_flight: VecDeque::new(),
             transaction: Transaction::default(),
             watches: 0,
-            is_over: false,
-            is_cut: false,
+            is_closing: false,
+            is_dropping_replies: false,
         }
     }
 
@@ -151,18 +151,18 @@ impl Connection {
         self.session.client.waker.register(context.waker());
         loop {
             // Read first, so that a disconnect is noticed before a blocked command retries.
-            let is_stalled = self.next.is_some() || self.order.is_shut() || self.wire.is_full();
+            let is_stalled = self.next.is_some() || self.pipeline.is_blocked() || self.wire.is_full();
             let mut has_moved = self.wire.read(context, is_stalled, self.transaction.bytes());
             while self.answer(context) | self.begin_all() {
                 has_moved = true;
             }
             if self.wire.is_full() && self.unsent(context) > UNSENT_BYTES_MAX {
-                self.is_cut = true;
+                self.is_dropping_replies = true;
                 self.session.client.kill();
             }
-            self.take_mail();
+            self.take_pushes();
             has_moved |= self.wire.write(context);
-            let is_done = self.is_cut || (self.is_over && self.owed.is_empty());
+            let is_done = self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty());
             if self.wire.is_broken() || self.session.client.is_killed() || (is_done && self.wire.is_written()) {
                 return Poll::Ready(());
             }
@@ -172,24 +172,24 @@ impl Connection {
         }
     }
 
-    fn take_mail(&mut self) {
-        if let Some(mail) = self.session.client.take_mail().filter(|_| !self.is_cut) {
+    fn take_pushes(&mut self) {
+        if let Some(pushes) = self.session.client.take_pushes().filter(|_| !self.is_dropping_replies) {
             if self.wire.unwritten() > UNREAD_BYTES_MAX || self.wire.is_full() {
                 return self.session.client.kill();
             }
-            self.wire.push(&mail);
+            self.wire.push(&pushes);
         }
     }
 
     /// Buffers the replies of completed requests, in order. Returns whether there were any.
     fn answer(&mut self, context: &mut Context<'_>) -> bool {
         let mut has_moved = false;
-        while !self.is_cut
+        while !self.is_dropping_replies
             && !self.wire.is_full()
             && let Poll::Ready(result) = self.poll_first(context)
-            && let Some(owed) = self.owed.pop_front()
+            && let Some(in_flight) = self.in_flight.pop_front()
         {
-            self.finish(&owed, result);
+            self.finish(&in_flight, result);
             has_moved = true;
         }
         has_moved
@@ -198,83 +198,83 @@ impl Connection {
     /// Returns the size of the completed replies that wait for space in the output buffer.
     fn unsent(&mut self, context: &mut Context<'_>) -> usize {
         let mut bytes = 0;
-        for owed in &mut self.owed {
-            if let Work::Job(pending) = &mut owed.work
+        for in_flight in &mut self.in_flight {
+            if let RequestState::Job(pending) = &mut in_flight.work
                 && let Poll::Ready(result) = evaluated(&self.session, pending, context)
             {
-                owed.work = Work::Done(result);
+                in_flight.work = RequestState::Done(result);
             }
-            bytes += if let Work::Done(Ok(reply)) = &owed.work { reply.bytes() } else { 0 };
+            bytes += if let RequestState::Done(Ok(reply)) = &in_flight.work { reply.bytes() } else { 0 };
         }
         bytes
     }
 
     fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<Result<Reply>> {
-        match self.owed.front_mut().map(|owed| &mut owed.work) {
+        match self.in_flight.front_mut().map(|in_flight| &mut in_flight.work) {
             None => Poll::Pending,
-            Some(Work::Refused(failure)) => Poll::Ready(Err(failure.clone())),
-            Some(Work::Done(result)) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
-            Some(Work::Job(pending)) => evaluated(&self.session, pending, context),
-            Some(Work::Watch(pending, keys)) => {
+            Some(RequestState::Refused(failure)) => Poll::Ready(Err(failure.clone())),
+            Some(RequestState::Done(result)) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
+            Some(RequestState::Job(pending)) => evaluated(&self.session, pending, context),
+            Some(RequestState::Watch(pending, keys)) => {
                 let reply: Result<Reply> = ready!(evaluated(&self.session, pending, context));
                 self.watches -= 1;
                 Poll::Ready(self.transaction.watch(self.settings.database, keys, reply?))
             }
-            Some(Work::Task(task)) => task.poll_unpin(context),
+            Some(RequestState::Task(task)) => task.poll_unpin(context),
         }
     }
 
-    fn finish(&mut self, owed: &Owed, result: Result<Reply>) {
-        self.order.end(owed.turn, owed.bytes);
-        if owed.turn == Turn::Alone {
+    fn finish(&mut self, in_flight: &InFlightRequest, result: Result<Reply>) {
+        self.pipeline.end(in_flight.dependency, in_flight.bytes);
+        if in_flight.dependency == Dependency::Alone {
             self.settings = self.session.client.settings();
         }
-        self.take_mail();
+        self.take_pushes();
         let reply = match result {
             Ok(reply) => Some(reply),
             Err(Failure::Error(text)) => Some(Reply::Error(text)),
             Err(Failure::Silent) => None,
             Err(Failure::Close) => {
-                self.is_cut = true;
+                self.is_dropping_replies = true;
                 None
             }
         };
-        self.count(owed, reply.as_ref());
-        if let Some(reply) = reply.filter(|_| !owed.is_muted) {
+        self.count(in_flight, reply.as_ref());
+        if let Some(reply) = reply.filter(|_| !in_flight.is_muted) {
             self.wire.reply(&reply, self.settings.protocol);
         }
-        if self.is_cut || self.settings.is_quitting {
+        if self.is_dropping_replies || self.settings.is_quitting {
             self.end();
         }
     }
 
     fn end(&mut self) {
-        (self.is_over, self.next) = (true, None);
+        (self.is_closing, self.next) = (true, None);
         self.wire.stop_reading();
     }
 
-    fn count(&self, owed: &Owed, reply: Option<&Reply>) {
+    fn count(&self, in_flight: &InFlightRequest, reply: Option<&Reply>) {
         let Session { shared, client } = &self.session;
         let error = if let Some(Reply::Error(text)) = reply { Some(text) } else { None };
-        error.iter().for_each(|text| shared.counts.error(text));
+        error.iter().for_each(|text| shared.stats.error(text));
         let Some((command, calls)) =
-            owed.command.and_then(|command| Some((command, shared.counts.of(command.number)?)))
+            in_flight.command.and_then(|command| Some((command, shared.stats.of(command.number)?)))
         else {
             return;
         };
-        if matches!(owed.work, Work::Refused(_)) {
+        if matches!(in_flight.work, RequestState::Refused(_)) {
             return calls.rejected.add(client.id, 1);
         }
         error.iter().for_each(|_| calls.failed.add(client.id, 1));
         // Time spent blocked, or queued behind other commands with a ready reply, does not count as latency.
-        let is_timed = !command.spec.effect.blocks() && !matches!(command.run, Run::Quick(_) | Run::Multi);
-        let now = if is_timed { Instant::now() } else { owed.began };
-        let took = now.duration_since(owed.began);
+        let is_timed = !command.spec.effect.blocks() && !matches!(command.run, Handler::Quick(_) | Handler::Multi);
+        let now = if is_timed { Instant::now() } else { in_flight.began };
+        let took = now.duration_since(in_flight.began);
         calls.ran(client.id, took);
         // Commands that the frontend handles are not logged, because some carry passwords.
-        let is_logged = command.spec.effect != Effect::None || matches!(command.run, Run::Exec | Run::Publish);
-        if is_timed && is_logged && shared.counts.is_slow(&*shared.node, now, took) {
-            shared.counts.note_slow(client, &words_of(&owed.frame), took);
+        let is_logged = command.spec.effect != Effect::None || matches!(command.run, Handler::Exec | Handler::Publish);
+        if is_timed && is_logged && shared.stats.is_slow(&*shared.node, now, took) {
+            shared.stats.note_slow(client, &words_of(&in_flight.frame), took);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use kv_proto::errors::{Outcome, Retry, ServiceError};
-use kv_values::fault::Fault;
+use kv_values::errors::CommandError;
 
 /// The outcome of a command that has no regular reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 pub(crate) const SYNTAX: Failure = error("ERR syntax error");
 pub(crate) const TOO_LONG: Failure = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
-pub(crate) const NO_ROOM: Failure =
+pub(crate) const OUT_OF_MEMORY: Failure =
     error("OOM the node has too little free memory for a request of this size: retry later");
 
 pub(crate) const fn error(text: &'static str) -> Failure {
@@ -33,12 +33,12 @@ impl From<String> for Failure {
     }
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
+impl From<CommandError> for Failure {
+    fn from(fault: CommandError) -> Self {
         match fault {
-            Fault::Error(text) => Self::Error(text),
-            Fault::Abort(text) => text.into(),
-            Fault::Defer | Fault::Torn | Fault::Unreadable => Self::Close,
+            CommandError::Error(text) => Self::Error(text),
+            CommandError::Abort(text) => text.into(),
+            CommandError::Defer | CommandError::Torn | CommandError::Unreadable => Self::Close,
         }
     }
 }

@@ -4,18 +4,18 @@
 //! Not here: sockets and TLS (kv-node, `listen`); the semantics of data commands (kv-values); routing and committing
 //! jobs (kv-node, `redis`).
 
-mod door;
+mod frontend;
 mod connection;
 mod transaction;
 mod commands;
 mod blocking;
 mod session;
-mod order;
+mod pipeline;
 mod waits;
 mod sizes;
 mod relay;
 mod channels;
-mod counts;
+mod stats;
 mod client;
 mod request;
 mod failure;
@@ -23,7 +23,7 @@ pub mod node;
 
 pub use client::Port;
 pub use connection::Stream;
-pub use door::Door;
+pub use frontend::Frontend;
 
 #[cfg(test)]
 mod tests;

@@ -12,16 +12,16 @@ use futures::stream::BoxStream;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::slot::Slot;
-use kv_values::round::Answer;
+use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
 
 /// Receives the result of a job. An error's outcome states whether the job may have been applied. A retryable error is
 /// reported only after the node has retried for ten seconds. A dropped sender means that the outcome is unknown.
-pub type Pending = oneshot::Receiver<Result<Answer, ServiceError>>;
+pub type PendingJob = oneshot::Receiver<Result<JobResponse, ServiceError>>;
 
 /// Identifies a shard queue. Jobs in one queue are evaluated in submission order; there is no order between queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Lane {
+pub struct ShardQueueId {
     /// The database number, as in SELECT.
     pub database: u32,
     /// The shard that holds each job's first key. `None` evaluates a job on its own, unordered with respect to all
@@ -33,30 +33,30 @@ pub struct Lane {
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
     /// Returns the queue for jobs whose first key is in `slot`.
-    fn lane(&self, database: u32, slot: Slot) -> Lane;
+    fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId;
 
     /// Returns a queue whose jobs commit together across shards, or `None` if that is not possible, for example because
     /// the database has too many shards.
-    fn lane_across(&self, database: u32) -> Option<Lane>;
+    fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId>;
 
     /// Evaluates and commits a job at most once. The job may access any key of its database, regardless of its queue.
-    fn submit(&self, lane: Lane, job: Job) -> Pending;
+    fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob;
 
     /// Watches a key. The stream yields once the watch has started, then whenever the key may have changed. It ends if
     /// the watch fails.
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()>;
 
     /// Returns the other nodes that are currently reachable.
-    fn others(&self) -> Vec<u64>;
+    fn reachable_nodes(&self) -> Vec<u64>;
 
     /// Returns the other nodes that are reachable or were a few seconds ago, because either side may only have stalled.
-    fn heard_lately(&self) -> Vec<u64>;
+    fn recently_reachable(&self) -> Vec<u64>;
 
     /// Calls another node's frontend. Returns `None` if it does not respond within two seconds.
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse>;
 
     /// Returns the slot map of database 0, sorted and without gaps. Creates the database if necessary.
-    async fn slots(&self) -> Result<Vec<Slots>, ServiceError>;
+    async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError>;
 
     /// Returns the last known leader of a slot of database 0.
     fn leader(&self, slot: Slot) -> Option<u64>;
@@ -65,7 +65,7 @@ pub trait Node: Send + Sync {
     fn databases(&self) -> Vec<u32>;
 
     /// Returns the values that INFO and CONFIG GET report.
-    fn facts(&self) -> Facts;
+    fn node_info(&self) -> NodeInfo;
 
     /// Reserves memory for connection buffers until the result is dropped. Returns `None` if the budget is exhausted.
     fn hold(&self, bytes: usize) -> Option<Box<dyn Send + Sync>>;
@@ -84,11 +84,11 @@ pub trait Caller: Send + Sync {
     async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn Caller>, ServiceError>;
 
     /// Returns the caller's current identity, or `Unauthenticated` if it must log in first.
-    fn standing(&self) -> Result<Standing, ServiceError>;
+    fn identity(&self) -> Result<Identity, ServiceError>;
 
     /// Returns the caller's current permissions in a database, or `None` if it is unrestricted. Fails if it has none or
     /// must log in first.
-    fn rights(&self, database: u32) -> Result<Option<Rights>, ServiceError>;
+    fn permissions(&self, database: u32) -> Result<Option<Rights>, ServiceError>;
 
     /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError>;
@@ -99,7 +99,7 @@ pub trait Caller: Send + Sync {
 
 /// A caller's user and cluster-wide permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct Identity {
     /// The user name; `default` in an insecure cluster.
     pub user: String,
     /// Identifies the user, because a token's subject may have the name of another user. 0 for a caller that is no user.
@@ -114,7 +114,7 @@ pub struct Standing {
 
 /// The hash slots of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slots {
+pub struct ShardSlots {
     /// The slot range.
     pub slots: RangeInclusive<u16>,
     /// The nodes that have a replica, starting with the current or last leader.
@@ -123,7 +123,7 @@ pub struct Slots {
 
 /// Node properties for INFO and CONFIG GET.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct NodeInfo {
     /// The node ID.
     pub node: u64,
     /// The cluster ID.
@@ -137,7 +137,7 @@ pub struct Facts {
     /// The address advertised to cluster clients, or empty if the cluster port is disabled.
     pub cluster_address: String,
     /// Whether clients must authenticate.
-    pub is_closed: bool,
+    pub is_secure: bool,
     /// The replication factor of database 0, or the default if it does not exist yet.
     pub replicas: u32,
     /// Memory usage in bytes.

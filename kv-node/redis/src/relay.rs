@@ -25,7 +25,7 @@ pub(crate) const RELAY_BYTES_MAX: usize = 4 << 20;
 /// notifications.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// How long addresses are cached. A node can restart with a different one.
-const REMEMBERED: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Relay {
     node: Arc<dyn Node>,
@@ -42,24 +42,24 @@ pub(crate) struct Relay {
 
 #[derive(Default)]
 struct Queue {
-    messages: VecDeque<(Publication, Counted)>,
+    messages: VecDeque<(Publication, SharedReceiverCount)>,
     bytes: usize,
 }
 
 /// Set if a publisher waits for the count.
-type Counted = Option<Arc<Tally>>;
+type SharedReceiverCount = Option<Arc<ReceiverCount>>;
 
 /// Sums the receivers of a message, and sends the total when the last node's reference is dropped.
-pub(crate) struct Tally(AtomicU64, Option<oneshot::Sender<u64>>);
+pub(crate) struct ReceiverCount(AtomicU64, Option<oneshot::Sender<u64>>);
 
-impl Tally {
+impl ReceiverCount {
     pub(crate) fn new(here: u64) -> (Arc<Self>, oneshot::Receiver<u64>) {
         let (sender, sum) = oneshot::channel();
         (Arc::new(Self(here.into(), Some(sender))), sum)
     }
 }
 
-impl Drop for Tally {
+impl Drop for ReceiverCount {
     fn drop(&mut self) {
         let _ = self.1.take().map(|sender| sender.send(*self.0.get_mut()));
     }
@@ -77,8 +77,8 @@ impl Relay {
 
     /// Queues a message for other nodes. The publisher does not wait for the receiver count of a node that is
     /// unreachable.
-    pub(crate) fn send(self: &Arc<Self>, others: &[u64], message: &Publication, tally: Option<&Arc<Tally>>) {
-        let counted = tally.map(|_| self.node.others()).unwrap_or_default();
+    pub(crate) fn send(self: &Arc<Self>, others: &[u64], message: &Publication, tally: Option<&Arc<ReceiverCount>>) {
+        let counted = tally.map(|_| self.node.reachable_nodes()).unwrap_or_default();
         let (mut queues, bytes) = (self.queues.lock(), weight(message));
         for &other in others {
             let queue = queues.entry(other).or_insert_with(|| {
@@ -111,7 +111,7 @@ impl Relay {
     }
 
     /// Takes the messages for one relay request. If there are none, removes the queue and returns `None`.
-    fn next(&self, other: u64) -> Option<(Vec<Publication>, Vec<Counted>)> {
+    fn next(&self, other: u64) -> Option<(Vec<Publication>, Vec<SharedReceiverCount>)> {
         let mut queues = self.queues.lock();
         let (queue, mut bytes) = (queues.get_mut(&other)?, 0);
         let fitting = queue.messages.iter().take_while(|(message, _)| {
@@ -139,13 +139,13 @@ impl Relay {
     /// Queries all reachable nodes, and returns the responses that arrive.
     pub(crate) async fn ask_all(&self, asks_subscriptions: bool) -> Vec<RelayResponse> {
         let ask = |other| self.ask(other, RelayRequest { publications: Vec::new(), asks_subscriptions });
-        join_all(self.node.others().into_iter().map(ask)).await.into_iter().flatten().collect()
+        join_all(self.node.reachable_nodes().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
     /// Refreshes the addresses in the background if the cache is stale.
     pub(crate) fn refresh(self: &Arc<Self>) {
         let mut asked = self.asked.lock();
-        if asked.is_none_or(|asked| asked.elapsed() >= REMEMBERED) {
+        if asked.is_none_or(|asked| asked.elapsed() >= CACHE_TTL) {
             *asked = Some(Instant::now());
             let relay = Arc::clone(self);
             self.tasks.spawn(self.node.contain(Box::pin(async move { drop(relay.ask_all(false).await) })));
@@ -155,7 +155,8 @@ impl Relay {
     /// Refreshes the addresses, and waits for the nodes whose address is not known yet.
     pub(crate) async fn learn(self: &Arc<Self>) {
         self.refresh();
-        let unknown = self.node.others().into_iter().filter(|other| !self.addresses.read().contains_key(other));
+        let unknown =
+            self.node.reachable_nodes().into_iter().filter(|other| !self.addresses.read().contains_key(other));
         join_all(unknown.map(|other| self.ask(other, RelayRequest::default()))).await;
     }
 
@@ -165,6 +166,6 @@ impl Relay {
     }
 
     pub(crate) fn own_address(&self) -> String {
-        self.own_address.get_or_init(|| self.node.facts().cluster_address).clone()
+        self.own_address.get_or_init(|| self.node.node_info().cluster_address).clone()
     }
 }

@@ -13,7 +13,7 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes, BytesMut};
 use kv_values::args::integer;
 
-use crate::failure::{Failure, NO_ROOM, TOO_LONG, error};
+use crate::failure::{Failure, OUT_OF_MEMORY, TOO_LONG, error};
 
 /// A request with a longer argument is skipped. This exceeds the value size limit, because a script may split an
 /// argument.
@@ -21,7 +21,7 @@ pub(crate) const BULK_BYTES_MAX: usize = 8 << 20;
 /// The size limit of one request, and of all requests of a transaction together.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
 /// The request size limit before authentication. It is large enough for a token.
-const STRANGER_BYTES_MAX: usize = 16 << 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// A larger announced length is treated as a protocol error instead of being skipped.
 const ANNOUNCED_BYTES_MAX: usize = 512 << 20;
 const WORDS_MAX: usize = 1 << 20;
@@ -30,7 +30,7 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const WORD_BYTES: usize = size_of::<Bytes>();
 /// The size of one read: small for the many clients that send one command at a time, larger once a client fills the
 /// buffer.
-const ROOM: Range<usize> = 4 << 10..64 << 10;
+const READ_BYTES: Range<usize> = 4 << 10..64 << 10;
 
 const TOO_LARGE: Failure = error("ERR the request exceeds the limit of 16 MiB");
 
@@ -87,14 +87,14 @@ pub(crate) fn words_of(frame: &[u8]) -> Vec<Bytes> {
 
 impl Decoder {
     /// Returns the buffer, with spare capacity for the next read.
-    pub(crate) fn room(&mut self) -> &mut BytesMut {
+    pub(crate) fn read_buffer(&mut self) -> &mut BytesMut {
         let (length, spare) = (self.buffer.len(), self.buffer.capacity() - self.buffer.len());
-        if self.is_large && length < ROOM.start {
+        if self.is_large && length < READ_BYTES.start {
             (self.buffer, self.is_large) = (self.buffer.as_ref().into(), false);
-            self.buffer.reserve(ROOM.start);
-        } else if spare < ROOM.start / 4 {
-            self.buffer.reserve(if spare == 0 && length > 0 { ROOM.end.max(length) } else { ROOM.start });
-            self.is_large |= self.buffer.capacity() > 2 * ROOM.end;
+            self.buffer.reserve(READ_BYTES.start);
+        } else if spare < READ_BYTES.start / 4 {
+            self.buffer.reserve(if spare == 0 && length > 0 { READ_BYTES.end.max(length) } else { READ_BYTES.start });
+            self.is_large |= self.buffer.capacity() > 2 * READ_BYTES.end;
         }
         &mut self.buffer
     }
@@ -107,21 +107,21 @@ impl Decoder {
     /// Discards the partially received request because the node is short of memory.
     pub(crate) fn refuse(&mut self) {
         if self.missing > 0 {
-            self.refusal.get_or_insert(NO_ROOM);
+            self.refusal.get_or_insert(OUT_OF_MEMORY);
             self.discard();
         }
     }
 
-    /// Parses the next request. `is_known` reports whether the client has authenticated, and is called only for large
+    /// Parses the next request. `is_authenticated` reports whether the client has authenticated, and is called only for large
     /// requests.
-    pub(crate) fn next(&mut self, is_known: &dyn Fn() -> bool) -> Option<Decoded> {
-        self.request(is_known).unwrap_or_else(|failure| Some(Decoded::Broken(failure)))
+    pub(crate) fn next(&mut self, is_authenticated: &dyn Fn() -> bool) -> Option<Decoded> {
+        self.request(is_authenticated).unwrap_or_else(|failure| Some(Decoded::Broken(failure)))
     }
 
-    fn request(&mut self, is_known: &dyn Fn() -> bool) -> Step<Decoded> {
+    fn request(&mut self, is_authenticated: &dyn Fn() -> bool) -> Step<Decoded> {
         while self.missing == 0 {
             let Some(&kind) = self.buffer.first() else { return Ok(None) };
-            if self.searched > STRANGER_BYTES_MAX && !is_known() {
+            if self.searched > UNAUTHENTICATED_BYTES_MAX && !is_authenticated() {
                 return Err(broken("too big inline request"));
             }
             let what = if kind == b'*' { "too big mbulk count string" } else { "too big inline request" };
@@ -137,7 +137,7 @@ impl Decoder {
             }
         }
         while self.missing > 0 {
-            if self.word(is_known)?.is_none() {
+            if self.word(is_authenticated)?.is_none() {
                 return Ok(None);
             }
         }
@@ -162,9 +162,9 @@ impl Decoder {
         Ok(Some(Request { words, frame: self.frame() }))
     }
 
-    fn word(&mut self, is_known: &dyn Fn() -> bool) -> Step<()> {
+    fn word(&mut self, is_authenticated: &dyn Fn() -> bool) -> Step<()> {
         if self.bulk.is_none() {
-            self.bulk = self.length(is_known)?.map(|length| length + 2);
+            self.bulk = self.length(is_authenticated)?.map(|length| length + 2);
         }
         let Some(needed) = self.bulk else { return Ok(None) };
         let there = needed.min(self.buffer.len() - self.at);
@@ -183,7 +183,7 @@ impl Decoder {
         Ok(Some(()))
     }
 
-    fn length(&mut self, is_known: &dyn Fn() -> bool) -> Step<usize> {
+    fn length(&mut self, is_authenticated: &dyn Fn() -> bool) -> Step<usize> {
         let Some(line) = self.line("too big bulk count string")? else { return Ok(None) };
         if let Some(&kind) = self.buffer.get(line.start).filter(|kind| **kind != b'$') {
             return Err(broken(&format!("expected '$', got '{}'", char::from(kind))));
@@ -194,7 +194,7 @@ impl Decoder {
         let end = self.at + length;
         // Check once per request, at the argument that crosses the limit.
         let began = self.words.last().map_or(0, |word| word.end);
-        if began <= STRANGER_BYTES_MAX && end > STRANGER_BYTES_MAX && !is_known() {
+        if began <= UNAUTHENTICATED_BYTES_MAX && end > UNAUTHENTICATED_BYTES_MAX && !is_authenticated() {
             return Err(broken("unauthenticated bulk length"));
         }
         if length > BULK_BYTES_MAX || end > REQUEST_BYTES_MAX {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job, Publication};
 use kv_proto::slot::Slot;
 use kv_values::commands::find;
-use kv_values::round::{Answer, first_key};
+use kv_values::round::{JobResponse, first_key};
 use kv_values::spec::Effect;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -18,23 +18,23 @@ use tokio_util::task::TaskTracker;
 
 use crate::channels::Channels;
 use crate::client::{Client, Port};
-use crate::counts::Counts;
 use crate::failure::{Failure, Result, refusal};
-use crate::node::{Caller, Lane, Node, Pending, Standing};
-use crate::relay::{Relay, Tally};
-use crate::sizes::Sizes;
-use crate::waits::Waits;
+use crate::node::{Caller, Identity, Node, PendingJob, ShardQueueId};
+use crate::relay::{ReceiverCount, Relay};
+use crate::sizes::DatabaseSizes;
+use crate::stats::Statistics;
+use crate::waits::BlockedClients;
 
-pub(crate) struct Shared {
+pub(crate) struct FrontendState {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
     pub(crate) clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     pub(crate) channels: Channels,
     pub(crate) relay: Arc<Relay>,
-    pub(crate) waits: Arc<Waits>,
-    pub(crate) counts: Counts,
-    pub(crate) sizes: Sizes,
+    pub(crate) waits: Arc<BlockedClients>,
+    pub(crate) stats: Statistics,
+    pub(crate) sizes: DatabaseSizes,
     /// A random ID of this process, reported as `run_id`.
     pub(crate) run: u128,
     last_id: AtomicU64,
@@ -43,17 +43,17 @@ pub(crate) struct Shared {
 /// A handle to one connection and the shared state.
 #[derive(Clone)]
 pub(crate) struct Session {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<FrontendState>,
     pub(crate) client: Arc<Client>,
 }
 
-impl Shared {
+impl FrontendState {
     /// Creates the state. `commands` is the size of the command table.
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken, commands: usize) -> Self {
         let relay = Arc::new(Relay::new(Arc::clone(&node), tasks.clone()));
-        let waits = Arc::new(Waits::new(Arc::clone(&node), tasks.clone(), stop.clone()));
-        let ((clients, channels, sizes, last_id), counts) = (Default::default(), Counts::new(commands));
-        Self { node, tasks, stop, clients, channels, relay, waits, counts, sizes, run: rand::random(), last_id }
+        let waits = Arc::new(BlockedClients::new(Arc::clone(&node), tasks.clone(), stop.clone()));
+        let ((clients, channels, sizes, last_id), stats) = (Default::default(), Statistics::new(commands));
+        Self { node, tasks, stop, clients, channels, relay, waits, stats, sizes, run: rand::random(), last_id }
     }
 
     pub(crate) fn enter(
@@ -65,7 +65,7 @@ impl Shared {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Arc::new(Client::new((id, port), addresses, caller, self.stop.child_token()));
         self.clients.lock().insert(id, Arc::clone(&client));
-        self.counts.connections.add(id, 1);
+        self.stats.connections.add(id, 1);
         if port == Port::Cluster {
             // The client may have learnt the slots from another node, and MOVED needs addresses.
             self.relay.refresh();
@@ -85,7 +85,7 @@ impl Shared {
 
     pub(crate) fn publish(&self, messages: Vec<Publication>) {
         if !messages.is_empty() {
-            let others = self.node.heard_lately();
+            let others = self.node.recently_reachable();
             for message in &messages {
                 self.channels.deliver(message);
                 self.relay.send(&others, message, None);
@@ -95,15 +95,15 @@ impl Shared {
 
     /// Publishes immediately. The returned channel later yields the number of receivers.
     pub(crate) fn publish_counted(&self, message: &Publication) -> oneshot::Receiver<u64> {
-        let (tally, sum) = Tally::new(self.channels.deliver(message));
-        self.relay.send(&self.node.heard_lately(), message, Some(&tally));
+        let (tally, sum) = ReceiverCount::new(self.channels.deliver(message));
+        self.relay.send(&self.node.recently_reachable(), message, Some(&tally));
         sum
     }
 
     /// Returns the queue for a job with this first key.
-    pub(crate) fn lane(&self, database: u32, key: Option<&Bytes>) -> Lane {
+    pub(crate) fn queue_id(&self, database: u32, key: Option<&Bytes>) -> ShardQueueId {
         // The empty key has slot 0.
-        self.node.lane(database, Slot::of(key.map_or(&[], |key| key)))
+        self.node.queue_id(database, Slot::of(key.map_or(&[], |key| key)))
     }
 }
 
@@ -113,33 +113,37 @@ pub(crate) fn job(words: Vec<Bytes>) -> Job {
 }
 
 impl Session {
-    pub(crate) fn standing(&self) -> Result<Standing> {
-        self.client.caller().standing().map_err(|failed| refusal(&failed))
+    pub(crate) fn identity(&self) -> Result<Identity> {
+        self.client.caller().identity().map_err(|failed| refusal(&failed))
     }
 
     /// Attaches the caller's permissions to a job, and charges it to the tenant's quotas.
     pub(crate) fn admit(&self, database: u32, mut job: Job) -> Result<Job> {
         let state = self.client.state.lock();
         job.connection = self.client.id;
-        job.rights = state.caller.rights(database).map_err(|failed| refusal(&failed))?;
+        job.rights = state.caller.permissions(database).map_err(|failed| refusal(&failed))?;
         state.caller.admit(database, &job).map_err(|failed| refusal(&failed))?;
         Ok(job)
     }
 
-    pub(crate) fn submit(&self, lane: Lane, job: Job) -> Result<Pending> {
-        Ok(self.shared.node.submit(lane, self.admit(lane.database, job)?))
+    pub(crate) fn submit(&self, queue_id: ShardQueueId, job: Job) -> Result<PendingJob> {
+        Ok(self.shared.node.submit(queue_id, self.admit(queue_id.database, job)?))
     }
 
     /// Evaluates an admitted job. No other job of this connection may be in flight, and the caller must publish the
     /// job's messages.
-    pub(crate) async fn evaluate(&self, database: u32, job: Job) -> Result<Answer> {
+    pub(crate) async fn evaluate(&self, database: u32, job: Job) -> Result<JobResponse> {
         let scans = job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect == Effect::Scans));
-        let lane = if scans { Lane { database, shard: None } } else { self.shared.lane(database, first_key(&job)) };
-        Ok(self.shared.node.submit(lane, job).await.map_err(|_| Failure::Close)??)
+        let queue_id = if scans {
+            ShardQueueId { database, shard: None }
+        } else {
+            self.shared.queue_id(database, first_key(&job))
+        };
+        Ok(self.shared.node.submit(queue_id, job).await.map_err(|_| Failure::Close)??)
     }
 
     /// Admits and evaluates a command, and publishes its messages.
-    pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<Answer> {
+    pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
         let mut answer = self.evaluate(database, self.admit(database, job(words))?).await?;
         self.shared.publish(std::mem::take(&mut answer.publications));
         Ok(answer)

@@ -16,38 +16,38 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::node::{Lane, Node};
+use crate::node::{Node, ShardQueueId};
 
-const REMEMBERED: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Once a refresh has run this long, INFO returns the previous counts.
-const PATIENCE: Duration = Duration::from_millis(250);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The number of keys sampled to estimate how many have a TTL, and its mean.
-const SAMPLE: usize = 100;
+const SAMPLE_KEYS: usize = 100;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Size {
+pub(crate) struct DatabaseSize {
     pub(crate) keys: u64,
     pub(crate) expiring: u64,
     pub(crate) mean_ttl_ms: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct Sizes {
+pub(crate) struct DatabaseSizes {
     /// When the last count began; the channel closes when it ends.
     counting: Mutex<Option<(Instant, watch::Receiver<()>)>>,
-    known: Arc<Mutex<BTreeMap<u32, Size>>>,
+    known: Arc<Mutex<BTreeMap<u32, DatabaseSize>>>,
 }
 
-impl Sizes {
+impl DatabaseSizes {
     pub(crate) async fn get(
         &self,
         node: &Arc<dyn Node>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
-    ) -> BTreeMap<u32, Size> {
+    ) -> BTreeMap<u32, DatabaseSize> {
         let (began, mut ended) = {
             let mut counting = self.counting.lock();
-            counting.take_if(|(began, ended)| began.elapsed() >= REMEMBERED && ended.has_changed().is_err());
+            counting.take_if(|(began, ended)| began.elapsed() >= CACHE_TTL && ended.has_changed().is_err());
             let begin = || {
                 let (running, ended) = watch::channel(());
                 let count = count_all(Arc::clone(node), Arc::clone(&self.known), running);
@@ -56,14 +56,14 @@ impl Sizes {
             };
             counting.get_or_insert_with(begin).clone()
         };
-        if let Some(left) = PATIENCE.checked_sub(began.elapsed()) {
+        if let Some(left) = REFRESH_TIMEOUT.checked_sub(began.elapsed()) {
             let _ = timeout(left, ended.changed()).await;
         }
         self.known.lock().clone()
     }
 }
 
-async fn count_all(node: Arc<dyn Node>, known: Arc<Mutex<BTreeMap<u32, Size>>>, _running: watch::Sender<()>) {
+async fn count_all(node: Arc<dyn Node>, known: Arc<Mutex<BTreeMap<u32, DatabaseSize>>>, _running: watch::Sender<()>) {
     let databases = node.databases();
     known.lock().retain(|database, _| databases.contains(database));
     for database in databases {
@@ -73,24 +73,24 @@ async fn count_all(node: Arc<dyn Node>, known: Arc<Mutex<BTreeMap<u32, Size>>>, 
     }
 }
 
-async fn count(node: &dyn Node, database: u32) -> Option<Size> {
-    let alone = Lane { database, shard: None };
+async fn count(node: &dyn Node, database: u32) -> Option<DatabaseSize> {
+    let alone = ShardQueueId { database, shard: None };
     let keys = number(ask(node, alone, vec!["DBSIZE".into()]).await).filter(|keys| *keys > 0);
-    let Some(keys) = keys else { return Some(Size::default()) };
-    let scan = vec!["SCAN".into(), "0".into(), "COUNT".into(), SAMPLE.to_string().into()];
+    let Some(keys) = keys else { return Some(DatabaseSize::default()) };
+    let scan = vec!["SCAN".into(), "0".into(), "COUNT".into(), SAMPLE_KEYS.to_string().into()];
     let (_, mut sample) = page(ask(node, alone, scan).await?)?;
-    sample.truncate(SAMPLE);
+    sample.truncate(SAMPLE_KEYS);
     let asked =
-        sample.iter().map(|key| ask(node, node.lane(database, Slot::of(key)), vec!["PTTL".into(), key.clone()]));
+        sample.iter().map(|key| ask(node, node.queue_id(database, Slot::of(key)), vec!["PTTL".into(), key.clone()]));
     let ttls: Vec<u64> = join_all(asked).await.into_iter().filter_map(number).collect();
     let (expiring, sum) = (ttls.len() as u64, ttls.iter().copied().fold(0, u64::saturating_add));
     let share = keys.saturating_mul(expiring) / sample.len().max(1) as u64;
-    Some(Size { keys, expiring: share, mean_ttl_ms: sum / expiring.max(1) })
+    Some(DatabaseSize { keys, expiring: share, mean_ttl_ms: sum / expiring.max(1) })
 }
 
-async fn ask(node: &dyn Node, lane: Lane, words: Vec<Bytes>) -> Option<Reply> {
+async fn ask(node: &dyn Node, queue_id: ShardQueueId, words: Vec<Bytes>) -> Option<Reply> {
     let job = Job { commands: vec![Command { words }], ..Job::default() };
-    Some(node.submit(lane, job).await.ok()?.ok()?.reply)
+    Some(node.submit(queue_id, job).await.ok()?.ok()?.reply)
 }
 
 /// Returns the value of a non-negative integer reply.

@@ -16,13 +16,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
 use self::fake::World;
-use crate::{Door, Port};
+use crate::{Frontend, Port};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
 struct Cluster {
     world: Arc<World>,
-    doors: [Arc<Door>; 2],
+    doors: [Arc<Frontend>; 2],
 }
 
 struct Client {
@@ -33,13 +33,17 @@ struct Client {
 impl Cluster {
     fn new() -> Self {
         let world = Arc::new(World::default());
-        Self { doors: [world.door(1), world.door(2)], world }
+        Self { doors: [world.frontend(1), world.frontend(2)], world }
     }
 
     fn connect(&self, node: usize, port: Port) -> Client {
         let ((stream, theirs), address) = (duplex(1 << 16), ([127, 0, 0, 1], 1).into());
-        let door = Arc::clone(&self.doors[node - 1]);
-        self.world.tasks.spawn(door.serve(Box::new(theirs), (port, (address, address)), self.world.stranger()));
+        let frontend = Arc::clone(&self.doors[node - 1]);
+        self.world.tasks.spawn(frontend.serve(
+            Box::new(theirs),
+            (port, (address, address)),
+            self.world.initial_caller(),
+        ));
         Client { stream, read: BytesMut::new() }
     }
 

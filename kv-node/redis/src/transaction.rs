@@ -11,7 +11,7 @@ use kv_resp::Reply;
 use kv_values::args::integer;
 use kv_values::spec::Effect;
 
-use crate::commands::{Command, Run};
+use crate::commands::{Command, Handler};
 use crate::failure::{Failure, Result, error};
 use crate::request::{REQUEST_BYTES_MAX, WORD_BYTES};
 use crate::session::Session;
@@ -24,7 +24,7 @@ pub(crate) struct Transaction {
     /// The queued commands. `Some` after MULTI.
     queued: Option<Vec<(&'static Command, Vec<Bytes>)>>,
     /// A command was rejected, so EXEC will fail.
-    is_spoilt: bool,
+    is_aborted: bool,
     /// The transaction cannot run as a single job in a shard queue.
     is_mixed: bool,
     /// Versions by database and key.
@@ -60,8 +60,8 @@ impl Transaction {
         Ok(Reply::OK)
     }
 
-    pub(crate) fn spoil(&mut self) {
-        self.is_spoilt |= self.queued.is_some();
+    pub(crate) fn abort(&mut self) {
+        self.is_aborted |= self.queued.is_some();
     }
 
     /// Records the versions that WATCH read. A key that is already watched keeps its earlier version.
@@ -106,9 +106,9 @@ impl Transaction {
         if self.bytes + weight(&words) > REQUEST_BYTES_MAX {
             return Err(TOO_LARGE);
         }
-        if let Some(queued) = self.queued.as_mut().filter(|_| !self.is_spoilt) {
+        if let Some(queued) = self.queued.as_mut().filter(|_| !self.is_aborted) {
             self.bytes += weight(&words);
-            self.is_mixed |= !command.is_evaluated || matches!(command.run, Run::Publish);
+            self.is_mixed |= !command.is_evaluated || matches!(command.run, Handler::Publish);
             self.is_mixed |= command.spec.effect == Effect::Scans;
             queued.push((command, words));
         }
@@ -122,7 +122,7 @@ impl Transaction {
         if closed.watched.keys().any(|(other, _)| *other != database) {
             return Err(error("EXECABORT Transaction discarded because of: keys of another database are watched"));
         }
-        if closed.is_spoilt { Err(ABORTED) } else { Ok(closed) }
+        if closed.is_aborted { Err(ABORTED) } else { Ok(closed) }
     }
 
     pub(crate) fn into_job(self) -> Job {
@@ -156,7 +156,7 @@ impl Transaction {
                 command.run(session, &words).await
             };
             replies.push(match (reply, command.run) {
-                (Ok(Reply::Integer(_)), Run::Publish) => {
+                (Ok(Reply::Integer(_)), Handler::Publish) => {
                     let is_it = |message: &Publication| {
                         [&message.channel, &message.payload].into_iter().eq(words.iter().skip(1))
                     };

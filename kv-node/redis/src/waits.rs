@@ -27,9 +27,9 @@ use crate::failure::{Result, error};
 use crate::node::Node;
 
 /// A key stays watched this long after its last waiter leaves, because a worker usually returns for the next item.
-const KEPT: Duration = Duration::from_secs(10);
+const WATCH_LINGER: Duration = Duration::from_secs(10);
 /// The delay before restarting a watch that has ended.
-const PAUSE: Duration = Duration::from_millis(250);
+const WATCH_BACKOFF: Duration = Duration::from_millis(250);
 /// The most keys that one command may block on.
 const COMMAND_KEYS_MAX: usize = 1024;
 /// The most watched keys on a node. Each needs a task and a stream.
@@ -38,35 +38,35 @@ const NODE_KEYS_MAX: usize = 65_536;
 /// A database number and a key.
 type Key = (u32, Bytes);
 
-pub(crate) struct Waits {
+pub(crate) struct BlockedClients {
     node: Arc<dyn Node>,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// A logical clock that orders key changes and the starts of waits.
     clock: AtomicU64,
-    keys: Mutex<HashMap<Key, Waited>>,
+    keys: Mutex<HashMap<Key, WatchedKey>>,
 }
 
-struct Waited {
+struct WatchedKey {
     /// The logical time of the last change.
     changed: u64,
-    lines: BTreeMap<Bytes, Line>,
+    queues: BTreeMap<Bytes, WaitQueue>,
     /// When a waiter last left.
     left: Instant,
 }
 
 #[derive(Default)]
-struct Line {
+struct WaitQueue {
     /// The waiters, ordered by ticket.
     waiters: BTreeMap<u64, watch::Sender<()>>,
     turn: Option<u64>,
 }
 
-impl Line {
+impl WaitQueue {
     fn wake_from(&mut self, first: Bound<u64>) {
         let next = self.waiters.range((first, Bound::Unbounded)).next();
-        self.turn = next.map(|(ticket, bell)| {
-            bell.send_replace(());
+        self.turn = next.map(|(ticket, wakeup)| {
+            wakeup.send_replace(());
             *ticket
         });
     }
@@ -78,14 +78,14 @@ impl Line {
 
 /// A client's membership in the wait queues of its keys. Dropping it leaves the queues.
 pub(crate) struct Waiter {
-    waits: Arc<Waits>,
+    waits: Arc<BlockedClients>,
     ticket: u64,
     keys: Vec<Key>,
-    line: Bytes,
-    bell: watch::Receiver<()>,
+    queue: Bytes,
+    wakeup: watch::Receiver<()>,
 }
 
-impl Waits {
+impl BlockedClients {
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken) -> Self {
         Self { node, tasks, stop, clock: AtomicU64::new(1), keys: Mutex::default() }
     }
@@ -101,7 +101,7 @@ impl Waits {
         self: &Arc<Self>,
         ticket: u64,
         (database, keys): (u32, &[Bytes]),
-        line: Option<Bytes>,
+        queue: Option<Bytes>,
     ) -> Result<Waiter> {
         let mut all = self.keys.lock();
         if keys.len() > COMMAND_KEYS_MAX {
@@ -111,24 +111,24 @@ impl Waits {
         if all.len() >= NODE_KEYS_MAX && !keys.iter().all(|key| all.contains_key(key)) {
             return Err(error("ERR clients are blocked on too many keys on this node"));
         }
-        let (line, (ring, bell)) = (line.unwrap_or_else(|| ticket.to_string().into()), watch::channel(()));
+        let (queue, (waker, wakeup)) = (queue.unwrap_or_else(|| ticket.to_string().into()), watch::channel(()));
         for key in &keys {
             let waited = all.entry(key.clone()).or_insert_with(|| {
                 self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow(key.clone())));
-                Waited { changed: 0, lines: BTreeMap::new(), left: Instant::now() }
+                WatchedKey { changed: 0, queues: BTreeMap::new(), left: Instant::now() }
             });
-            let own = waited.lines.entry(line.clone()).or_default();
-            own.waiters.insert(ticket, ring.clone());
+            let own = waited.queues.entry(queue.clone()).or_default();
+            own.waiters.insert(ticket, waker.clone());
             if waited.changed > ticket {
                 own.wake();
             }
         }
-        Ok(Waiter { waits: Arc::clone(self), ticket, keys, line, bell })
+        Ok(Waiter { waits: Arc::clone(self), ticket, keys, queue, wakeup })
     }
 
     /// Returns the number of keys that have waiters.
     pub(crate) fn keys(&self) -> usize {
-        self.keys.lock().values().filter(|waited| !waited.lines.is_empty()).count()
+        self.keys.lock().values().filter(|waited| !waited.queues.is_empty()).count()
     }
 
     async fn follow(self: Arc<Self>, key: Key) {
@@ -142,7 +142,7 @@ impl Waits {
                     }
                 };
                 self.node.contain(Box::pin(watch)).await;
-                sleep(PAUSE).await;
+                sleep(WATCH_BACKOFF).await;
                 self.changed(&key);
             }
         };
@@ -157,14 +157,14 @@ impl Waits {
     fn changed(&self, key: &Key) {
         if let Some(waited) = self.keys.lock().get_mut(key) {
             waited.changed = self.ticket();
-            waited.lines.values_mut().for_each(Line::wake);
+            waited.queues.values_mut().for_each(WaitQueue::wake);
         }
     }
 
     /// Returns how long to keep watching a key. If that time has passed, removes the key and returns `None`.
     fn kept_until(&self, key: &Key) -> Option<Instant> {
         let (mut all, now) = (self.keys.lock(), Instant::now());
-        let until = all.get(key).map(|waited| if waited.lines.is_empty() { waited.left } else { now })? + KEPT;
+        let until = all.get(key).map(|waited| if waited.queues.is_empty() { waited.left } else { now })? + WATCH_LINGER;
         if until <= now {
             all.remove(key);
         }
@@ -176,7 +176,7 @@ impl Waiter {
     /// Waits until this client should retry.
     pub(crate) async fn woken(&mut self) {
         // The queues own the senders, so this fails only if the waiter has no keys.
-        if self.bell.changed().await.is_err() {
+        if self.wakeup.changed().await.is_err() {
             std::future::pending().await
         }
     }
@@ -186,15 +186,15 @@ impl Waiter {
     pub(crate) fn rest(&self, was_hindered: bool) {
         let mut all = self.waits.keys.lock();
         // If the waiter was woken again in the meantime, it keeps its turn for the next attempt.
-        if self.bell.has_changed().unwrap_or(false) {
+        if self.wakeup.has_changed().unwrap_or(false) {
             return;
         }
         for key in &self.keys {
-            match all.get_mut(key).and_then(|waited| waited.lines.get_mut(&self.line)) {
-                Some(line) if line.turn == Some(self.ticket) && was_hindered => {
-                    line.wake_from(Bound::Excluded(self.ticket))
+            match all.get_mut(key).and_then(|waited| waited.queues.get_mut(&self.queue)) {
+                Some(queue) if queue.turn == Some(self.ticket) && was_hindered => {
+                    queue.wake_from(Bound::Excluded(self.ticket))
                 }
-                Some(line) if line.turn == Some(self.ticket) => line.turn = None,
+                Some(queue) if queue.turn == Some(self.ticket) => queue.turn = None,
                 Some(_) | None => {}
             }
         }
@@ -206,12 +206,12 @@ impl Drop for Waiter {
         let mut all = self.waits.keys.lock();
         for key in &self.keys {
             let Some(waited) = all.get_mut(key) else { continue };
-            let Some(line) = waited.lines.get_mut(&self.line) else { continue };
-            line.waiters.remove(&self.ticket);
-            if line.waiters.is_empty() {
-                waited.lines.remove(&self.line);
-            } else if line.turn == Some(self.ticket) {
-                line.wake();
+            let Some(queue) = waited.queues.get_mut(&self.queue) else { continue };
+            queue.waiters.remove(&self.ticket);
+            if queue.waiters.is_empty() {
+                waited.queues.remove(&self.queue);
+            } else if queue.turn == Some(self.ticket) {
+                queue.wake();
             }
             waited.left = Instant::now();
         }

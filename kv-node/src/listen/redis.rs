@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use kv_net::listen::TcpListener;
-use kv_redis::{Door, Port as Clients};
+use kv_redis::{Frontend, Port as Clients};
 use tokio::io::AsyncWriteExt as _;
 use tonic::service::Routes;
-use tonic::transport::server::Connected as _;
+use tonic::transport::server::ConnectionCaller as _;
 
-use self::caller::Connected;
+use self::caller::ConnectionCaller;
 use super::Listener;
 use super::grpc::Grpc;
 use super::http::is_kept_out;
@@ -25,19 +25,19 @@ use crate::redis::{Redis, service};
 use crate::serve::Server;
 
 /// How long a new connection may stay idle. Redis clients open connections long before they use them.
-const SILENCE: Duration = Duration::from_secs(24 * 3600);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// How long connections may take to finish their requests at shutdown.
-const END: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-const KEPT_OUT: &str = "-DENIED this cluster is insecure, so it accepts Redis connections only from localhost: run `kvctl security \
+const REMOTE_DENIED: &str = "-DENIED this cluster is insecure, so it accepts Redis connections only from localhost: run `kvctl security \
  enable`, or start its nodes with --open-to-the-network\r\n";
-const FULL: &str = "-ERR max number of clients reached\r\n";
+const TOO_MANY_CLIENTS: &str = "-ERR max number of clients reached\r\n";
 
 /// The Redis frontend and its executor. Both exist even if no Redis port is configured.
 pub struct RedisPorts {
     redis: Arc<Redis>,
-    door: Arc<Door>,
+    frontend: Arc<Frontend>,
     serving: Serving,
 }
 
@@ -46,18 +46,18 @@ impl RedisPorts {
     #[must_use]
     pub fn new(server: Server) -> Self {
         let (redis, serving) = (Redis::new(server), Serving::default());
-        Self { door: redis.door(serving.tasks().clone(), serving.stop().clone()), redis, serving }
+        Self { frontend: redis.frontend(serving.tasks().clone(), serving.stop().clone()), redis, serving }
     }
 
     /// Adds the Redis gRPC services to `routes`.
     #[must_use]
     pub fn add_services(&self, routes: Routes) -> Routes {
-        service::add(routes, &self.redis, &self.door)
+        service::add(routes, &self.redis, &self.frontend)
     }
 
     /// Cancels all commands without answering them, when the node fails. Must complete before the runtime shuts down.
     pub async fn abort(&self) {
-        if tokio::time::timeout(END, self.redis.stop()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.redis.stop()).await.is_err() {
             tracing::info!("timed out waiting for Redis commands to stop");
         }
     }
@@ -69,24 +69,28 @@ impl RedisPorts {
         ports: Vec<(Clients, SocketAddr, TcpListener)>,
         port: impl Fn(TcpListener) -> Port,
     ) {
-        self.redis.start(Arc::clone(&grpc.feeds), Arc::clone(&self.door));
+        self.redis.start(Arc::clone(&grpc.feeds), Arc::clone(&self.frontend));
         for (clients, address, listener) in ports {
-            let mut connections =
-                accept(port(listener), &grpc.places, (SILENCE, &self.redis.shared().config), &self.serving);
-            let (redis, door, routes) = (Arc::clone(&self.redis), Arc::clone(&self.door), grpc.routes.clone());
+            let mut connections = accept(
+                port(listener),
+                &grpc.places,
+                (FIRST_REQUEST_TIMEOUT, &self.redis.shared().config),
+                &self.serving,
+            );
+            let (redis, frontend, routes) = (Arc::clone(&self.redis), Arc::clone(&self.frontend), grpc.routes.clone());
             let tasks = self.serving.tasks().clone();
             self.serving.tasks().spawn(async move {
                 while let Some(Ok(connection)) = connections.next().await {
                     let peer = connection.connect_info();
                     let (shared, addresses) = (redis.shared(), (peer.address, address));
                     if is_kept_out(peer.address.ip(), shared.view.load().access().is_required(), &shared.config) {
-                        tasks.spawn(refuse(connection, KEPT_OUT));
+                        tasks.spawn(refuse(connection, REMOTE_DENIED));
                     } else if peer.place.is_late() {
-                        tasks.spawn(refuse(connection, FULL));
+                        tasks.spawn(refuse(connection, TOO_MANY_CLIENTS));
                     } else {
                         connection.keep_alive(&shared.config);
-                        let caller = Arc::new(Connected::new(Arc::clone(&redis), routes.clone(), peer));
-                        tasks.spawn(Arc::clone(&door).serve(Box::new(connection), (clients, addresses), caller));
+                        let caller = Arc::new(ConnectionCaller::new(Arc::clone(&redis), routes.clone(), peer));
+                        tasks.spawn(Arc::clone(&frontend).serve(Box::new(connection), (clients, addresses), caller));
                     }
                 }
             });
@@ -101,7 +105,7 @@ async fn refuse(mut connection: Connection, why: &str) {
         // Drain the input: closing with unread data would reset the connection before the client has read the error.
         tokio::io::copy(&mut connection, &mut tokio::io::sink()).await
     };
-    let _ = tokio::time::timeout(END / 2, send_error).await;
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT / 2, send_error).await;
 }
 
 #[tonic::async_trait]
@@ -111,7 +115,7 @@ impl Listener for RedisPorts {
     }
 
     async fn drain(&self) {
-        if tokio::time::timeout(END, self.serving.close()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.serving.close()).await.is_err() {
             tracing::info!("closing Redis connections that did not finish in time");
         }
         self.redis.stop().await;

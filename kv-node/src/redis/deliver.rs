@@ -16,11 +16,11 @@ use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::redis::v1::EvaluateRequest;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::slot::Slot;
-use kv_redis::node::Lane;
-use kv_values::round::{Answer, Bundle, bundle_name, first_key};
+use kv_redis::node::ShardQueueId;
+use kv_values::round::{JobBatch, JobResponse, first_key, job_batch_name};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::rounds::Answers;
+use super::rounds::JobResponses;
 use super::{Redis, unknown};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::{STATUS_TIMEOUT, timed};
@@ -28,33 +28,38 @@ use crate::errors::deadline;
 use crate::router::RoutePlan;
 
 /// The delay between attempts. Polling for a leader change uses a multiple of it.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Returns the slot that determines where a job batch is evaluated and where its responses are stored.
-pub(super) fn slot_of(bundle: &Bundle) -> Slot {
-    Slot::of(bundle.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
+pub(super) fn slot_of(job_batch: &JobBatch) -> Slot {
+    Slot::of(job_batch.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
 }
 
 impl Redis {
-    pub(super) async fn deliver(self: &Arc<Self>, lane: Lane, mut bundle: Arc<Bundle>, until: Instant) -> Answers {
+    pub(super) async fn deliver(
+        self: &Arc<Self>,
+        queue_id: ShardQueueId,
+        mut job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> JobResponses {
         let (mut tried, mut is_unknown) = (Vec::new(), false);
         loop {
-            let shard = lane.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
+            let shard = queue_id.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
             let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
                 // If the shard no longer exists, as after a merge, any node can evaluate the batch.
-                None | Some((RoutePlan::Serve, _)) => self.evaluate(lane, Arc::clone(&bundle), until).await,
+                None | Some((RoutePlan::Serve, _)) => self.evaluate(queue_id, Arc::clone(&job_batch), until).await,
                 Some((RoutePlan::Refuse(error), _)) => {
                     tried.clear();
                     Err(error)
                 }
                 Some((RoutePlan::Forward { node, address }, shard)) => {
-                    if bundle.name.is_none() {
-                        let name = bundle_name(slot_of(&bundle), &[&rand::random::<u128>().to_be_bytes()]);
-                        Arc::make_mut(&mut bundle).name = Some(name);
+                    if job_batch.name.is_none() {
+                        let name = job_batch_name(slot_of(&job_batch), &[&rand::random::<u128>().to_be_bytes()]);
+                        Arc::make_mut(&mut job_batch).name = Some(name);
                     }
                     tried.push(node);
                     let answered = tokio::select! {
-                        answered = self.forward(lane, &bundle, &address, until) => answered,
+                        answered = self.forward(queue_id, &job_batch, &address, until) => answered,
                         () = self.replaced(&shard, node) => Err(crate::errors::outcome_unknown(shard.id())),
                     };
                     answered.inspect_err(|error| self.server.learn(&shard, node, error))
@@ -62,37 +67,47 @@ impl Redis {
             };
             let Err(error) = answered else { return answered };
             is_unknown |= error.outcome() == Outcome::Unknown;
-            let may_repeat = !is_unknown || bundle.name.is_some();
-            if !error.retry().helps() || !may_repeat || Instant::now() + 2 * PAUSE >= until {
+            let may_repeat = !is_unknown || job_batch.name.is_some();
+            if !error.retry().helps() || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= until {
                 return Err(if is_unknown { unknown(&error) } else { error });
             }
-            if is_unknown && !bundle.is_repeat {
-                Arc::make_mut(&mut bundle).is_repeat = true;
+            if is_unknown && !job_batch.is_repeat {
+                Arc::make_mut(&mut job_batch).is_repeat = true;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
-    async fn forward(&self, lane: Lane, bundle: &Bundle, address: &str, until: Instant) -> Answers {
+    async fn forward(
+        &self,
+        queue_id: ShardQueueId,
+        job_batch: &JobBatch,
+        address: &str,
+        until: Instant,
+    ) -> JobResponses {
         self.check_level()?;
         let left = until.saturating_duration_since(Instant::now());
         let channel = self.shared().peers.channel(address, left.min(STATUS_TIMEOUT)).await?;
         let request = EvaluateRequest {
-            database: lane.database,
-            shard_id: lane.shard.unwrap_or(0),
+            database: queue_id.database,
+            shard_id: queue_id.shard.unwrap_or(0),
             timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-            jobs: bundle.jobs.clone(),
-            bundle: bundle.name.clone().unwrap_or_default(),
-            is_repeat: bundle.is_repeat,
+            jobs: job_batch.jobs.clone(),
+            bundle: job_batch.name.clone().unwrap_or_default(),
+            is_repeat: job_batch.is_repeat,
         };
         let mut leader = RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX);
         match timeout_at(until, leader.evaluate(timed(request, left))).await {
-            Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(Answer::from_pb).collect()),
+            Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(JobResponse::from_pb).collect()),
             // A broken connection shows up as many different gRPC statuses.
             Ok(Err(status)) => {
                 let error = ServiceError::from_status(&status);
                 let is_broken = matches!(error, ServiceError::Foreign { .. });
-                Err(if is_broken { crate::errors::outcome_unknown(ShardId(lane.shard.unwrap_or(0))) } else { error })
+                Err(if is_broken {
+                    crate::errors::outcome_unknown(ShardId(queue_id.shard.unwrap_or(0)))
+                } else {
+                    error
+                })
             }
             Err(_) => Err(deadline("forward", Outcome::Unknown)),
         }
@@ -101,7 +116,7 @@ impl Redis {
     /// Waits until a node other than `node` is known to lead the shard.
     async fn replaced(&self, shard: &ShardInfo, node: NodeId) {
         while self.leader(shard.id()).is_none_or(|leader| leader == node) {
-            sleep(5 * PAUSE).await;
+            sleep(5 * RETRY_BACKOFF).await;
         }
     }
 

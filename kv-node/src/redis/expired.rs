@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_proto::keys::{self, Layout};
-use kv_redis::Door;
+use kv_redis::Frontend;
 use kv_values::db::Effects;
 use kv_values::rows::{DATABASES, keyspace, user_key};
 use tokio::sync::broadcast::Receiver;
@@ -13,7 +13,7 @@ use tokio::sync::broadcast::Receiver;
 use super::Redis;
 
 impl Redis {
-    pub(super) async fn tell_expired(self: Arc<Self>, door: Arc<Door>) {
+    pub(super) async fn notify_expired(self: Arc<Self>, frontend: Arc<Frontend>) {
         let (mut catalog, mut removed) = (self.shared().current.watch(), None);
         loop {
             let flags = self.notifications();
@@ -21,20 +21,21 @@ impl Redis {
             let listens = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
             removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
             tokio::select! {
-                Some(keys) = next(&mut removed) => self.publish_expired(&door, &flags, &keys),
+                Some(keys) = next(&mut removed) => self.publish_expired(&frontend, &flags, &keys),
                 changed = catalog.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    fn publish_expired(&self, door: &Door, flags: &str, encoded: &[Bytes]) {
+    fn publish_expired(&self, frontend: &Frontend, flags: &str, encoded: &[Bytes]) {
         for (database, space) in
             (0..DATABASES).filter_map(|database| Some((database, self.space(keyspace(database)).ok()?)))
         {
             let range = keys::keyspace_range(space.id);
             let own = encoded.iter().filter(|key| range.contains(key));
             let own = own.filter_map(|key| user_key(&keys::decode(Layout::Hash, key)?));
-            door.publish(own.flat_map(|key| Effects::notifications(flags, database, ('x', "expired"), &key)).collect());
+            frontend
+                .publish(own.flat_map(|key| Effects::notifications(flags, database, ('x', "expired"), &key)).collect());
         }
     }
 }

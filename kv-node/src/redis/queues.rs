@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use kv_redis::node::Lane;
+use kv_redis::node::ShardQueueId;
 use parking_lot::Mutex;
 
 /// The queues, or `None` after shutdown. They are bounded because each item holds part of the memory budget.
-pub(super) struct Queues<T>(Mutex<Option<HashMap<Lane, VecDeque<T>>>>);
+pub(super) struct Queues<T>(Mutex<Option<HashMap<ShardQueueId, VecDeque<T>>>>);
 
 impl<T> Default for Queues<T> {
     fn default() -> Self {
@@ -16,23 +16,28 @@ impl<T> Default for Queues<T> {
 
 impl<T> Queues<T> {
     /// Appends an item. Returns true if the queue is new, in which case the caller must start a task to drain it.
-    pub(super) fn push(&self, lane: Lane, item: T) -> bool {
-        let mut lanes = self.0.lock();
-        let Some(lanes) = lanes.as_mut() else { return false };
-        let is_first = !lanes.contains_key(&lane);
-        lanes.entry(lane).or_default().push_back(item);
+    pub(super) fn push(&self, queue_id: ShardQueueId, item: T) -> bool {
+        let mut queues = self.0.lock();
+        let Some(queues) = queues.as_mut() else { return false };
+        let is_first = !queues.contains_key(&queue_id);
+        queues.entry(queue_id).or_default().push_back(item);
         is_first
     }
 
     /// Puts `left` back at the front, then takes items while `fits` accepts them, and at least one. Returns `None` if
     /// the queue is empty, and the draining task must then exit.
-    pub(super) fn next(&self, lane: Lane, left: Vec<T>, mut fits: impl FnMut(&T) -> bool) -> Option<Vec<T>> {
-        let mut lanes = self.0.lock();
-        let lanes = lanes.as_mut()?;
-        let queue = lanes.get_mut(&lane)?;
+    pub(super) fn next(
+        &self,
+        queue_id: ShardQueueId,
+        left: Vec<T>,
+        mut fits: impl FnMut(&T) -> bool,
+    ) -> Option<Vec<T>> {
+        let mut queues = self.0.lock();
+        let queues = queues.as_mut()?;
+        let queue = queues.get_mut(&queue_id)?;
         left.into_iter().rev().for_each(|item| queue.push_front(item));
         if queue.is_empty() {
-            lanes.remove(&lane);
+            queues.remove(&queue_id);
             return None;
         }
         let count = queue.iter().take_while(|item| fits(item)).count().max(1);
@@ -40,8 +45,8 @@ impl<T> Queues<T> {
     }
 
     /// Removes the items of one queue for which `passes` returns false.
-    pub(super) fn retain(&self, lane: Lane, passes: impl FnMut(&T) -> bool) {
-        if let Some(queue) = self.0.lock().as_mut().and_then(|lanes| lanes.get_mut(&lane)) {
+    pub(super) fn retain(&self, queue_id: ShardQueueId, passes: impl FnMut(&T) -> bool) {
+        if let Some(queue) = self.0.lock().as_mut().and_then(|queues| queues.get_mut(&queue_id)) {
             queue.retain(passes);
         }
     }

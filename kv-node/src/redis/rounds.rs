@@ -24,36 +24,36 @@ use kv_proto::pb::redis::v1::Job;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Panicked, Scope, contain};
 use kv_raft::replica::{ReadMode, Replica};
-use kv_redis::node::Lane;
-use kv_values::fault::Fault;
-use kv_values::round::{self, Answer, Bundle, Context, JobResult, Round};
+use kv_redis::node::ShardQueueId;
+use kv_values::errors::CommandError;
+use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse, JobResult};
 use kv_values::rows::Rows;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::calls::Database;
-use super::rows::{Home, READS_AT_ONCE, Reader};
-use super::{PATIENCE, ROUND_MIN, Redis, stopping, unknown};
+use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
+use super::{COMMAND_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
 use crate::errors::{deadline, internal, locked, no_time};
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
-pub(super) type Answers = Result<Vec<Option<Answer>>, ServiceError>;
+pub(super) type JobResponses = Result<Vec<Option<JobResponse>>, ServiceError>;
 
 /// The most job batches in one round.
-const BUNDLES_MAX: usize = 256;
+const ROUND_JOB_BATCHES_MAX: usize = 256;
 
 /// Once a round has retried for this long, a job whose rows cannot be read fails without holding up the others. An
 /// election takes less time.
-const READS: Duration = Duration::from_secs(2);
+const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct Waiting {
-    bundle: Arc<Bundle>,
+pub(super) struct QueuedBatch {
+    job_batch: Arc<JobBatch>,
     until: Instant,
-    answers: oneshot::Sender<Answers>,
+    answers: oneshot::Sender<JobResponses>,
 }
 
 /// Why an execution round was not committed.
-enum Miss {
+enum RoundFailure {
     /// A row changed after the round read it.
     Conflict,
     /// A row could not be read.
@@ -65,16 +65,21 @@ enum Miss {
 
 impl Redis {
     /// Evaluates a job batch on this node. Dropping the future withdraws the batch unless its round has started.
-    pub(super) async fn evaluate(self: &Arc<Self>, lane: Lane, bundle: Arc<Bundle>, until: Instant) -> Answers {
+    pub(super) async fn evaluate(
+        self: &Arc<Self>,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> JobResponses {
         if self.stop.is_cancelled() {
             return Err(stopping());
         }
-        if lane.shard.is_none() {
-            return Ok(self.round(lane, [bundle].into(), until).boxed().await?.pop().unwrap_or_default());
+        if queue_id.shard.is_none() {
+            return Ok(self.round(queue_id, [job_batch].into(), until).boxed().await?.pop().unwrap_or_default());
         }
         let (answers, answered) = oneshot::channel();
-        if self.bundles.push(lane, Waiting { bundle, until, answers }) {
-            self.spawn_lane(lane, Self::lead);
+        if self.job_batches.push(queue_id, QueuedBatch { job_batch, until, answers }) {
+            self.spawn_queue_task(queue_id, Self::lead);
         }
         match answered.await {
             Ok(answers) => answers,
@@ -84,16 +89,16 @@ impl Redis {
         }
     }
 
-    async fn lead(self: Arc<Self>, lane: Lane) {
+    async fn lead(self: Arc<Self>, queue_id: ShardQueueId) {
         let mut left = Vec::new();
         loop {
-            let mut room = 0..BUNDLES_MAX;
-            let Some(mut taken) = self.bundles.next(lane, left, |_| room.next().is_some()) else { return };
+            let mut capacity = 0..ROUND_JOB_BATCHES_MAX;
+            let Some(mut taken) = self.job_batches.next(queue_id, left, |_| capacity.next().is_some()) else { return };
             taken.retain(|waiting| !waiting.answers.is_closed());
             left = Vec::new();
             let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
             let answered =
-                self.round(lane, taken.iter().map(|waiting| Arc::clone(&waiting.bundle)).collect(), until).await;
+                self.round(queue_id, taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect(), until).await;
             let mut taken = taken.into_iter();
             match answered {
                 Ok(all) => all.into_iter().zip(&mut taken).for_each(|(own, one)| drop(one.answers.send(Ok(own)))),
@@ -105,48 +110,48 @@ impl Redis {
 
     async fn round(
         &self,
-        lane: Lane,
-        bundles: Arc<[Arc<Bundle>]>,
+        queue_id: ShardQueueId,
+        job_batches: Arc<[Arc<JobBatch>]>,
         until: Instant,
-    ) -> Result<Vec<Vec<Option<Answer>>>, ServiceError> {
+    ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let began = Instant::now();
-        let until = until.clamp(began + ROUND_MIN, began + PATIENCE);
-        let mut database = self.open(lane.database, until).await?;
+        let until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
+        let mut database = self.open(queue_id.database, until).await?;
         let mut context =
-            Context { database: lane.database, notifications: self.notifications(), ..Context::default() };
+            Context { database: queue_id.database, notifications: self.notifications(), ..Context::default() };
         let mut misses = 0;
         loop {
-            let home = self.home(lane, &database)?;
-            match self.attempt((lane, &database), home, &bundles, context.clone()).await {
+            let local = self.local(queue_id, &database)?;
+            match self.attempt((queue_id, &database), local, &job_batches, context.clone()).await {
                 Ok(round) => {
-                    panic_failpoint!("redis.committed", bundles);
+                    panic_failpoint!("redis.committed", job_batches);
                     let metrics = &self.server.metrics().redis;
                     metrics.rounds.inc();
                     metrics.jobs.inc_by(round.answers.iter().flatten().flatten().count() as u64);
                     return Ok(round.answers);
                 }
-                Err(Miss::Conflict) => database.conflicts += 1,
-                Err(Miss::Unread) => {}
+                Err(RoundFailure::Conflict) => database.conflicts += 1,
+                Err(RoundFailure::Unread) => {}
                 // Retry with writes refused, so that reads still succeed. A repeated batch fails anyway, because it
                 // must write its deduplication row.
-                Err(Miss::Closed(why)) if context.refusal.is_none() => {
+                Err(RoundFailure::Closed(why)) if context.refusal.is_none() => {
                     context.refusal = Some(format!("READONLY You can't write against a read only replica. {why}"));
                 }
                 // For example, the batch spans too many shards. Running one job at a time isolates the job that caused
                 // it.
-                Err(Miss::Failed(why @ (ServiceError::Invalid { .. } | ServiceError::Refused { .. })))
+                Err(RoundFailure::Failed(why @ (ServiceError::Invalid { .. } | ServiceError::Refused { .. })))
                     if context.refusal.is_none() =>
                 {
                     context.refusal = context.takes_one.then(|| format!("ERR {why}"));
                     context.takes_one = true;
                 }
-                Err(Miss::Closed(error) | Miss::Failed(error)) => return Err(error),
+                Err(RoundFailure::Closed(error) | RoundFailure::Failed(error)) => return Err(error),
             }
             self.server.metrics().redis.repeated.inc();
             if Instant::now() >= until {
-                return Err(locked(ShardId(lane.shard.unwrap_or(0))));
+                return Err(locked(ShardId(queue_id.shard.unwrap_or(0))));
             }
-            (context.is_last_try, misses) = (began.elapsed() >= READS, misses + 1);
+            (context.is_last_try, misses) = (began.elapsed() >= UNREADABLE_TIMEOUT, misses + 1);
             if misses > 1 {
                 sleep(Duration::from_millis(rand::random_range(0..=misses.min(20)))).await;
             }
@@ -155,9 +160,9 @@ impl Redis {
 
     /// Returns the local replica of the queue's shard if rows can be read from it directly. Fails if this node is not
     /// the leader.
-    fn home(&self, lane: Lane, database: &Database) -> Result<Option<Arc<Replica>>, ServiceError> {
+    fn local(&self, queue_id: ShardQueueId, database: &Database) -> Result<Option<Arc<Replica>>, ServiceError> {
         let (shared, view) = (self.shared(), self.shared().view.load());
-        let Some(shard) = lane.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
+        let Some(shard) = queue_id.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
             return Err(shared.situation(&view).not_leader(shard, self.leader(shard.id())));
         };
@@ -167,59 +172,65 @@ impl Redis {
 
     async fn attempt(
         &self,
-        (lane, database): (Lane, &Database),
+        (queue_id, database): (ShardQueueId, &Database),
         replica: Option<Arc<Replica>>,
-        bundles: &Arc<[Arc<Bundle>]>,
+        job_batches: &Arc<[Arc<JobBatch>]>,
         mut context: Context,
-    ) -> Result<Round, Miss> {
-        let home = match replica {
+    ) -> Result<ExecutionRound, RoundFailure> {
+        let local = match replica {
             Some(replica) => {
-                let view = replica.read(ReadMode::Stale { max_staleness: None }).await.map_err(|_| Miss::Unread)?;
-                Some(Home { replica, view })
+                let view =
+                    replica.read(ReadMode::Stale { max_staleness: None }).await.map_err(|_| RoundFailure::Unread)?;
+                Some(LocalReplica { replica, view })
             }
             None => None,
         };
-        let reader = Reader::new(database.clone(), home.clone());
-        let now = self.shared().clock.stamp().ok_or_else(|| Miss::Failed(no_time()))?;
+        let reader = RowReader::new(database.clone(), local.clone());
+        let now = self.shared().clock.stamp().ok_or_else(|| RoundFailure::Failed(no_time()))?;
         // The log expires keys by the shard's time. If that is ahead, a TTL counted from the node's time would end at once.
-        let last_commit = home.as_ref().map(|home| home.view.last_commit()).or_else(|| {
+        let last_commit = local.as_ref().map(|local| local.view.last_commit()).or_else(|| {
             // An encrypted keyspace is not read from the local replica.
-            Some(self.shared().host.replica(ShardId(lane.shard?))?.last_commit())
+            Some(self.shared().host.replica(ShardId(queue_id.shard?))?.last_commit())
         });
         context.now = last_commit.map_or(now, |last_commit| now.max(last_commit)).millis();
-        let threads = if lane.shard.is_some() { &self.threads_of_lanes } else { &self.threads_alone };
-        let is_scan = bundles.iter().flat_map(|bundle| &bundle.jobs).all(round::only_scans);
-        let (permit, bundles) = (Arc::clone(threads).acquire_owned().await, Arc::clone(bundles));
+        let threads = if queue_id.shard.is_some() { &self.queue_threads } else { &self.unqueued_threads };
+        let is_scan = job_batches.iter().flat_map(|job_batch| &job_batch.jobs).all(round::only_scans);
+        let (permit, job_batches) = (Arc::clone(threads).acquire_owned().await, Arc::clone(job_batches));
         let evaluated = kv_raft::blocking::spawn_blocking(move || {
             let (_permit, reader) = (permit, Rc::new(reader));
-            let round = round::evaluate_guarded(&bundles, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
-            round.map(|round| (round, reader.stayed_home()))
+            let round = round::evaluate_guarded(&job_batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
+            round.map(|round| (round, reader.is_all_local()))
         });
-        let (mut round, stayed_home) = match evaluated.await {
+        let (mut round, is_all_local) = match evaluated.await {
             Ok(Ok(evaluated)) => evaluated,
-            Ok(Err(fault)) => return Err(if fault == Fault::Torn { Miss::Conflict } else { Miss::Unread }),
+            Ok(Err(fault)) => {
+                return Err(if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread });
+            }
             // A panic outside of any job. After a refusal the round takes one job at a time, which finds the cause.
             Err(error) if error.is_panic() => {
-                return Err(Miss::Failed(ServiceError::Refused { why: Panicked.to_string(), force: String::new() }));
+                return Err(RoundFailure::Failed(ServiceError::Refused {
+                    why: Panicked.to_string(),
+                    force: String::new(),
+                }));
             }
-            Err(_) => return Err(Miss::Failed(stopping())),
+            Err(_) => return Err(RoundFailure::Failed(stopping())),
         };
         let holds = if !round.batch.edits.is_empty() {
             for ahead in std::mem::take(&mut round.ahead) {
                 // Nothing references these rows yet, so it is safe to retry after an unknown outcome.
                 database.commit(ahead).await.map_err(|error| match error.outcome() {
                     Outcome::NotApplied => refused(error),
-                    Outcome::Unknown => Miss::Conflict,
+                    Outcome::Unknown => RoundFailure::Conflict,
                 })?;
             }
             database.commit(std::mem::take(&mut round.batch)).await.map_err(refused)?
         } else if is_scan {
             true
         } else {
-            let home = home.filter(|_| stayed_home && !round.saw_expired);
-            confirm(database, home, &round).await?
+            let local = local.filter(|_| is_all_local && !round.saw_expired);
+            confirm(database, local, &round).await?
         };
-        if holds { Ok(round) } else { Err(Miss::Conflict) }
+        if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
     }
 }
 
@@ -233,19 +244,23 @@ fn guard(_job: &Job, run: &mut dyn FnMut() -> JobResult) -> Option<JobResult> {
     contained.ok().and(result)
 }
 
-fn refused(error: ServiceError) -> Miss {
+fn refused(error: ServiceError) -> RoundFailure {
     if matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
-        Miss::Closed(error)
+        RoundFailure::Closed(error)
     } else {
-        Miss::Failed(error)
+        RoundFailure::Failed(error)
     }
 }
 
 /// Validates a read-only round: returns whether all its reads were current at one point in time after its jobs arrived.
-async fn confirm(database: &Database, home: Option<Home>, round: &Round) -> Result<bool, Miss> {
-    if let Some(Home { replica, view }) = home {
+async fn confirm(
+    database: &Database,
+    local: Option<LocalReplica>,
+    round: &ExecutionRound,
+) -> Result<bool, RoundFailure> {
+    if let Some(LocalReplica { replica, view }) = local {
         let confirmed = timeout_at(database.until, replica.read(ReadMode::Linearizable)).await;
-        let Ok(now) = confirmed.map_err(|_| Miss::Failed(deadline("read", Outcome::NotApplied)))? else {
+        let Ok(now) = confirmed.map_err(|_| RoundFailure::Failed(deadline("read", Outcome::NotApplied)))? else {
             return Ok(false);
         };
         // The order of the checks matters: a transaction that has released its locks has been applied.
@@ -269,5 +284,5 @@ async fn confirm(database: &Database, home: Option<Home>, round: &Round) -> Resu
         Ok(database.get(&key).await?.map(|row| row.version) == version)
     };
     let all = stream::iter(conditions.clone()).map(again).buffer_unordered(READS_AT_ONCE).try_all(future::ready);
-    all.await.map_err(|_: ServiceError| Miss::Unread)
+    all.await.map_err(|_: ServiceError| RoundFailure::Unread)
 }

@@ -12,12 +12,12 @@ use kv_proto::pb::redis::v1::redis_service_server::{RedisService, RedisServiceSe
 use kv_proto::pb::redis::v1::{
     EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, RelayRequest, RelayResponse,
 };
-use kv_redis::Door;
-use kv_redis::node::Lane;
+use kv_redis::Frontend;
+use kv_redis::node::ShardQueueId;
 use kv_resp::Reply;
 use kv_values::commands::find;
-use kv_values::fault::Fault;
-use kv_values::round::{Answer, Bundle, bundle_name, may_write, only_scans};
+use kv_values::errors::CommandError;
+use kv_values::round::{JobBatch, JobResponse, job_batch_name, may_write, only_scans};
 use kv_values::rows::DATABASES;
 use tokio::time::{Instant, timeout_at};
 use tonic::service::Routes;
@@ -25,28 +25,28 @@ use tonic::{Request, Response, Status};
 
 use super::Redis;
 use super::deliver::slot_of;
-use super::lanes::bytes;
+use super::job_batches::bytes;
 use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, Faults, GrpcTimeout, grpc_timeout};
 use crate::security::access::caller::{Caller, Standing};
 use crate::time::now_ms;
 
 /// Large enough for a job batch with the largest transaction that the frontend accepts.
-const BUNDLE_BYTES_MAX: usize = 8 * MESSAGE_BYTES_MAX;
+const EVALUATE_REQUEST_BYTES_MAX: usize = 8 * MESSAGE_BYTES_MAX;
 
 #[derive(Clone)]
 struct Api {
     redis: Arc<Redis>,
-    door: Arc<Door>,
+    frontend: Arc<Frontend>,
 }
 
 /// Adds the client service and the peer service to `routes`.
 #[must_use]
-pub fn add(routes: Routes, redis: &Arc<Redis>, door: &Arc<Door>) -> Routes {
-    let api = Api { redis: Arc::clone(redis), door: Arc::clone(door) };
+pub fn add(routes: Routes, redis: &Arc<Redis>, frontend: &Arc<Frontend>) -> Routes {
+    let api = Api { redis: Arc::clone(redis), frontend: Arc::clone(frontend) };
     routes
         .add_service(RedisServiceServer::new(api.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(BUNDLE_BYTES_MAX))
+        .add_service(RedisPeerServiceServer::new(api).max_decoding_message_size(EVALUATE_REQUEST_BYTES_MAX))
 }
 
 /// Validates a request, and returns its timeout.
@@ -64,8 +64,8 @@ fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<D
             Ok(spec) if spec.name == "watch" => faults
                 .add(format!("commands[{at}]"), "is WATCH, which requires a Redis connection: use a script instead"),
             Ok(_) => {}
-            Err(Fault::Error(why)) => faults.add(format!("commands[{at}]"), why),
-            Err(Fault::Abort(_) | Fault::Defer | Fault::Torn | Fault::Unreadable) => {
+            Err(CommandError::Error(why)) => faults.add(format!("commands[{at}]"), why),
+            Err(CommandError::Abort(_) | CommandError::Defer | CommandError::Torn | CommandError::Unreadable) => {
                 faults.add(format!("commands[{at}]"), "is not a valid command")
             }
         }
@@ -83,31 +83,35 @@ impl Api {
         let (redis, shared) = (&self.redis, self.redis.shared());
         let timeout = check(&request, shared.cluster_id(), grpc)?;
         let (until, ExecuteRequest { header, database, commands }) = (Instant::now() + timeout, request);
-        let job = Job { commands, is_transaction: true, rights: redis.rights(caller, database)?, ..Job::default() };
+        let job =
+            Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
         redis.admit(caller, database, &job)?;
         let _permit = redis.budget.admit(bytes(&job) as u64)?;
         let (writes, is_scan) = (may_write(&job), only_scans(&job));
-        let mut bundle = Bundle { jobs: vec![job], ..Bundle::default() };
-        let slot = slot_of(&bundle);
+        let mut job_batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
+        let slot = slot_of(&job_batch);
         if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
             // The idempotency key includes the user, so that one user cannot fetch another's stored responses.
             let user = match caller.standing(shared.view.load().access(), now_ms)? {
                 Standing::Bound(principal) => principal.mask,
                 Standing::Free => Default::default(),
             };
-            let name = bundle_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
-            (bundle.name, bundle.is_repeat) = (Some(name), true);
+            let name = job_batch_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
+            (job_batch.name, job_batch.is_repeat) = (Some(name), true);
         }
-        let lane = Lane { database, shard: (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)) };
-        let delivered = timeout_at(until, redis.deliver(lane, Arc::new(bundle), until).boxed()).await;
+        let queue_id = ShardQueueId {
+            database,
+            shard: (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)),
+        };
+        let delivered = timeout_at(until, redis.deliver(queue_id, Arc::new(job_batch), until).boxed()).await;
         let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
-        let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(lane, error) })?;
+        let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(queue_id, error) })?;
         let answer = answers
             .into_iter()
             .flatten()
             .next()
             .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
-        self.door.publish(answer.publications);
+        self.frontend.publish(answer.publications);
         replies(answer.reply)
     }
 }
@@ -140,8 +144,8 @@ impl RedisService for Api {
 #[tonic::async_trait]
 impl RedisPeerService for Api {
     async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
-        let EvaluateRequest { database, shard_id, jobs, bundle, is_repeat, timeout_ms } = request.into_inner();
-        if database >= DATABASES || !kv_values::round::is_bundle_name(&bundle) {
+        let EvaluateRequest { database, shard_id, jobs, bundle: name, is_repeat, timeout_ms } = request.into_inner();
+        if database >= DATABASES || !kv_values::round::is_job_batch_name(&name) {
             return Err(ServiceError::invalid(
                 "bundle",
                 "is not a valid job batch name, or the database is out of range",
@@ -150,13 +154,14 @@ impl RedisPeerService for Api {
         }
         let _permit = self.redis.budget.admit(jobs.iter().map(bytes).sum::<usize>() as u64)?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
-        let (lane, bundle) = (Lane { database, shard: Some(shard_id) }, Bundle { jobs, name: Some(bundle), is_repeat });
-        let answers = timeout_at(until, self.redis.evaluate(lane, Arc::new(bundle), until)).await;
+        let (queue_id, job_batch) =
+            (ShardQueueId { database, shard: Some(shard_id) }, JobBatch { jobs, name: Some(name), is_repeat });
+        let answers = timeout_at(until, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
-        Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(Answer::to_pb).collect() }))
+        Ok(Response::new(EvaluateResponse { answers: answers.into_iter().map(JobResponse::to_pb).collect() }))
     }
 
     async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
-        Ok(Response::new(self.door.relayed(request.into_inner())))
+        Ok(Response::new(self.frontend.handle_relay(request.into_inner())))
     }
 }

@@ -8,44 +8,44 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::slot::Slot;
-use kv_values::fault::Fault;
+use kv_values::errors::CommandError;
 use kv_values::rows::{Batch, DATABASES, Rows};
 use kv_values::sweep::{garbage, orphans};
 use tokio::time::{Instant, sleep};
 
 use super::calls::Database;
-use super::rows::Reader;
-use super::{PATIENCE, Redis};
+use super::rows::RowReader;
+use super::{COMMAND_TIMEOUT, Redis};
 
 /// The interval between sweeps. Each one wakes the database's hibernated shards.
-const EVERY: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// One in this many sweeps also searches for orphans, which reads the head row of every large value.
-const ORPHANS: u32 = 120;
+const SWEEPS_PER_ORPHAN_SCAN: u32 = 120;
 
 impl Redis {
     pub(super) async fn sweep(self: Arc<Self>) {
-        for sweep in (1..=ORPHANS).cycle() {
-            sleep(EVERY).await;
+        for sweep in (1..=SWEEPS_PER_ORPHAN_SCAN).cycle() {
+            sleep(SWEEP_INTERVAL).await;
             for database in 0..DATABASES {
                 let first = self.shard(database, Slot::of(b""));
                 if first.and_then(|shard| self.leader(shard)) == Some(self.shared().node())
-                    && let Ok(database) = self.open(database, Instant::now() + PATIENCE).await
+                    && let Ok(database) = self.open(database, Instant::now() + COMMAND_TIMEOUT).await
                 {
-                    self.sweep_one(database, sweep == ORPHANS).await;
+                    self.sweep_one(database, sweep == SWEEPS_PER_ORPHAN_SCAN).await;
                 }
             }
         }
     }
 
     async fn sweep_one(&self, database: Database, finds_orphans: bool) {
-        let (reader, now) = (Reader::new(database.clone(), None), self.shared().clock.millis().unwrap_or(0));
+        let (reader, now) = (RowReader::new(database.clone(), None), self.shared().clock.millis().unwrap_or(0));
         let swept = kv_raft::blocking::spawn_blocking(move || {
             let reader = Rc::new(reader);
             let commit = |batch: Batch| {
                 let began = Instant::now();
-                let database = Database { until: began + PATIENCE, ..database.clone() };
-                reader.wait(async { database.commit(batch).await.map_err(|_| Fault::Unreadable) })?;
+                let database = Database { until: began + COMMAND_TIMEOUT, ..database.clone() };
+                reader.wait(async { database.commit(batch).await.map_err(|_| CommandError::Unreadable) })?;
                 // Throttle to a 50% duty cycle, to leave time for client requests.
                 std::thread::sleep(began.elapsed());
                 Ok(())

@@ -28,10 +28,10 @@ pub(crate) type Scope = (Bytes, Bytes);
 
 /// The periodic barriers of one node. They run as tasks, so that a shared barrier does not wait for one slow reader.
 #[derive(Default)]
-pub(crate) struct Barriers(Mutex<Running>);
+pub(crate) struct Barriers(Mutex<BarrierTasks>);
 
 #[derive(Default)]
-struct Running {
+struct BarrierTasks {
     started: BTreeMap<Scope, Instant>,
     tasks: JoinSet<()>,
 }

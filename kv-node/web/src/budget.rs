@@ -17,12 +17,12 @@ const BYTES_MIN: usize = 32 << 20;
 
 pub(crate) struct Budget(Arc<Semaphore>);
 
-struct Held {
+struct BudgetedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -51,7 +51,7 @@ impl Budget {
         if bytes.len() <= SMALL_BYTES {
             return Ok(bytes);
         }
-        Ok(Bytes::from_owner(Held { _permit: self.take(bytes.len())?, bytes }))
+        Ok(Bytes::from_owner(BudgetedBytes { _permit: self.take(bytes.len())?, bytes }))
     }
 }
 

@@ -23,14 +23,14 @@ mod chart;
 mod form;
 mod table;
 mod parts;
-mod visit;
+mod context;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
 use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use maud::Markup;
 
-use self::visit::Visit;
+use self::context::PageContext;
 use crate::call::Call;
 use crate::problem::{Problem, Reason};
 use crate::rest::{no_route, openapi};
@@ -38,7 +38,7 @@ use crate::summary::Cache;
 use crate::url;
 
 /// A rendered page or page fragment.
-type Shown = Result<Markup, Problem>;
+type PageResult = Result<Markup, Problem>;
 
 pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Problem> {
     let path = call.head.uri.path().trim_end_matches('/').to_owned();
@@ -56,49 +56,52 @@ pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Pr
         "/console/console.js" => file("text/javascript; charset=utf-8", include_str!("../assets/console.js")),
         "/console/icon.svg" => file("image/svg+xml", include_str!("../assets/icon.svg")),
         path => {
-            let (name, visit) = (path.trim_start_matches("/console/"), Visit::new(call, summaries).await);
+            let (name, context) = (path.trim_start_matches("/console/"), PageContext::new(call, summaries).await);
             let (status, shown) = match name.strip_prefix("forms/") {
-                Some(name) => (StatusCode::OK, form(name, &visit).await?),
+                Some(name) => (StatusCode::OK, form(name, &context).await?),
                 None => {
-                    let shown = page(name, &visit).await;
-                    (shown.as_ref().map_or_else(Problem::status, |_| StatusCode::OK), layout::page(name, &visit, shown))
+                    let shown = page(name, &context).await;
+                    (
+                        shown.as_ref().map_or_else(Problem::status, |_| StatusCode::OK),
+                        layout::page(name, &context, shown),
+                    )
                 }
             };
-            (status, Html(visit.call.shared.answers.hold(shown.into_string().into())?)).into_response()
+            (status, Html(context.call.shared.answers.hold(shown.into_string().into())?)).into_response()
         }
     })
 }
 
-async fn page(name: &str, visit: &Visit) -> Shown {
+async fn page(name: &str, context: &PageContext) -> PageResult {
     if name == "api" {
-        return Ok(reference::page(visit));
+        return Ok(reference::page(context));
     }
-    visit.caller()?;
+    context.caller()?;
     match name {
-        "overview" => overview::page(visit).await,
-        "map" => map::page(visit),
-        "shards" => shards::page(visit),
-        "nodes" => nodes::page(visit),
-        "keys" => keys::page(visit).await,
-        "keyspaces" => keyspaces::page(visit),
-        "slow" => slow::page(visit).await,
-        "alerts" => alerts::page(visit),
-        "settings" => settings::page(visit).await,
-        "users" => users::page(visit).await,
-        "backups" => backups::page(visit),
+        "overview" => overview::page(context).await,
+        "map" => map::page(context),
+        "shards" => shards::page(context),
+        "nodes" => nodes::page(context),
+        "keys" => keys::page(context).await,
+        "keyspaces" => keyspaces::page(context),
+        "slow" => slow::page(context).await,
+        "alerts" => alerts::page(context),
+        "settings" => settings::page(context).await,
+        "users" => users::page(context).await,
+        "backups" => backups::page(context),
         _ => Err(Reason::NoRoute.with("page not found")),
     }
 }
 
-async fn form(name: &str, visit: &Visit) -> Shown {
+async fn form(name: &str, context: &PageContext) -> PageResult {
     let form = match name.split_once('/').unwrap_or_default() {
-        ("shard", verb) => shards::form(verb, visit)?,
-        ("node", verb) => nodes::form(verb, visit)?,
-        ("key", verb) => keys::form(verb, visit).await?,
-        ("keyspace", verb) => keyspaces::form(verb, visit),
-        ("setting", verb) => settings::form(verb, visit).await?,
-        ("schedule", verb) => backups::form(verb, visit),
-        (noun, verb) => users::form(noun, verb, visit),
+        ("shard", verb) => shards::form(verb, context)?,
+        ("node", verb) => nodes::form(verb, context)?,
+        ("key", verb) => keys::form(verb, context).await?,
+        ("keyspace", verb) => keyspaces::form(verb, context),
+        ("setting", verb) => settings::form(verb, context).await?,
+        ("schedule", verb) => backups::form(verb, context),
+        (noun, verb) => users::form(noun, verb, context),
     };
     form.map(|form| form.render()).ok_or_else(|| Reason::NoRoute.with("the item no longer exists: reload the page"))
 }

@@ -21,12 +21,12 @@ use tokio::time::{Instant, timeout};
 use crate::call::Call;
 use crate::problem::Problem;
 
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// After a longer gap between polls, first-seen times are reset, because a finding may have cleared and returned.
-const WATCHED: Duration = Duration::from_secs(120);
+const POLL_GAP_MAX: Duration = Duration::from_secs(120);
 /// The balance status is the only part that needs a leader of the catalog shard. Its timeout is short, because users
 /// open the console precisely when there is no leader.
-const BALANCE: Duration = Duration::from_millis(300);
+const BALANCE_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(crate) struct Summary {
     pub(crate) cluster_id: String,
@@ -47,9 +47,9 @@ impl Summary {
         let (nodes, shards, balance) = tokio::join!(
             call.ask(ListNodesRequest {}),
             call.ask(ListShardsRequest::default()),
-            timeout(BALANCE, call.ask(GetBalanceRequest {}))
+            timeout(BALANCE_TIMEOUT, call.ask(GetBalanceRequest {}))
         );
-        let earlier = before.filter(|before| before.taken.elapsed() >= FRESH);
+        let earlier = before.filter(|before| before.taken.elapsed() >= CACHE_TTL);
         let mut facts = Facts {
             nodes: nodes?.nodes,
             shards: shards?.shards,
@@ -103,10 +103,10 @@ impl Cache {
         call.ask(ListKeyspacesRequest {}).await?;
         let mut last = self.0.lock().await;
         let changes = call.shared.changes.load(Ordering::Relaxed);
-        if let Some(fresh) = last.as_ref().filter(|last| last.taken.elapsed() < FRESH && last.changes == changes) {
+        if let Some(fresh) = last.as_ref().filter(|last| last.taken.elapsed() < CACHE_TTL && last.changes == changes) {
             return Ok(Arc::clone(fresh));
         }
-        let summary = Summary::take(call, last.as_deref().filter(|last| last.taken.elapsed() < WATCHED)).await?;
+        let summary = Summary::take(call, last.as_deref().filter(|last| last.taken.elapsed() < POLL_GAP_MAX)).await?;
         Ok(Arc::clone(last.insert(Arc::new(summary))))
     }
 }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use kv_resp::{Protocol, Reply};
 use kv_values::args::{Args, integer, quoted};
 
-use super::Run::Now;
+use super::Handler::Now;
 use super::{commands, help};
-use crate::client::{ByKind, Client, Replies};
+use crate::client::{ByKind, Client, ReplyMode};
 use crate::failure::{Failure, Result, SYNTAX, error};
 use crate::session::Session;
 
@@ -69,7 +69,7 @@ fn set_info(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn user(client: &Client) -> Option<String> {
-    client.caller().standing().ok().map(|standing| standing.user)
+    client.caller().identity().ok().map(|identity| identity.user)
 }
 
 /// Percent-encodes spaces and control characters, which a token's subject may have: they separate the fields and lines of CLIENT LIST.
@@ -120,7 +120,7 @@ fn describe(client: &Client) -> String {
 
 /// Returns all clients if `may` is true, and otherwise only those of the caller's user.
 fn reachable(session: &Session, may: bool) -> Vec<Arc<Client>> {
-    let user_id = |client: &Client| client.caller().standing().ok().map(|standing| standing.user_id);
+    let user_id = |client: &Client| client.caller().identity().ok().map(|identity| identity.user_id);
     let (mut clients, own) = (session.shared.clients(), user_id(&session.client));
     clients.retain(|client| may || user_id(client) == own);
     clients
@@ -138,7 +138,7 @@ fn keep_type(clients: &mut Vec<Arc<Client>>, name: &Bytes) -> Result<()> {
 }
 
 fn list(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let mut clients = reachable(session, session.standing()?.may_observe);
+    let mut clients = reachable(session, session.identity()?.may_observe);
     if args.keyword("TYPE") {
         keep_type(&mut clients, args.take()?)?;
         args.end()?;
@@ -153,7 +153,7 @@ fn list(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let mut clients = reachable(session, session.standing()?.may_operate);
+    let mut clients = reachable(session, session.identity()?.may_operate);
     let (is_by_address, mut skips_own) = (args.rest().len() == 1, args.rest().len() > 1);
     // Limit the number of filters, because each one scans all clients.
     if args.rest().len() > 32 {
@@ -201,7 +201,7 @@ fn unblock(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let is_error = if args.is_empty() { Some(false) } else { choice(&mut args, ["TIMEOUT", "ERROR"]) };
     let is_error = is_error.ok_or(error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"))?;
     args.end()?;
-    let client = reachable(session, session.standing()?.may_operate).into_iter().find(|client| client.id as i64 == id);
+    let client = reachable(session, session.identity()?.may_operate).into_iter().find(|client| client.id as i64 == id);
     let unblock = client.and_then(|client| client.state.lock().unblock.take());
     Ok(unblock.is_some_and(|unblock| unblock.send(is_error).is_ok()).into())
 }
@@ -209,13 +209,13 @@ fn unblock(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 fn reply(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let replies = &mut session.client.state.lock().settings.replies;
     *replies = match choice(&mut args, ["OFF", "ON"]) {
-        Some(true) => Replies::On,
-        Some(false) => Replies::Off,
+        Some(true) => ReplyMode::On,
+        Some(false) => ReplyMode::Off,
         None if !args.keyword("SKIP") => return Err(SYNTAX),
-        None if *replies == Replies::Off => Replies::Off,
-        None => Replies::Skip,
+        None if *replies == ReplyMode::Off => ReplyMode::Off,
+        None => ReplyMode::Skip,
     };
-    if *replies == Replies::On { Ok(Reply::OK) } else { Err(Failure::Silent) }
+    if *replies == ReplyMode::On { Ok(Reply::OK) } else { Err(Failure::Silent) }
 }
 
 fn switch(_: &Session, mut args: Args<'_>) -> Result<Reply> {

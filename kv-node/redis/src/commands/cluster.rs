@@ -14,8 +14,8 @@ use kv_resp::Reply;
 use kv_values::args::{Args, integer};
 use tokio::time::timeout;
 
-use super::Run::Now;
-use super::parts::succeeded;
+use super::Handler::Now;
+use super::bulk_delete::succeeded;
 use super::{commands, help, later};
 use crate::client::Port;
 use crate::failure::{Failure, Result, error, refusal};
@@ -39,7 +39,7 @@ commands! { "cluster":
 }
 
 /// How long CLUSTER INFO waits for the slot map.
-const PATIENCE: Duration = Duration::from_secs(3);
+const SLOT_MAP_TIMEOUT: Duration = Duration::from_secs(3);
 /// DBSIZE is exact up to this number of keys, and an estimate above it.
 const COUNTED_MAX: u64 = 100_000;
 
@@ -64,16 +64,17 @@ fn id(node: u64) -> String {
 /// nodes choose identically.
 async fn primaries(session: &Session) -> Result<Vec<Primary>> {
     enabled(session)?;
-    let (shared, facts) = (&session.shared, session.shared.node.facts());
+    let (shared, node_info) = (&session.shared, session.shared.node.node_info());
     shared.relay.learn().await;
-    let own = Some(facts.cluster_address).filter(|own| !own.is_empty()).unwrap_or(session.client.local.to_string());
-    let others = shared.node.others().into_iter().filter_map(|other| Some((other, shared.relay.address(other)?)));
+    let own = Some(node_info.cluster_address).filter(|own| !own.is_empty()).unwrap_or(session.client.local.to_string());
+    let others =
+        shared.node.reachable_nodes().into_iter().filter_map(|other| Some((other, shared.relay.address(other)?)));
     let primary = |(node, address): (u64, String)| {
         let (host, port) = address.rsplit_once(':')?;
         let (host, port) = (host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?);
-        Some((node, Primary { node, is_own: node == facts.node, host, port, slots: Vec::new() }))
+        Some((node, Primary { node, is_own: node == node_info.node, host, port, slots: Vec::new() }))
     };
-    let mut all: BTreeMap<_, _> = others.chain([(facts.node, own)]).filter_map(primary).collect();
+    let mut all: BTreeMap<_, _> = others.chain([(node_info.node, own)]).filter_map(primary).collect();
     for shard in shared.node.slots().await.map_err(|failed| refusal(&failed))? {
         let leader = shard.nodes.iter().chain(all.keys()).copied().find(|node| all.contains_key(node));
         let Some(Primary { slots, .. }) = leader.and_then(|leader| all.get_mut(&leader)) else { continue };
@@ -85,10 +86,10 @@ async fn primaries(session: &Session) -> Result<Vec<Primary>> {
 
 async fn info(session: &Session, _: Args<'_>) -> Result<Reply> {
     enabled(session)?;
-    let all = timeout(PATIENCE, primaries(session)).await.ok().and_then(Result::ok).unwrap_or_default();
+    let all = timeout(SLOT_MAP_TIMEOUT, primaries(session)).await.ok().and_then(Result::ok).unwrap_or_default();
     let assigned: usize = all.iter().flat_map(|one| &one.slots).map(ExactSizeIterator::len).sum();
     let node = &session.shared.node;
-    let heard = [node.others(), vec![node.facts().node]].concat();
+    let heard = [node.reachable_nodes(), vec![node.node_info().node]].concat();
     let lacks_majority = |nodes: &[u64]| 2 * nodes.iter().filter(|node| heard.contains(node)).count() <= nodes.len();
     let shards = if assigned == 0 { Vec::new() } else { node.slots().await? };
     let failed: usize = shards.iter().filter(|shard| lacks_majority(&shard.nodes)).map(|shard| shard.slots.len()).sum();
@@ -150,7 +151,7 @@ async fn nodes(session: &Session, _: Args<'_>) -> Result<Reply> {
 }
 
 fn own_id(session: &Session, _: Args<'_>) -> Result<Reply> {
-    enabled(session).map(|()| id(session.shared.node.facts().node).into())
+    enabled(session).map(|()| id(session.shared.node.node_info().node).into())
 }
 
 fn key_slot(session: &Session, mut args: Args<'_>) -> Result<Reply> {
@@ -164,9 +165,9 @@ fn read_anywhere(session: &Session, args: Args<'_>) -> Result<Reply> {
 }
 
 /// The slots that this node leads.
-struct Own(Vec<RangeInclusive<u16>>);
+struct LocalSlots(Vec<RangeInclusive<u16>>);
 
-impl Own {
+impl LocalSlots {
     async fn of(session: &Session) -> Result<Self> {
         Ok(Self(primaries(session).await?.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect()))
     }
@@ -193,13 +194,13 @@ impl Own {
 }
 
 pub(super) async fn scan(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (next, keys) = Own::of(session).await?.page(session, args.take()?, args.rest()).await?;
+    let (next, keys) = LocalSlots::of(session).await?.page(session, args.take()?, args.rest()).await?;
     Ok(Reply::Array(vec![next.to_string().into(), Reply::array(keys)]))
 }
 
 pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let (own, mut reply) =
-        (Own::of(session).await?, session.ask(0, vec!["KEYS".into(), args.take()?.clone()]).await?.reply);
+        (LocalSlots::of(session).await?, session.ask(0, vec!["KEYS".into(), args.take()?.clone()]).await?.reply);
     if let Reply::Array(keys) = &mut reply {
         keys.retain(|key| matches!(key, Reply::Bulk(key) if own.holds(key)));
     }
@@ -207,7 +208,7 @@ pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply>
 }
 
 pub(super) async fn count(session: &Session, _: Args<'_>) -> Result<Reply> {
-    let own = Own::of(session).await?;
+    let own = LocalSlots::of(session).await?;
     let all = number(Some(succeeded(session.ask(0, vec!["DBSIZE".into()]).await?.reply)?)).unwrap_or(0);
     if all > COUNTED_MAX {
         let share = own.0.iter().map(|slots| slots.len() as u64).sum();

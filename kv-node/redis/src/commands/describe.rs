@@ -8,7 +8,7 @@ use kv_resp::Reply;
 use kv_values::args::{Args, quoted};
 use kv_values::spec::{Effect, Keys};
 
-use super::Run::Now;
+use super::Handler::Now;
 use super::{Access, Command, all, commands, find, help, syntax};
 use crate::channels::glob;
 use crate::failure::{Result, SYNTAX, error};
@@ -25,7 +25,7 @@ commands! { "server":
     "command|getkeys" -3 User => Now(keys),
         "command [arg [arg ...]]", "Returns the arguments of a command that are keys.";
     "command|help" 2 User => Now(help), "", "Lists the subcommands of COMMAND.";
-    "acl|whoami" 2 User => Now(|session, _| Ok(session.standing()?.user.into())),
+    "acl|whoami" 2 User => Now(|session, _| Ok(session.identity()?.user.into())),
         "", "Returns the name of this connection's user.";
     "acl|cat" -2 User => Now(category), "[category]", "Lists the command categories, or the commands in one category.";
     "acl|help" 2 User => Now(help), "", "Lists the subcommands of ACL. Manage users and permissions with `kvctl user`.";

@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering;
 use kv_resp::Reply;
 use kv_values::args::{Args, integer, quoted};
 
-use super::Run::Now;
+use super::Handler::Now;
 use super::session::mode;
 use super::{VERSION, all, commands, later};
 use crate::client::{Port, State, reads_all};
-use crate::counts::since_1970;
 use crate::failure::{Result, error};
-use crate::node::Facts;
+use crate::node::NodeInfo;
 use crate::session::Session;
+use crate::stats::unix_time;
 
 commands! { "server":
     "info" -1 User => later!(info),
@@ -26,7 +26,7 @@ commands! { "server":
     "waitaof" 4 User => Now(wait),
         "numlocal numreplicas timeout",
         "Returns the number of disks that store each write before it is acknowledged. Never blocks.";
-    "lastsave" 1 User => Now(|_, _| Ok(since_1970().as_secs().into())),
+    "lastsave" 1 User => Now(|_, _| Ok(unix_time().as_secs().into())),
         "", "Returns the current time, because every acknowledged write is already on disk.";
     "save" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Has no effect: every acknowledged write is already on disk.";
     "bgsave" -1 User => Now(save), "[SCHEDULE]", "Has no effect: every acknowledged write is already on disk.";
@@ -40,7 +40,7 @@ macro_rules! fields {
     ($($name:literal: $value:expr),+ $(,)?) => { vec![$(($name.to_owned(), $value.to_string())),+] };
 }
 
-type Section = fn(&Session, &Facts) -> Fields;
+type Section = fn(&Session, &NodeInfo) -> Fields;
 
 /// The INFO sections, each with whether it is included by default. The Keyspace section is appended separately.
 const SECTIONS: [(&str, bool, Section); 9] = [
@@ -61,9 +61,9 @@ async fn info(session: &Session, args: Args<'_>) -> Result<Reply> {
     let is_asked = |name, is_usual| {
         has(name) || has("all") || has("everything") || (is_usual && (names.is_empty() || has("default")))
     };
-    let (facts, asked) =
-        (session.shared.node.facts(), SECTIONS.iter().filter(|(name, is_usual, _)| is_asked(*name, *is_usual)));
-    let mut sections: Vec<_> = asked.map(|(name, _, fields)| text(name, &fields(session, &facts))).collect();
+    let (node_info, asked) =
+        (session.shared.node.node_info(), SECTIONS.iter().filter(|(name, is_usual, _)| is_asked(*name, *is_usual)));
+    let mut sections: Vec<_> = asked.map(|(name, _, fields)| text(name, &fields(session, &node_info))).collect();
     if is_asked("Keyspace", true) {
         sections.push(text("Keyspace", &keyspace(session).await?));
     }
@@ -77,30 +77,30 @@ fn text(name: &str, fields: &Fields) -> String {
     })
 }
 
-fn server(session: &Session, facts: &Facts) -> Fields {
+fn server(session: &Session, node_info: &NodeInfo) -> Fields {
     fields![
         "redis_version": VERSION,
         "redis_mode": mode(session),
-        "kv_version": facts.version,
-        "kv_cluster": facts.cluster,
-        "kv_node": facts.node,
+        "kv_version": node_info.version,
+        "kv_cluster": node_info.cluster,
+        "kv_node": node_info.node,
         "os": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
         "arch_bits": usize::BITS,
         "process_id": std::process::id(),
         "run_id": format!("{:040x}", session.shared.run),
         "tcp_port": session.client.local.port(),
-        "server_time_usec": since_1970().as_micros(),
-        "uptime_in_seconds": facts.uptime.as_secs(),
-        "uptime_in_days": facts.uptime.as_secs() / 86_400,
+        "server_time_usec": unix_time().as_micros(),
+        "uptime_in_seconds": node_info.uptime.as_secs(),
+        "uptime_in_days": node_info.uptime.as_secs() / 86_400,
     ]
 }
 
-fn clients(session: &Session, facts: &Facts) -> Fields {
+fn clients(session: &Session, node_info: &NodeInfo) -> Fields {
     let clients = session.shared.clients();
     let count = |is_so: fn(&State) -> bool| clients.iter().filter(|client| is_so(&client.state.lock())).count();
     fields![
         "connected_clients": clients.len(),
-        "maxclients": facts.connections_max,
+        "maxclients": node_info.connections_max,
         "blocked_clients": count(|state| state.unblock.is_some()),
         "pubsub_clients": count(|state| state.settings.is_subscribed),
         "tracking_clients": 0,
@@ -108,17 +108,17 @@ fn clients(session: &Session, facts: &Facts) -> Fields {
     ]
 }
 
-fn memory(session: &Session, facts: &Facts) -> Fields {
-    let peak = session.shared.counts.memory_peak.fetch_max(facts.memory, Ordering::Relaxed).max(facts.memory);
+fn memory(session: &Session, node_info: &NodeInfo) -> Fields {
+    let peak = session.shared.stats.memory_peak.fetch_max(node_info.memory, Ordering::Relaxed).max(node_info.memory);
     fields![
-        "used_memory": facts.memory,
-        "used_memory_human": human(facts.memory),
-        "used_memory_rss": facts.memory,
-        "used_memory_rss_human": human(facts.memory),
+        "used_memory": node_info.memory,
+        "used_memory_human": human(node_info.memory),
+        "used_memory_rss": node_info.memory,
+        "used_memory_rss_human": human(node_info.memory),
         "used_memory_peak": peak,
         "used_memory_peak_human": human(peak),
-        "maxmemory": facts.memory_budget,
-        "maxmemory_human": human(facts.memory_budget),
+        "maxmemory": node_info.memory_budget,
+        "maxmemory_human": human(node_info.memory_budget),
         "maxmemory_policy": "noeviction",
     ]
 }
@@ -128,13 +128,13 @@ fn human(bytes: u64) -> String {
     unit.map_or(format!("{bytes}B"), |(shift, unit)| format!("{:.2}{unit}", bytes as f64 / (1_u64 << shift) as f64))
 }
 
-fn persistence(_: &Session, _: &Facts) -> Fields {
+fn persistence(_: &Session, _: &NodeInfo) -> Fields {
     fields![
         "loading": 0,
         "async_loading": 0,
         "rdb_changes_since_last_save": 0,
         "rdb_bgsave_in_progress": 0,
-        "rdb_last_save_time": since_1970().as_secs(),
+        "rdb_last_save_time": unix_time().as_secs(),
         "rdb_last_bgsave_status": "ok",
         "aof_enabled": 1,
         "aof_rewrite_in_progress": 0,
@@ -143,35 +143,35 @@ fn persistence(_: &Session, _: &Facts) -> Fields {
     ]
 }
 
-fn stats(Session { shared, .. }: &Session, _: &Facts) -> Fields {
-    let (counts, names, (total, rate)) = (&shared.counts, shared.channels.counts(), shared.counts.total_and_rate());
+fn stats(Session { shared, .. }: &Session, _: &NodeInfo) -> Fields {
+    let (stats, names, (total, rate)) = (&shared.stats, shared.channels.counts(), shared.stats.total_and_rate());
     fields![
-        "total_connections_received": counts.connections.get(),
+        "total_connections_received": stats.connections.get(),
         "total_commands_processed": total,
         "instantaneous_ops_per_sec": rate,
-        "total_net_input_bytes": counts.bytes_in.get(),
-        "total_net_output_bytes": counts.bytes_out.get(),
+        "total_net_input_bytes": stats.bytes_in.get(),
+        "total_net_output_bytes": stats.bytes_out.get(),
         "evicted_keys": 0,
         "pubsub_channels": names.channels,
         "pubsub_patterns": names.patterns,
         "pubsubshard_channels": names.shards,
         "kv_pubsub_lost_messages": shared.relay.lost.load(Ordering::Relaxed),
-        "total_error_replies": counts.errors.lock().values().sum::<u64>(),
+        "total_error_replies": stats.errors.lock().values().sum::<u64>(),
     ]
 }
 
 /// Redisson compares `connected_slaves` with the result of WAIT.
-fn replication(_: &Session, facts: &Facts) -> Fields {
-    fields!["role": "master", "connected_slaves": followers(facts), "master_failover_state": "no-failover"]
+fn replication(_: &Session, node_info: &NodeInfo) -> Fields {
+    fields!["role": "master", "connected_slaves": followers(node_info), "master_failover_state": "no-failover"]
 }
 
 /// Returns the number of followers in a quorum.
-fn followers(facts: &Facts) -> u64 {
-    (facts.replicas / 2).into()
+fn followers(node_info: &NodeInfo) -> u64 {
+    (node_info.replicas / 2).into()
 }
 
-fn command_stats(session: &Session, _: &Facts) -> Fields {
-    let told = session.shared.counts.called().filter_map(|(number, calls)| {
+fn command_stats(session: &Session, _: &NodeInfo) -> Fields {
+    let entries = session.shared.stats.called().filter_map(|(number, calls)| {
         let (count, micros, rejected, failed) =
             (calls.count(), calls.micros.get(), calls.rejected.get(), calls.failed.get());
         let mean = micros as f64 / count.max(1) as f64;
@@ -180,22 +180,22 @@ fn command_stats(session: &Session, _: &Facts) -> Fields {
         );
         Some((format!("cmdstat_{}", all().get(number)?.spec.name), figures))
     });
-    told.collect()
+    entries.collect()
 }
 
-fn error_stats(session: &Session, _: &Facts) -> Fields {
-    let errors = session.shared.counts.errors.lock();
+fn error_stats(session: &Session, _: &NodeInfo) -> Fields {
+    let errors = session.shared.stats.errors.lock();
     errors.iter().map(|(kind, count)| (format!("errorstat_{kind}"), format!("count={count}"))).collect()
 }
 
 async fn keyspace(session: &Session) -> Result<Fields> {
-    let (shared, may_observe, caller) = (&session.shared, session.standing()?.may_observe, session.client.caller());
+    let (shared, may_observe, caller) = (&session.shared, session.identity()?.may_observe, session.client.caller());
     let mut sizes = shared.sizes.get(&shared.node, &shared.tasks, &shared.stop).await;
     sizes.retain(|database, size| size.keys > 0 && (may_observe || reads_all(&*caller, *database)));
-    let told = sizes.iter().map(|(database, size)| {
+    let entries = sizes.iter().map(|(database, size)| {
         (format!("db{database}"), format!("keys={},expires={},avg_ttl={}", size.keys, size.expiring, size.mean_ttl_ms))
     });
-    Ok(told.collect())
+    Ok(entries.collect())
 }
 
 fn role(_: &Session, _: Args<'_>) -> Result<Reply> {
@@ -210,7 +210,7 @@ fn wait(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     if integer(timeout).ok_or(error("ERR timeout is not an integer or out of range"))? < 0 {
         return Err(error("ERR timeout is negative"));
     }
-    let followers = followers(&session.shared.node.facts());
+    let followers = followers(&session.shared.node.node_info());
     Ok(if args.name() == "wait" { followers.into() } else { Reply::array([1, followers]) })
 }
 

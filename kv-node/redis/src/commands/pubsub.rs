@@ -8,10 +8,10 @@ use kv_proto::pb::redis::v1::Publication;
 use kv_resp::Reply;
 use kv_values::args::Args;
 
-use super::Run::Now;
+use super::Handler::Now;
 use super::{commands, help, later};
 use crate::channels::{glob, may_listen, notified_database};
-use crate::client::{Kind, reads_all};
+use crate::client::{SubscriptionKind, reads_all};
 use crate::failure::{Failure, Result, TOO_LONG, error};
 use crate::relay::{RELAY_BYTES_MAX, weight};
 use crate::session::{Session, job};
@@ -38,11 +38,13 @@ commands! { "pubsub":
     "pubsub|help" 2 User => Now(help), "", "Lists the subcommands of PUBSUB.";
 }
 
-fn kind(args: &Args<'_>) -> Kind {
+fn kind(args: &Args<'_>) -> SubscriptionKind {
     match args.name() {
-        "psubscribe" | "punsubscribe" | "pubsub|numpat" => Kind::Pattern,
-        "ssubscribe" | "sunsubscribe" | "spublish" | "pubsub|shardchannels" | "pubsub|shardnumsub" => Kind::Shard,
-        _ => Kind::Channel,
+        "psubscribe" | "punsubscribe" | "pubsub|numpat" => SubscriptionKind::Pattern,
+        "ssubscribe" | "sunsubscribe" | "spublish" | "pubsub|shardchannels" | "pubsub|shardnumsub" => {
+            SubscriptionKind::Shard
+        }
+        _ => SubscriptionKind::Channel,
     }
 }
 
@@ -61,11 +63,15 @@ fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<R
 pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture<'static, Result<Reply>>> {
     let (channel, payload) = (args.take()?.clone(), args.take()?.clone());
     let as_job = job(vec![args.name().into(), channel.clone(), payload.clone()]);
-    let message = Publication { channel, payload, is_sharded: kind(&args) == Kind::Shard };
+    let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard };
     if weight(&message) > RELAY_BYTES_MAX {
         return Err(TOO_LONG);
     }
-    if session.admit(session.client.settings().database, as_job)?.rights.is_some_and(|rights| rights.write.is_empty()) {
+    if session
+        .admit(session.client.settings().database, as_job)?
+        .rights
+        .is_some_and(|permissions| permissions.write.is_empty())
+    {
         return Err(error("NOPERM this user has no permissions to publish"));
     }
     let sum = session.shared.publish_counted(&message);
@@ -74,12 +80,12 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
 
 /// Counts the subscribers of each name on all nodes. Keyspace notification channels reveal key names, so they are
 /// included only for users who may read the whole database.
-async fn gather(session: &Session, kind: Kind) -> Result<BTreeMap<Bytes, u64>> {
+async fn gather(session: &Session, kind: SubscriptionKind) -> Result<BTreeMap<Bytes, u64>> {
     may_listen(&session.client.state.lock())?;
     let others = session.shared.relay.ask_all(true).await.into_iter().flat_map(|response| response.subscriptions);
     let (mut sums, caller) = (BTreeMap::<Bytes, u64>::new(), session.client.caller());
     for one in others.chain(session.shared.channels.subscriptions()) {
-        if (one.is_pattern, one.is_sharded) == (kind == Kind::Pattern, kind == Kind::Shard)
+        if (one.is_pattern, one.is_sharded) == (kind == SubscriptionKind::Pattern, kind == SubscriptionKind::Shard)
             && notified_database(&one.name).is_none_or(|database| reads_all(&*caller, database))
         {
             let sum = sums.entry(one.name).or_default();

@@ -5,12 +5,12 @@ use kv_proto::errors::ServiceError;
 use kv_resp::{Protocol, Reply};
 use kv_values::args::{Args, integer, quoted, wrong_number};
 
-use super::Run::{Discard, Exec, Multi, Now, Quit, Reset, Unwatch};
+use super::Handler::{Discard, Exec, Multi, Now, Quit, Reset, Unwatch};
 use super::{VERSION, clients, commands, later};
 use crate::client::{DATABASES, Port, Settings};
-use crate::counts::since_1970;
 use crate::failure::{Failure, Result, error, refusal};
 use crate::session::Session;
+use crate::stats::unix_time;
 
 commands! { "connection":
     "hello" -1 Anyone => later!(hello),
@@ -45,7 +45,7 @@ pub(super) fn ping(session: &Session, args: Args<'_>) -> Result<Reply> {
 }
 
 pub(super) fn time(_: &Session, _: Args<'_>) -> Result<Reply> {
-    let now = since_1970();
+    let now = unix_time();
     Ok(Reply::array([now.as_secs().to_string(), now.subsec_micros().to_string()]))
 }
 
@@ -70,8 +70,8 @@ async fn hello(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     if let Some((user, secret)) = login {
         log_in(session, user, secret).await?;
     }
-    let is_stranger = matches!(session.client.caller().standing(), Err(ServiceError::Unauthenticated { .. }));
-    if is_stranger {
+    let is_unauthenticated = matches!(session.client.caller().identity(), Err(ServiceError::Unauthenticated { .. }));
+    if is_unauthenticated {
         return Err(NO_LOGIN);
     }
     let mut state = session.client.state.lock();
@@ -94,7 +94,7 @@ pub(super) fn mode(session: &Session) -> &'static str {
 
 async fn auth(session: &Session, args: Args<'_>) -> Result<Reply> {
     match args.rest() {
-        [_] if !session.shared.node.facts().is_closed => return Err(NO_PASSWORD),
+        [_] if !session.shared.node.node_info().is_secure => return Err(NO_PASSWORD),
         [secret] => log_in(session, &"default".into(), secret).await?,
         [user, secret] => log_in(session, user, secret).await?,
         _ => return Err(crate::failure::SYNTAX),
@@ -105,10 +105,10 @@ async fn auth(session: &Session, args: Args<'_>) -> Result<Reply> {
 async fn log_in(session: &Session, user: &Bytes, secret: &Bytes) -> Result<()> {
     let (Ok(user), Ok(secret)) = (str::from_utf8(user), str::from_utf8(secret)) else { return Err(WRONG_PASSWORD) };
     // In an insecure cluster, the user `default` accepts any password.
-    if user == "default" && !session.shared.node.facts().is_closed {
+    if user == "default" && !session.shared.node.node_info().is_secure {
         return Ok(());
     }
-    let caller = session.client.stranger.log_in(user, secret).await.map_err(|failed| {
+    let caller = session.client.initial_caller.log_in(user, secret).await.map_err(|failed| {
         if matches!(failed, ServiceError::Unauthenticated { .. }) { WRONG_PASSWORD } else { refusal(&failed) }
     })?;
     session.client.state.lock().caller = caller;
@@ -128,6 +128,6 @@ fn select(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 pub(crate) fn reset(Session { shared, client }: &Session) -> Reply {
     shared.channels.forget(client);
     let mut state = client.state.lock();
-    (state.settings, state.caller, state.name) = (Settings::default(), client.stranger.clone(), String::new());
+    (state.settings, state.caller, state.name) = (Settings::default(), client.initial_caller.clone(), String::new());
     Reply::Status("RESET".into())
 }

@@ -3,14 +3,14 @@
 use kv_resp::Reply;
 use kv_values::args::{Args, quoted};
 
-use super::Run::Now;
+use super::Handler::Now;
 use super::{commands, help, later};
 use crate::channels::glob;
 use crate::client::{DATABASES, Port, UNREAD_BYTES_MAX};
-use crate::counts::SLOW_MAX;
 use crate::failure::{Result, error};
 use crate::request::{BULK_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::session::Session;
+use crate::stats::SLOW_MAX;
 
 commands! { "server":
     "config|get" -3 Observer => Now(get),
@@ -29,8 +29,8 @@ const OTHER_FLAGS: &str = "nKEm";
 const PATTERNS_MAX: usize = 1024;
 
 fn settings(session: &Session) -> Vec<(&'static str, String)> {
-    let facts = session.shared.node.facts();
-    let listen = facts.listen.unwrap_or(session.client.local);
+    let node_info = session.shared.node.node_info();
+    let listen = node_info.listen.unwrap_or(session.client.local);
     vec![
         ("appendfsync", "always".into()),
         ("appendonly", "yes".into()),
@@ -40,15 +40,15 @@ fn settings(session: &Session) -> Vec<(&'static str, String)> {
         ("cluster-enabled", if session.client.port == Port::Cluster { "yes" } else { "no" }.into()),
         ("cluster-require-full-coverage", "no".into()),
         ("databases", DATABASES.to_string()),
-        ("latency-monitor-threshold", facts.slow.as_millis().to_string()),
-        ("maxclients", facts.connections_max.to_string()),
-        ("maxmemory", facts.memory_budget.to_string()),
+        ("latency-monitor-threshold", node_info.slow.as_millis().to_string()),
+        ("maxclients", node_info.connections_max.to_string()),
+        ("maxmemory", node_info.memory_budget.to_string()),
         ("maxmemory-policy", "noeviction".into()),
-        (NOTIFICATIONS, facts.notifications),
+        (NOTIFICATIONS, node_info.notifications),
         ("port", listen.port().to_string()),
         ("proto-max-bulk-len", BULK_BYTES_MAX.to_string()),
         ("save", String::new()),
-        ("slowlog-log-slower-than", facts.slow.as_micros().to_string()),
+        ("slowlog-log-slower-than", node_info.slow.as_micros().to_string()),
         ("slowlog-max-len", SLOW_MAX.to_string()),
         ("timeout", "0".into()),
     ]
@@ -89,6 +89,6 @@ fn ordered(flags: &[u8]) -> Option<String> {
 }
 
 fn reset(session: &Session, _: Args<'_>) -> Result<Reply> {
-    session.shared.counts.reset();
+    session.shared.stats.reset();
     Ok(Reply::OK)
 }

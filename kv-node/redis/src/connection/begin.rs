@@ -8,13 +8,13 @@ use kv_proto::slot::Slot;
 use kv_resp::Reply;
 use kv_values::spec::Effect;
 
-use super::{Connection, Owed, Work};
+use super::{Connection, InFlightRequest, RequestState};
 use crate::blocking;
-use crate::client::Replies;
-use crate::commands::{self, Command, Run};
-use crate::failure::{Failure, NO_ROOM, Result, error};
-use crate::node::Lane;
-use crate::order::Turn;
+use crate::client::ReplyMode;
+use crate::commands::{self, Command, Handler};
+use crate::failure::{Failure, OUT_OF_MEMORY, Result, error};
+use crate::node::ShardQueueId;
+use crate::pipeline::Dependency;
 use crate::request::{Decoded, Request};
 use crate::session::job;
 use crate::transaction::Transaction;
@@ -23,10 +23,10 @@ impl Connection {
     /// Starts as many buffered requests as possible. Returns whether any was started.
     pub(super) fn begin_all(&mut self) -> bool {
         let mut has_moved = false;
-        while !self.is_over && !self.order.is_shut() && !self.wire.is_full() {
+        while !self.is_closing && !self.pipeline.is_blocked() && !self.wire.is_full() {
             let Some(decoded) = self.next.take().or_else(|| self.wire.request()) else {
-                self.is_over = !self.wire.is_reading();
-                self.order.rest();
+                self.is_closing = !self.wire.is_reading();
+                self.pipeline.rest();
                 break;
             };
             match decoded {
@@ -46,8 +46,8 @@ impl Connection {
     }
 
     fn refuse(&mut self, failure: Failure) {
-        self.transaction.spoil();
-        self.owe(Work::Refused(failure), None, (Turn::Free, 0), (Bytes::new(), Instant::now()));
+        self.transaction.abort();
+        self.track(RequestState::Refused(failure), None, (Dependency::Free, 0), (Bytes::new(), Instant::now()));
     }
 
     /// Starts a request, or returns it if it must wait for earlier ones.
@@ -60,74 +60,83 @@ impl Connection {
             }
         };
         let is_queued = self.transaction.queued().is_some() && !command.run.acts_in_transaction();
-        let turn = if is_queued { Turn::Free } else { self.turn(command, &request.words) };
-        let bytes = request.frame.len() + if matches!(command.run, Run::Exec) { self.transaction.bytes() } else { 0 };
-        if !self.order.allows(turn, bytes) {
+        let dependency = if is_queued { Dependency::Free } else { self.dependency(command, &request.words) };
+        let bytes =
+            request.frame.len() + if matches!(command.run, Handler::Exec) { self.transaction.bytes() } else { 0 };
+        if !self.pipeline.allows(dependency, bytes) {
             return Some(request);
         }
         let (Request { words, frame }, began) = (request, Instant::now());
         let work = self
             .permit(command, is_queued)
-            .and_then(|()| if is_queued { self.queue(command, words) } else { self.start(command, words, turn) });
+            .and_then(|()| if is_queued { self.queue(command, words) } else { self.start(command, words, dependency) });
         let work = work.unwrap_or_else(|failure| {
-            self.transaction.spoil();
-            Work::Refused(failure)
+            self.transaction.abort();
+            RequestState::Refused(failure)
         });
         let mut state = self.session.client.state.lock();
         (state.last, state.queued) = ((command.spec.name, began), self.transaction.queued());
         drop(state);
-        self.owe(work, Some(command), (turn, bytes), (frame, began));
+        self.track(work, Some(command), (dependency, bytes), (frame, began));
         None
     }
 
-    fn owe(
+    fn track(
         &mut self,
-        work: Work,
+        work: RequestState,
         command: Option<&'static Command>,
-        (turn, bytes): (Turn, usize),
+        (dependency, bytes): (Dependency, usize),
         (frame, began): (Bytes, Instant),
     ) {
         let is_about_replies = command.is_some_and(|command| matches!(command.spec.name, "client|reply" | "reset"));
-        let is_muted = self.settings.replies != Replies::On && !is_about_replies;
-        if is_muted && self.settings.replies == Replies::Skip {
-            self.settings.replies = Replies::On;
-            self.session.client.state.lock().settings.replies = Replies::On;
+        let is_muted = self.settings.replies != ReplyMode::On && !is_about_replies;
+        if is_muted && self.settings.replies == ReplyMode::Skip {
+            self.settings.replies = ReplyMode::On;
+            self.session.client.state.lock().settings.replies = ReplyMode::On;
         }
-        self.order.begin(turn, bytes);
-        self.owed.push_back(Owed { work, command, turn, bytes, frame, began, is_muted });
+        self.pipeline.begin(dependency, bytes);
+        self.in_flight.push_back(InFlightRequest { work, command, dependency, bytes, frame, began, is_muted });
     }
 
-    fn turn(&self, command: &Command, words: &[Bytes]) -> Turn {
+    fn dependency(&self, command: &Command, words: &[Bytes]) -> Dependency {
         match command.run {
             // The versions from a pending WATCH must arrive before they are used or cleared.
-            Run::Exec | Run::Discard | Run::Unwatch if self.watches > 0 => Turn::Alone,
-            Run::Quick(_) | Run::Multi | Run::Discard | Run::Unwatch => Turn::Free,
-            Run::Exec if self.transaction.is_plain() => Turn::of(self.lane(self.transaction.first_key())),
-            Run::Job | Run::Watch if self.is_plain(command, words) => {
+            Handler::Exec | Handler::Discard | Handler::Unwatch if self.watches > 0 => Dependency::Alone,
+            Handler::Quick(_) | Handler::Multi | Handler::Discard | Handler::Unwatch => Dependency::Free,
+            Handler::Exec if self.transaction.is_plain() => Dependency::of(self.queue_id(self.transaction.first_key())),
+            Handler::Job | Handler::Watch if self.is_plain(command, words) => {
                 // A script reads one key at a time, which is fast only on the leader of its keys.
-                let is_scattered = self.order.is_scattered() && command.spec.effect != Effect::Script;
-                let across = is_scattered.then(|| self.session.shared.node.lane_across(self.settings.database));
-                Turn::of(across.flatten().unwrap_or_else(|| self.lane(command.spec.keys.first(words))))
+                let is_scattered = self.pipeline.is_scattered() && command.spec.effect != Effect::Script;
+                let across = is_scattered.then(|| self.session.shared.node.cross_shard_queue(self.settings.database));
+                Dependency::of(across.flatten().unwrap_or_else(|| self.queue_id(command.spec.keys.first(words))))
             }
-            Run::Publish => Turn::Message,
-            Run::Job | Run::Watch | Run::Exec | Run::Now(_) | Run::Later(_) | Run::Reset | Run::Quit => Turn::Alone,
+            Handler::Publish => Dependency::Message,
+            Handler::Job
+            | Handler::Watch
+            | Handler::Exec
+            | Handler::Now(_)
+            | Handler::Later(_)
+            | Handler::Reset
+            | Handler::Quit => Dependency::Alone,
         }
     }
 
     /// Returns whether the command is a single job in a shard queue, with no special handling.
     fn is_plain(&self, command: &Command, words: &[Bytes]) -> bool {
         let effect = command.spec.effect;
-        !effect.blocks() && effect != Effect::Scans && commands::instead(&self.session, command, words).is_none()
+        !effect.blocks()
+            && effect != Effect::Scans
+            && commands::special_handler(&self.session, command, words).is_none()
     }
 
-    fn lane(&self, key: Option<&Bytes>) -> Lane {
-        let before = self.order.lane().filter(|_| key.is_none());
-        before.unwrap_or_else(|| self.session.shared.lane(self.settings.database, key))
+    fn queue_id(&self, key: Option<&Bytes>) -> ShardQueueId {
+        let before = self.pipeline.queue_id().filter(|_| key.is_none());
+        before.unwrap_or_else(|| self.session.shared.queue_id(self.settings.database, key))
     }
 
     fn permit(&self, command: &Command, is_queued: bool) -> Result<()> {
         // The permissions for a job are checked when it is submitted.
-        if is_queued || !matches!(command.run, Run::Job | Run::Exec) {
+        if is_queued || !matches!(command.run, Handler::Job | Handler::Exec) {
             command.permit(&self.session)?;
         }
         let name = command.spec.name;
@@ -138,60 +147,60 @@ impl Connection {
         Ok(())
     }
 
-    fn queue(&mut self, command: &'static Command, words: Vec<Bytes>) -> Result<Work> {
+    fn queue(&mut self, command: &'static Command, words: Vec<Bytes>) -> Result<RequestState> {
         if self.wire.is_short() {
-            return Err(NO_ROOM);
+            return Err(OUT_OF_MEMORY);
         }
-        Ok(Work::Done(Ok(self.transaction.queue(&self.session, command, words)?)))
+        Ok(RequestState::Done(Ok(self.transaction.queue(&self.session, command, words)?)))
     }
 
-    fn start(&mut self, command: &'static Command, words: Vec<Bytes>, turn: Turn) -> Result<Work> {
+    fn start(&mut self, command: &'static Command, words: Vec<Bytes>, dependency: Dependency) -> Result<RequestState> {
         let is_open = self.transaction.queued().is_some();
         Ok(match command.run {
-            Run::Job => self.start_job(command, words, turn)?,
-            Run::Quick(run) | Run::Now(run) => Work::Done(run(&self.session, command.args(&words))),
-            Run::Later(_) => self.task(command, words),
-            Run::Publish => Work::Task(commands::publish(&self.session, command.args(&words))?),
-            Run::Multi => Work::Done(self.transaction.open()),
-            Run::Exec => self.exec(turn)?,
-            Run::Watch if is_open => Work::Done(Err(error("ERR WATCH inside MULTI is not allowed"))),
-            Run::Watch => {
+            Handler::Job => self.start_job(command, words, dependency)?,
+            Handler::Quick(run) | Handler::Now(run) => RequestState::Done(run(&self.session, command.args(&words))),
+            Handler::Later(_) => self.task(command, words),
+            Handler::Publish => RequestState::Task(commands::publish(&self.session, command.args(&words))?),
+            Handler::Multi => RequestState::Done(self.transaction.open()),
+            Handler::Exec => self.exec(dependency)?,
+            Handler::Watch if is_open => RequestState::Done(Err(error("ERR WATCH inside MULTI is not allowed"))),
+            Handler::Watch => {
                 let keys = command.args(&words).rest().to_vec();
-                let pending = self.session.submit(self.lane_of(turn, keys.first()), job(words))?;
+                let pending = self.session.submit(self.queue_id_of(dependency, keys.first()), job(words))?;
                 self.watches += 1;
-                Work::Watch(pending, keys)
+                RequestState::Watch(pending, keys)
             }
-            Run::Discard if !is_open => Work::Done(Err(error("ERR DISCARD without MULTI"))),
-            Run::Discard | Run::Unwatch => {
+            Handler::Discard if !is_open => RequestState::Done(Err(error("ERR DISCARD without MULTI"))),
+            Handler::Discard | Handler::Unwatch => {
                 self.transaction = Transaction::default();
-                Work::Done(Ok(Reply::OK))
+                RequestState::Done(Ok(Reply::OK))
             }
-            Run::Reset => {
+            Handler::Reset => {
                 self.transaction = Transaction::default();
-                Work::Done(Ok(commands::reset(&self.session)))
+                RequestState::Done(Ok(commands::reset(&self.session)))
             }
-            Run::Quit => {
+            Handler::Quit => {
                 self.session.client.state.lock().settings.is_quitting = true;
-                Work::Done(Ok(Reply::OK))
+                RequestState::Done(Ok(Reply::OK))
             }
         })
     }
 
-    fn lane_of(&self, turn: Turn, key: Option<&Bytes>) -> Lane {
-        if let Turn::Job(lane) = turn { lane } else { self.lane(key) }
+    fn queue_id_of(&self, dependency: Dependency, key: Option<&Bytes>) -> ShardQueueId {
+        if let Dependency::Job(queue_id) = dependency { queue_id } else { self.queue_id(key) }
     }
 
-    fn start_job(&self, command: &'static Command, words: Vec<Bytes>, turn: Turn) -> Result<Work> {
+    fn start_job(&self, command: &'static Command, words: Vec<Bytes>, dependency: Dependency) -> Result<RequestState> {
         self.redirect(command, &words)?;
-        if let Turn::Job(lane) = turn {
-            return Ok(Work::Job(self.session.submit(lane, job(words))?));
+        if let Dependency::Job(queue_id) = dependency {
+            return Ok(RequestState::Job(self.session.submit(queue_id, job(words))?));
         }
         Ok(self.task(command, words))
     }
 
-    fn task(&self, command: &'static Command, words: Vec<Bytes>) -> Work {
+    fn task(&self, command: &'static Command, words: Vec<Bytes>) -> RequestState {
         let session = self.session.clone();
-        Work::Task(Box::pin(async move {
+        RequestState::Task(Box::pin(async move {
             if command.spec.effect.blocks() {
                 blocking::run(&session, command.group, words).await
             } else {
@@ -200,16 +209,16 @@ impl Connection {
         }))
     }
 
-    fn exec(&mut self, turn: Turn) -> Result<Work> {
+    fn exec(&mut self, dependency: Dependency) -> Result<RequestState> {
         let transaction = match self.transaction.close(self.settings.database) {
             Ok(transaction) => transaction,
-            Err(failure) => return Ok(Work::Done(Err(failure))),
+            Err(failure) => return Ok(RequestState::Done(Err(failure))),
         };
-        if let Turn::Job(lane) = turn {
-            return Ok(Work::Job(self.session.submit(lane, transaction.into_job())?));
+        if let Dependency::Job(queue_id) = dependency {
+            return Ok(RequestState::Job(self.session.submit(queue_id, transaction.into_job())?));
         }
         let session = self.session.clone();
-        Ok(Work::Task(Box::pin(async move { transaction.run(&session).await })))
+        Ok(RequestState::Task(Box::pin(async move { transaction.run(&session).await })))
     }
 
     /// On the cluster port, returns MOVED if another reachable node leads the key's slot. This is only an optimization:
@@ -220,9 +229,10 @@ impl Connection {
             && !(self.settings.reads_anywhere && matches!(command.spec.effect, Effect::Reads | Effect::BlocksToRead))
             && let Some(slot) = command.spec.keys.first(words).map(|key| Slot::of(key))
             && let Some(leader) = shared.node.leader(slot).filter(|leader| *leader != own)
-            && let Some(address) = shared.relay.address(leader).filter(|_| shared.node.others().contains(&leader))
+            && let Some(address) =
+                shared.relay.address(leader).filter(|_| shared.node.reachable_nodes().contains(&leader))
         {
-            self.session.standing()?;
+            self.session.identity()?;
             return Err(format!("MOVED {} {}", slot.get(), address.replace(['[', ']'], "")).into());
         }
         Ok(())

@@ -23,10 +23,10 @@ const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
 /// An output buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 /// How long a closing connection waits for the client to read more output.
-const LINGER: Duration = Duration::from_secs(5);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a connection with a full output buffer waits for the client to read.
-const STALLED: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A plaintext or TLS connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -35,9 +35,9 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A reservation in the node's memory budget.
 #[derive(Default)]
-struct Held(Vec<Box<dyn Send + Sync>>);
+struct MemoryReservation(Vec<Box<dyn Send + Sync>>);
 
-impl Held {
+impl MemoryReservation {
     /// Resizes the reservation. Returns whether the budget allowed it.
     fn fit(&mut self, node: &dyn Node, bytes: usize) -> bool {
         let steps = bytes / STEP_BYTES;
@@ -52,7 +52,7 @@ pub(super) struct Wire {
     session: Session,
     input: Decoder,
     output: BytesMut,
-    held: (Held, Held),
+    held: (MemoryReservation, MemoryReservation),
     /// Whether the budget refused more memory for input and for output, respectively.
     is_short: (bool, bool),
     is_reading: bool,
@@ -79,9 +79,11 @@ impl Wire {
         if !self.is_reading || (is_stalled && self.input.bytes() >= AHEAD_BYTES_MAX) {
             return false;
         }
-        let Poll::Ready(read) = pin!(self.stream.read_buf(self.input.room())).poll(context) else { return false };
+        let Poll::Ready(read) = pin!(self.stream.read_buf(self.input.read_buffer())).poll(context) else {
+            return false;
+        };
         match read {
-            Ok(bytes @ 1..) => self.session.shared.counts.bytes_in.add(self.session.client.id, bytes as u64),
+            Ok(bytes @ 1..) => self.session.shared.stats.bytes_in.add(self.session.client.id, bytes as u64),
             Ok(0) | Err(_) => {
                 self.is_reading = false;
                 self.session.client.gone.cancel();
@@ -91,7 +93,7 @@ impl Wire {
     }
 
     pub(super) fn request(&mut self) -> Option<Decoded> {
-        self.input.next(&|| self.session.standing().is_ok())
+        self.input.next(&|| self.session.identity().is_ok())
     }
 
     pub(super) fn stop_reading(&mut self) {
@@ -155,7 +157,7 @@ impl Wire {
             Poll::Ready(result) => self.is_broken |= result.is_err(),
             Poll::Pending if self.is_reading && !self.is_full() => {}
             Poll::Pending => {
-                let stall_timeout = if self.is_reading { STALLED } else { LINGER };
+                let stall_timeout = if self.is_reading { STALL_TIMEOUT } else { LINGER_TIMEOUT };
                 let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(stall_timeout)));
                 self.is_broken |= linger.as_mut().poll(context).is_ready();
             }
@@ -171,12 +173,12 @@ impl Wire {
             self.output = BytesMut::new();
         }
         self.count_output();
-        self.session.shared.counts.bytes_out.add(self.session.client.id, bytes as u64);
+        self.session.shared.stats.bytes_out.add(self.session.client.id, bytes as u64);
     }
 
     pub(super) async fn close(&mut self) {
         if !self.is_broken && self.is_written() {
-            let _ = timeout(LINGER, self.stream.shutdown()).await;
+            let _ = timeout(LINGER_TIMEOUT, self.stream.shutdown()).await;
         }
         (self.input, self.output, self.held) = Default::default();
         self.stream = Box::new(tokio::io::empty());

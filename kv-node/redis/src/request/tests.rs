@@ -9,7 +9,7 @@ use super::*;
 fn decoded(bytes: &[u8], cut: usize, is_known: bool) -> Vec<String> {
     let (mut decoder, mut all) = (Decoder::default(), Vec::new());
     for part in bytes.chunks(cut) {
-        decoder.room().extend_from_slice(part);
+        decoder.read_buffer().extend_from_slice(part);
         while let Some(next) = decoder.next(&|| is_known) {
             match next {
                 Decoded::Request(Request { words, frame }) => {

@@ -120,7 +120,7 @@ async fn a_request_for_which_the_node_has_no_room_is_refused_alone() {
 async fn a_caller_does_only_what_it_may() {
     let cluster = Cluster::new();
     cluster.client(1).check("AUTH x; AUTH default x", "ERR AUTH <password>..; OK").await;
-    cluster.world.is_closed.store(true, SeqCst);
+    cluster.world.is_secure.store(true, SeqCst);
     let mut client = cluster.client(1);
     client
         .check(

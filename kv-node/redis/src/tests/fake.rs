@@ -12,29 +12,29 @@ use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::pb::v1::UserRange;
 use kv_proto::slot::Slot;
 use kv_values::memory::Memory;
-use kv_values::round::{Answer, Context, read_keys};
+use kv_values::round::{Context, JobResponse, read_keys};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::Door;
-use crate::node::{Caller, Facts, Lane, Node, Pending, Slots, Standing};
+use crate::Frontend;
+use crate::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
 
-type Asked = (Lane, Job, oneshot::Sender<Result<Answer, ServiceError>>);
+type Asked = (ShardQueueId, Job, oneshot::Sender<Result<JobResponse, ServiceError>>);
 
 #[derive(Default)]
 pub(crate) struct World {
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
     pub(crate) state: Mutex<State>,
-    pub(crate) is_closed: AtomicBool,
+    pub(crate) is_secure: AtomicBool,
     /// Nobody's login holds.
     pub(crate) is_revoked: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
     pub(crate) held: Arc<AtomicUsize>,
-    doors: Mutex<BTreeMap<u64, Weak<Door>>>,
+    doors: Mutex<BTreeMap<u64, Weak<Frontend>>>,
 }
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl State {
         self.paused.take().into_iter().flatten().for_each(|asked| self.evaluate(asked));
     }
 
-    pub(crate) fn evaluate(&mut self, (Lane { database, .. }, job, sender): Asked) {
+    pub(crate) fn evaluate(&mut self, (ShardQueueId { database, .. }, job, sender): Asked) {
         if let Some(failure) = self.failure.take() {
             return drop(sender.send(Err(failure)));
         }
@@ -77,13 +77,13 @@ impl State {
 }
 
 impl World {
-    pub(crate) fn door(self: &Arc<Self>, node: u64) -> Arc<Door> {
-        let door = Door::new(Arc::new(Fake(node, Arc::clone(self))), self.tasks.clone(), self.stop.clone());
-        self.doors.lock().insert(node, Arc::downgrade(&door));
-        door
+    pub(crate) fn frontend(self: &Arc<Self>, node: u64) -> Arc<Frontend> {
+        let frontend = Frontend::new(Arc::new(Fake(node, Arc::clone(self))), self.tasks.clone(), self.stop.clone());
+        self.doors.lock().insert(node, Arc::downgrade(&frontend));
+        frontend
     }
 
-    pub(crate) fn stranger(self: &Arc<Self>) -> Arc<dyn Caller> {
+    pub(crate) fn initial_caller(self: &Arc<Self>) -> Arc<dyn Caller> {
         Arc::new(User(None, Arc::clone(self)))
     }
 }
@@ -100,20 +100,20 @@ impl Drop for Hold {
 
 #[tonic::async_trait]
 impl Node for Fake {
-    fn lane(&self, database: u32, slot: Slot) -> Lane {
-        Lane { database, shard: self.leader(slot) }
+    fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
+        ShardQueueId { database, shard: self.leader(slot) }
     }
 
-    fn lane_across(&self, database: u32) -> Option<Lane> {
-        Some(Lane { database, shard: Some(u64::MAX) })
+    fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId> {
+        Some(ShardQueueId { database, shard: Some(u64::MAX) })
     }
 
-    fn submit(&self, lane: Lane, job: Job) -> Pending {
+    fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {
         let ((sender, pending), mut state) = (oneshot::channel(), self.1.state.lock());
         if let Some(paused) = &mut state.paused {
-            paused.push_back((lane, job, sender))
+            paused.push_back((queue_id, job, sender))
         } else {
-            state.evaluate((lane, job, sender))
+            state.evaluate((queue_id, job, sender))
         }
         pending
     }
@@ -125,23 +125,23 @@ impl Node for Fake {
         stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
     }
 
-    fn others(&self) -> Vec<u64> {
-        if self.1.is_silent.load(SeqCst) { Vec::new() } else { self.heard_lately() }
+    fn reachable_nodes(&self) -> Vec<u64> {
+        if self.1.is_silent.load(SeqCst) { Vec::new() } else { self.recently_reachable() }
     }
 
-    fn heard_lately(&self) -> Vec<u64> {
+    fn recently_reachable(&self) -> Vec<u64> {
         vec![3 - self.0]
     }
 
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
         tokio::task::yield_now().await;
-        let door = self.1.doors.lock().get(&node)?.upgrade()?;
-        Some(door.relayed(request))
+        let frontend = self.1.doors.lock().get(&node)?.upgrade()?;
+        Some(frontend.handle_relay(request))
     }
 
-    async fn slots(&self) -> Result<Vec<Slots>, ServiceError> {
+    async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {
         let shards = [(0..=99, 1), (100..=8191, 1), (8192..=16383, 2)];
-        Ok(shards.map(|(slots, leader)| Slots { slots, nodes: vec![leader, 3 - leader] }).into())
+        Ok(shards.map(|(slots, leader)| ShardSlots { slots, nodes: vec![leader, 3 - leader] }).into())
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {
@@ -152,16 +152,16 @@ impl Node for Fake {
         self.1.state.lock().memories.keys().copied().collect()
     }
 
-    fn facts(&self) -> Facts {
+    fn node_info(&self) -> NodeInfo {
         let state = self.1.state.lock();
-        Facts {
+        NodeInfo {
             node: self.0,
             cluster_address: format!("127.0.0.1:{}", 21_042 + self.0),
-            is_closed: self.1.is_closed.load(SeqCst),
+            is_secure: self.1.is_secure.load(SeqCst),
             replicas: 3,
             slow: state.slow,
             notifications: state.notifications.clone(),
-            ..Facts::default()
+            ..NodeInfo::default()
         }
     }
 
@@ -188,17 +188,17 @@ impl Caller for User {
         }
     }
 
-    fn standing(&self) -> Result<Standing, ServiceError> {
-        let user = self.0.clone().or((!self.1.is_closed.load(SeqCst)).then(|| "default".to_owned()));
+    fn identity(&self) -> Result<Identity, ServiceError> {
+        let user = self.0.clone().or((!self.1.is_secure.load(SeqCst)).then(|| "default".to_owned()));
         let user = user.filter(|_| !self.1.is_revoked.load(SeqCst)).ok_or_else(unauthenticated)?;
         let may = matches!(user.as_str(), "root" | "default");
         let user_id = user.bytes().map(u64::from).sum();
-        Ok(Standing { user, user_id, roles: Vec::new(), may_observe: may, may_operate: may })
+        Ok(Identity { user, user_id, roles: Vec::new(), may_observe: may, may_operate: may })
     }
 
-    fn rights(&self, _: u32) -> Result<Option<Rights>, ServiceError> {
+    fn permissions(&self, _: u32) -> Result<Option<Rights>, ServiceError> {
         let own = || vec![UserRange { start: "a".into(), end: "b".into() }];
-        Ok(match self.standing()?.user.as_str() {
+        Ok(match self.identity()?.user.as_str() {
             "reader" => Some(Rights { read: vec![UserRange::default()], write: Vec::new() }),
             "a" => Some(Rights { read: own(), write: own() }),
             _ => None,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::fault::{Fault, NOT_FLOAT, NOT_INTEGER, Result, SYNTAX, error};
+use crate::errors::{CommandError, NOT_FLOAT, NOT_INTEGER, Result, SYNTAX, error};
 
 /// The arguments of a command that have not been consumed yet.
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ impl<'a> Args<'a> {
 
 /// Returns the error for a command with too many or too few arguments.
 #[must_use]
-pub fn wrong_number(name: &str) -> Fault {
+pub fn wrong_number(name: &str) -> CommandError {
     format!("ERR wrong number of arguments for '{name}' command").into()
 }
 

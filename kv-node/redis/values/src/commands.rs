@@ -25,7 +25,7 @@ use kv_resp::Reply;
 
 use crate::args::Args;
 use crate::db::{Db, denied};
-use crate::fault::{Fault, Result, TOO_LONG};
+use crate::errors::{CommandError, Result, TOO_LONG};
 use crate::spec::{Spec, Table};
 
 /// A command's implementation, which receives the arguments after the name.
@@ -106,11 +106,11 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
     match db.settle().and(ran) {
         Ok(reply) => reply,
         // Redis would accept this value, so no application expects its transaction to continue without it.
-        Err(Fault::Error(text)) if Fault::Error(text.clone()) == TOO_LONG => {
-            db.fail(Fault::Abort(text.into_owned()));
+        Err(CommandError::Error(text)) if CommandError::Error(text.clone()) == TOO_LONG => {
+            db.fail(CommandError::Abort(text.into_owned()));
             ended()
         }
-        Err(Fault::Error(text)) => Reply::Error(text),
+        Err(CommandError::Error(text)) => Reply::Error(text),
         Err(fault) => {
             db.fail(fault);
             ended()

@@ -24,9 +24,9 @@ use kv_proto::pb::v1::UserRange;
 
 pub use self::effects::Effects;
 use crate::args::quoted;
-use crate::fault::{Fault, Result, TOO_LONG, WRONG_TYPE, damaged};
+use crate::errors::{CommandError, Result, TOO_LONG, WRONG_TYPE, damaged};
 use crate::rows::{Edit, Rows, Sort, head_key};
-use crate::value::pages::{Mismatch, Source};
+use crate::value::pages::{Mismatch, RowSource};
 use crate::value::{Collection, Kind, Value};
 
 /// The size limit of a string, which must fit one row.
@@ -63,7 +63,7 @@ pub enum Expiry {
 
 /// The state of one key during a round.
 #[derive(Default)]
-struct Head {
+struct KeyState {
     /// The version that was read: 0 if the key did not exist, `None` after a blind write.
     read: Option<u64>,
     value: Option<Value>,
@@ -80,31 +80,31 @@ struct Head {
 /// A transactional view of a Redis database, which records reads and buffers writes.
 pub struct Db {
     context: Context,
-    source: Rc<Source>,
-    heads: Vec<(Bytes, Head)>,
-    places: HashMap<Bytes, usize, foldhash::fast::RandomState>,
+    source: Rc<RowSource>,
+    heads: Vec<(Bytes, KeyState)>,
+    head_indexes: HashMap<Bytes, usize, foldhash::fast::RandomState>,
     /// Collections that the running command may have changed.
     lent: Vec<usize>,
     /// Buffered writes to rows other than heads and pages.
     edits: Vec<Edit>,
     /// A stored row was treated as missing because it has expired by this round's clock.
     saw_expired: bool,
-    rights: Option<Rights>,
+    permissions: Option<Rights>,
     effects: Effects,
 }
 
 impl Db {
     pub(crate) fn new(rows: Rc<dyn Rows>, context: Context) -> Self {
-        let (heads, places, lent, edits, effects) = Default::default();
+        let (heads, head_indexes, lent, edits, effects) = Default::default();
         Self {
             context,
-            source: Source::new(rows),
+            source: RowSource::new(rows),
             heads,
-            places,
+            head_indexes,
             lent,
             edits,
             saw_expired: false,
-            rights: None,
+            permissions: None,
             effects,
         }
     }
@@ -128,8 +128,8 @@ impl Db {
     }
 
     /// Prefetches keys that are about to be read.
-    pub fn expect(&self, keys: impl Iterator<Item = Bytes>) {
-        self.source.rows.expect(&mut keys.filter(|key| self.may_read(key)).map(|key| head_key(&key)));
+    pub fn prefetch(&self, keys: impl Iterator<Item = Bytes>) {
+        self.source.rows.prefetch(&mut keys.filter(|key| self.may_read(key)).map(|key| head_key(&key)));
     }
 
     /// Returns a key's type, or `None` if it does not exist.
@@ -163,8 +163,8 @@ impl Db {
     /// Returns a key's collection for reading or writing. After the command, changes are detected and an empty
     /// collection is deleted.
     pub fn collection(&mut self, key: &Bytes, kind: Kind) -> Result<Option<&mut Collection>> {
-        let place = self.load(key)?;
-        let (_, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
+        let index = self.load(key)?;
+        let (_, head) = self.heads.get_mut(index).ok_or_else(damaged)?;
         match &mut head.value {
             None => Ok(None),
             Some(value) if value.kind() != kind => Err(WRONG_TYPE),
@@ -172,7 +172,7 @@ impl Db {
             Some(Value::Collection(collection)) => {
                 collection.check_owner()?;
                 if !std::mem::replace(&mut head.is_lent, true) {
-                    self.lent.push(place);
+                    self.lent.push(index);
                 }
                 Ok(Some(collection))
             }
@@ -243,15 +243,15 @@ impl Db {
         Ok(head.read.filter(|_| !head.is_changed))
     }
 
-    /// The cause of the [`Fault::Torn`] that ended a job.
+    /// The cause of the [`CommandError::Torn`] that ended a job.
     pub(crate) fn take_mismatch(&self) -> Option<Mismatch> {
         self.source.mismatch.take()
     }
 
     /// Finishes a command: marks the collections that it changed, and deletes those that it emptied.
     pub(crate) fn settle(&mut self) -> Result<()> {
-        for place in std::mem::take(&mut self.lent) {
-            let (key, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
+        for index in std::mem::take(&mut self.lent) {
+            let (key, head) = self.heads.get_mut(index).ok_or_else(damaged)?;
             let (key, is_new) = (key.clone(), std::mem::take(&mut head.is_new));
             head.is_lent = false;
             let Some(Value::Collection(collection)) = &mut head.value else { continue };
@@ -271,8 +271,8 @@ impl Db {
 
     fn replace(&mut self, key: &Bytes, value: Option<Value>, expires: Option<u64>) -> Result<()> {
         self.permit_write(key)?;
-        let place = self.places.get(key).copied().map_or_else(|| self.add(key, Head::default()), Ok)?;
-        let (_, head) = self.heads.get_mut(place).ok_or_else(damaged)?;
+        let index = self.head_indexes.get(key).copied().map_or_else(|| self.add(key, KeyState::default()), Ok)?;
+        let (_, head) = self.heads.get_mut(index).ok_or_else(damaged)?;
         let before = std::mem::replace(&mut head.value, value);
         let late = head.value.take_if(|_| expires.is_some_and(|at| at <= self.context.now));
         head.expires = expires.filter(|_| head.value.is_some()).map(|at| at.min(EXPIRES_MS_MAX));
@@ -287,22 +287,22 @@ impl Db {
         Ok(())
     }
 
-    fn head(&mut self, key: &Bytes) -> Result<&mut Head> {
-        let place = self.load(key)?;
-        self.heads.get_mut(place).map(|(_, head)| head).ok_or_else(damaged)
+    fn head(&mut self, key: &Bytes) -> Result<&mut KeyState> {
+        let index = self.load(key)?;
+        self.heads.get_mut(index).map(|(_, head)| head).ok_or_else(damaged)
     }
 
     fn load(&mut self, key: &Bytes) -> Result<usize> {
         if !self.may_read(key) {
             return Err(denied(key));
         }
-        if let Some(place) = self.places.get(key) {
-            return Ok(*place);
+        if let Some(index) = self.head_indexes.get(key) {
+            return Ok(*index);
         }
         let row = self.source.rows.get(&checked(key)?)?;
         let is_over = row.as_ref().and_then(|row| row.expires).is_some_and(|at| at <= self.context.now);
         self.saw_expired |= is_over;
-        let mut head = Head { read: Some(0), ..Head::default() };
+        let mut head = KeyState { read: Some(0), ..KeyState::default() };
         if let Some(row) = row.filter(|_| !is_over) {
             self.hold(row.value.len())?;
             (head.read, head.expires) = (Some(row.version), row.expires);
@@ -320,32 +320,32 @@ impl Db {
         Ok(value)
     }
 
-    fn add(&mut self, key: &Bytes, head: Head) -> Result<usize> {
+    fn add(&mut self, key: &Bytes, head: KeyState) -> Result<usize> {
         checked(key)?;
-        self.hold(key.len() + size_of::<Head>())?;
-        self.places.insert(key.clone(), self.heads.len());
+        self.hold(key.len() + size_of::<KeyState>())?;
+        self.head_indexes.insert(key.clone(), self.heads.len());
         self.heads.push((key.clone(), head));
         Ok(self.heads.len() - 1)
     }
 
     fn may_read(&self, key: &[u8]) -> bool {
-        self.rights.as_ref().is_none_or(|rights| allows(&rights.read, key))
+        self.permissions.as_ref().is_none_or(|permissions| allows(&permissions.read, key))
     }
 
     /// Redis commands do not check who owns a lease, so its key needs the permission to write all keys.
     pub(crate) fn may_write(&self, key: &[u8]) -> bool {
-        let Some(rights) = &self.rights else { return true };
-        if LeaseId::of_key(key).is_some() { self.may_write_all() } else { allows(&rights.write, key) }
+        let Some(permissions) = &self.permissions else { return true };
+        if LeaseId::of_key(key).is_some() { self.may_write_all() } else { allows(&permissions.write, key) }
     }
 
     fn may_write_all(&self) -> bool {
         let is_all = |range: &UserRange| range.start.is_empty() && range.end.is_empty();
-        self.rights.as_ref().is_none_or(|rights| rights.write.iter().any(is_all))
+        self.permissions.as_ref().is_none_or(|permissions| permissions.write.iter().any(is_all))
     }
 
     fn begin_write(&mut self) -> Result<()> {
         self.effects.wrote = true;
-        self.context.refusal.clone().map_or(Ok(()), |why| Err(Fault::Abort(why)))
+        self.context.refusal.clone().map_or(Ok(()), |why| Err(CommandError::Abort(why)))
     }
 
     fn permit_write(&mut self, key: &[u8]) -> Result<()> {
@@ -360,8 +360,8 @@ pub fn allows(ranges: &[UserRange], key: &[u8]) -> bool {
     ranges.iter().any(|UserRange { start, end }| start <= key && (end.is_empty() || end > key))
 }
 
-pub(crate) fn denied(key: &[u8]) -> Fault {
-    Fault::Abort(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)))
+pub(crate) fn denied(key: &[u8]) -> CommandError {
+    CommandError::Abort(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)))
 }
 
 /// Returns the row key of a key's head, or an error if it is too long.
@@ -369,7 +369,7 @@ fn checked(key: &Bytes) -> Result<Bytes> {
     let head = head_key(key);
     if head.len() > KEY_BYTES_MAX {
         let most = KEY_BYTES_MAX - (head.len() - key.len());
-        return Err(Fault::Abort(format!("ERR the key has {} bytes; the limit is {most}", key.len())));
+        return Err(CommandError::Abort(format!("ERR the key has {} bytes; the limit is {most}", key.len())));
     }
     Ok(head)
 }

@@ -21,4 +21,4 @@ pub mod db;
 pub mod args;
 pub mod value;
 pub mod rows;
-pub mod fault;
+pub mod errors;

@@ -10,8 +10,8 @@ use kv_proto::slot::Slot;
 use kv_resp::Reply;
 use parking_lot::Mutex;
 
-use crate::fault::Result;
-use crate::round::{self, Answer, Bundle, Context};
+use crate::errors::Result;
+use crate::round::{self, Context, JobBatch, JobResponse};
 use crate::rows::{Among, Batch, Edit, Position, Row, Rows};
 use crate::sweep;
 
@@ -48,10 +48,10 @@ impl Memory {
     }
 
     /// Evaluates one round and commits it.
-    pub fn round(&self, bundles: &[Bundle], context: &Context) -> Vec<Vec<Option<Answer>>> {
+    pub fn round(&self, job_batches: &[JobBatch], context: &Context) -> Vec<Vec<Option<JobResponse>>> {
         self.0.lock().rows.retain(|_, row| row.expires.is_none_or(|at| at > context.now));
         loop {
-            let Ok(round) = round::evaluate(bundles, &self.rows(), context) else { continue };
+            let Ok(round) = round::evaluate(job_batches, &self.rows(), context) else { continue };
             if round.ahead.iter().chain([&round.batch]).all(|batch| self.commit(batch)) {
                 return round.answers;
             }
@@ -59,8 +59,8 @@ impl Memory {
     }
 
     /// Evaluates and commits one job.
-    pub fn execute(&self, job: Job, context: &Context) -> Answer {
-        let answers = self.round(&[Bundle { jobs: vec![job], ..Bundle::default() }], context);
+    pub fn execute(&self, job: Job, context: &Context) -> JobResponse {
+        let answers = self.round(&[JobBatch { jobs: vec![job], ..JobBatch::default() }], context);
         answers.into_iter().flatten().flatten().next().expect("the first job is always answered")
     }
 
@@ -110,7 +110,8 @@ impl Rows for Memory {
     ) -> Result<(Vec<Bytes>, Option<Position>)> {
         let state = self.0.lock();
         let rest = from.map_or(state.rows.range::<Position, _>(..), |from| state.rows.range(from..));
-        let mut wanted = rest.map(|(place, _)| place).filter(|(_, key)| key >= start && (end.is_empty() || key < end));
+        let mut wanted =
+            rest.map(|(position, _)| position).filter(|(_, key)| key >= start && (end.is_empty() || key < end));
         Ok((wanted.by_ref().take(most).map(|(_, key)| key.clone()).collect(), wanted.next().cloned()))
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! Not here: command semantics (`commands`).
 
-mod remembered;
+mod deduplication;
 
 use std::borrow::Borrow;
 use std::rc::Rc;
@@ -21,12 +21,12 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_proto::pb::redis::v1::{self as pb, Job, Publication, Wait};
 use kv_resp::Reply;
 
-pub use self::remembered::{bundle_name, is_bundle_name};
+pub use self::deduplication::{is_job_batch_name, job_batch_name};
 use crate::args::quoted;
 use crate::commands::{call, find};
 pub use crate::db::Context;
 use crate::db::Db;
-use crate::fault::{Fault, Result};
+use crate::errors::{CommandError, Result};
 use crate::rows::{Batch, Edit, Rows, head_key};
 use crate::spec::Effect;
 use crate::value::pages::Mismatch;
@@ -37,7 +37,7 @@ const ROUND_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
 /// A round accepts no further job after this time, so that finished jobs are not delayed. Unit tests have no limit,
 /// because they assert which jobs share a round.
-const LONG: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_millis(100) };
+const ROUND_TIME_MAX: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_millis(100) };
 
 /// The size of each batch of pages that is written ahead of the commit.
 const AHEAD_BYTES: usize = 1 << 20;
@@ -48,10 +48,10 @@ const PANICKED: &str =
 
 /// Jobs that are sent and deduplicated together.
 #[derive(Clone, Debug, Default)]
-pub struct Bundle {
+pub struct JobBatch {
     /// The jobs, in execution order.
     pub jobs: Vec<Job>,
-    /// The idempotency key under which responses are stored, if the sender may retry. See [`bundle_name`].
+    /// The idempotency key under which responses are stored, if the sender may retry. See [`job_batch_name`].
     pub name: Option<Bytes>,
     /// An earlier attempt may still be in flight. This attempt must claim the name even if it writes nothing else.
     pub is_repeat: bool,
@@ -59,7 +59,7 @@ pub struct Bundle {
 
 /// The result of an evaluated job.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct JobResponse {
     /// The reply for the client.
     pub reply: Reply,
     /// Messages to publish after the commit.
@@ -68,13 +68,13 @@ pub struct Answer {
     pub wait: Option<Wait>,
 }
 
-impl From<Reply> for Answer {
+impl From<Reply> for JobResponse {
     fn from(reply: Reply) -> Self {
         Self { reply, publications: Vec::new(), wait: None }
     }
 }
 
-impl Answer {
+impl JobResponse {
     /// Converts a response to its protobuf form. `None` represents a job that was not evaluated.
     #[must_use]
     pub fn to_pb(answer: Option<Self>) -> pb::Answer {
@@ -92,10 +92,10 @@ impl Answer {
 /// The result of a round, which is valid only if its batch commits. A read-only round is valid if its conditions held
 /// at one point in time after its jobs arrived.
 #[derive(Debug, Default)]
-pub struct Round {
+pub struct ExecutionRound {
     /// The response to each job, for a prefix of the job batches. A job with `None` must be sent again under a new
     /// name.
-    pub answers: Vec<Vec<Option<Answer>>>,
+    pub answers: Vec<Vec<Option<JobResponse>>>,
     /// Pages of new values that do not fit `batch`. They must be written first, in order.
     pub ahead: Vec<Batch>,
     /// The round's read conditions and writes.
@@ -143,13 +143,17 @@ fn is_blind(name: &str, words: &[Bytes]) -> bool {
     matches!(name, "mset" | "setex" | "psetex") || (name == "set" && !words.iter().skip(3).any(looks))
 }
 
-/// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`Fault::Torn`].
-pub fn evaluate(bundles: &[impl Borrow<Bundle>], rows: &Rc<dyn Rows>, context: &Context) -> Result<Round> {
-    evaluate_guarded(bundles, rows, context, &|_, run| Some(run()))
+/// Evaluates as many jobs as fit. Fails only if rows could not be read, or were [`CommandError::Torn`].
+pub fn evaluate(
+    job_batches: &[impl Borrow<JobBatch>],
+    rows: &Rc<dyn Rows>,
+    context: &Context,
+) -> Result<ExecutionRound> {
+    evaluate_guarded(job_batches, rows, context, &|_, run| Some(run()))
 }
 
 /// The result of a job, and whether the job changed anything.
-pub type JobResult = (Result<Answer>, bool);
+pub type JobResult = (Result<JobResponse>, bool);
 
 /// Runs one job by calling its second argument, and returns `None` if that panicked.
 pub type Guard<'a> = &'a dyn Fn(&Job, &mut dyn FnMut() -> JobResult) -> Option<JobResult>;
@@ -157,19 +161,19 @@ pub type Guard<'a> = &'a dyn Fn(&Job, &mut dyn FnMut() -> JobResult) -> Option<J
 /// [`evaluate`], with each job run through `guard`. A job that panics is answered with an error and changes nothing; the other jobs
 /// of the round are not affected.
 pub fn evaluate_guarded(
-    bundles: &[impl Borrow<Bundle>],
+    job_batches: &[impl Borrow<JobBatch>],
     rows: &Rc<dyn Rows>,
     context: &Context,
     guard: Guard<'_>,
-) -> Result<Round> {
-    let bundles: &[&Bundle] = &bundles.iter().map(Borrow::borrow).collect::<Vec<_>>();
-    rows.expect(&mut bundles.iter().flat_map(|bundle| &bundle.jobs).flat_map(read_keys).map(head_key));
+) -> Result<ExecutionRound> {
+    let job_batches: &[&JobBatch] = &job_batches.iter().map(Borrow::borrow).collect::<Vec<_>>();
+    rows.prefetch(&mut job_batches.iter().flat_map(|job_batch| &job_batch.jobs).flat_map(read_keys).map(head_key));
     let mut plan = Plan { jobs_max: if context.takes_one { 1 } else { usize::MAX }, refusal: None };
     let mut evidence = Vec::new();
     loop {
-        let (taken, mut round) = match attempt(bundles, rows, context, &plan, guard)? {
+        let (taken, mut round) = match attempt(job_batches, rows, context, &plan, guard)? {
             Attempt::Ended { taken, round } => (taken, round),
-            Attempt::Spoilt { job, refusal } => {
+            Attempt::Aborted { job, refusal } => {
                 // Retry without this job. If it exceeded a limit shared with earlier jobs, it may succeed in the next
                 // round.
                 plan = Plan { jobs_max: job.max(1), refusal: (job == 0).then_some(refusal) };
@@ -219,15 +223,15 @@ struct Plan {
 
 enum Attempt {
     /// `round.ahead` holds all rows of new values.
-    Ended { taken: usize, round: Round },
+    Ended { taken: usize, round: ExecutionRound },
     /// This job was aborted after buffering writes, which must be discarded.
-    Spoilt { job: usize, refusal: String },
+    Aborted { job: usize, refusal: String },
     /// This job read a row that does not match its head.
     Mismatched { job: usize, mismatch: Mismatch },
 }
 
 fn attempt(
-    bundles: &[&Bundle],
+    job_batches: &[&JobBatch],
     rows: &Rc<dyn Rows>,
     context: &Context,
     plan: &Plan,
@@ -236,49 +240,51 @@ fn attempt(
     let mut db = Db::new(Rc::clone(rows), context.clone());
     let (mut answers, mut stored, mut taken, mut is_full) = (Vec::new(), Batch::default(), 0, false);
     let (mut reply_bytes, began) = (0, Instant::now());
-    for bundle in bundles {
-        if let Some(name) = &bundle.name {
+    for job_batch in job_batches {
+        if let Some(name) = &job_batch.name {
             // Defer a duplicate within this round: it would miss the responses that the first copy is about to store.
-            is_full |= bundles.iter().take(answers.len()).any(|earlier| earlier.name == bundle.name);
-            if let Some(before) = remembered::read(name, rows.as_ref())?.filter(|_| !is_full) {
+            is_full |= job_batches.iter().take(answers.len()).any(|earlier| earlier.name == job_batch.name);
+            if let Some(before) = deduplication::read(name, rows.as_ref())?.filter(|_| !is_full) {
                 answers.push(before);
                 continue;
             }
         }
-        let mut own = Vec::with_capacity(bundle.jobs.len());
-        for job in &bundle.jobs {
+        let mut own = Vec::with_capacity(job_batch.jobs.len());
+        for job in &job_batch.jobs {
             let (keys, bytes) = db.weight();
             is_full |= taken >= plan.jobs_max || keys >= ROUND_KEYS_MAX || bytes + reply_bytes >= ROUND_BYTES_MAX;
             if is_full {
                 break;
             }
             let result = plan.refusal.clone().map(refused).or_else(|| guard(job, &mut || run(&mut db, job)));
-            let Some(result) = result else { return Ok(Attempt::Spoilt { job: taken, refusal: PANICKED.to_owned() }) };
+            let Some(result) = result else { return Ok(Attempt::Aborted { job: taken, refusal: PANICKED.to_owned() }) };
             let (answer, wrote) = match result {
                 (Ok(answer), wrote) => (answer, wrote),
-                (Err(Fault::Torn), wrote) if !(wrote && context.is_last_try) => {
-                    let mismatch = db.take_mismatch().ok_or(Fault::Torn)?;
+                (Err(CommandError::Torn), wrote) if !(wrote && context.is_last_try) => {
+                    let mismatch = db.take_mismatch().ok_or(CommandError::Torn)?;
                     return Ok(Attempt::Mismatched { job: taken, mismatch });
                 }
-                (Err(Fault::Defer), _) => {
+                (Err(CommandError::Defer), _) => {
                     is_full = true;
                     break;
                 }
-                (Err(fault @ (Fault::Torn | Fault::Unreadable)), _) if !context.is_last_try => return Err(fault),
+                (Err(fault @ (CommandError::Torn | CommandError::Unreadable)), _) if !context.is_last_try => {
+                    return Err(fault);
+                }
                 (Err(fault), false) => (Reply::error(text(fault)).into(), false),
-                (Err(fault), true) => return Ok(Attempt::Spoilt { job: taken, refusal: text(fault) }),
+                (Err(fault), true) => return Ok(Attempt::Aborted { job: taken, refusal: text(fault) }),
             };
-            is_full |= began.elapsed() > LONG;
+            is_full |= began.elapsed() > ROUND_TIME_MAX;
             reply_bytes += answer.reply.bytes();
             own.push((answer, wrote));
             taken += 1;
         }
-        if own.is_empty() && !bundle.jobs.is_empty() {
+        if own.is_empty() && !job_batch.jobs.is_empty() {
             break;
         }
-        remembered::store(bundle, &own, context.now, &mut stored);
+        deduplication::store(job_batch, &own, context.now, &mut stored);
         let own = own.into_iter().map(|(answer, _)| Some(answer)).chain(std::iter::repeat(None));
-        answers.push(own.take(bundle.jobs.len()).collect());
+        answers.push(own.take(job_batch.jobs.len()).collect());
     }
     let mut flushed = db.flush();
     flushed.batch.conditions.extend(stored.conditions);
@@ -286,7 +292,7 @@ fn attempt(
     let ahead = vec![Batch { conditions: Vec::new(), edits: flushed.unseen }];
     Ok(Attempt::Ended {
         taken,
-        round: Round { answers, ahead, batch: flushed.batch, saw_expired: flushed.saw_expired },
+        round: ExecutionRound { answers, ahead, batch: flushed.batch, saw_expired: flushed.saw_expired },
     })
 }
 
@@ -303,12 +309,12 @@ fn damage(mismatch: &Mismatch) -> String {
     )
 }
 
-fn text(fault: Fault) -> String {
+fn text(fault: CommandError) -> String {
     match fault {
-        Fault::Abort(text) => text,
-        Fault::Error(text) => text.into_owned(),
-        Fault::Unreadable => "LOADING a shard that holds some of these keys is not responding".to_owned(),
-        Fault::Defer | Fault::Torn => {
+        CommandError::Abort(text) => text,
+        CommandError::Error(text) => text.into_owned(),
+        CommandError::Unreadable => "LOADING a shard that holds some of these keys is not responding".to_owned(),
+        CommandError::Defer | CommandError::Torn => {
             "TRYAGAIN the value changes faster than it can be read, or its pages are missing".to_owned()
         }
     }
@@ -322,18 +328,20 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
             Reply::Null
         }
         Ok(false) => Reply::NullArray,
-        Ok(true) if job.is_transaction => Reply::array(job.commands.iter().map(|command| held(db, &command.words))),
+        Ok(true) if job.is_transaction => {
+            Reply::array(job.commands.iter().map(|command| call_in_transaction(db, &command.words)))
+        }
         Ok(true) => call(db, job.commands.first().map_or(&[], |command| &command.words)),
     };
     let effects = db.end_job();
     let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);
-    let answer = Answer { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };
+    let answer = JobResponse { reply, publications: effects.publications, wait: effects.wait.filter(|_| blocks()) };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }
 
 /// Runs one command of a transaction, and charges its reply to the memory limit. All replies are kept, and each may be
 /// a whole large value.
-fn held(db: &mut Db, words: &[Bytes]) -> Reply {
+fn call_in_transaction(db: &mut Db, words: &[Bytes]) -> Reply {
     let reply = call(db, words);
     db.hold(reply.bytes()).unwrap_or_else(|fault| db.fail(fault));
     reply

@@ -9,7 +9,7 @@ pub use kv_proto::redis_rows::{DATABASES, head_key, user_key};
 pub(crate) use kv_proto::redis_rows::{Sort, ValueId};
 use kv_proto::slot::Slot;
 
-use crate::fault::Result;
+use crate::errors::Result;
 
 /// Returns the name of the keyspace that holds a database.
 #[must_use]
@@ -73,7 +73,7 @@ pub trait Rows {
     fn get(&self, key: &Bytes) -> Result<Option<Row>>;
 
     /// Hints that these rows are about to be read, so that remote reads can run concurrently.
-    fn expect(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
+    fn prefetch(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
 
     /// Returns the version of each row, or `None` for a row that does not exist.
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use crate::args::{integer, quoted, wrong_number};
-use crate::fault::Result;
+use crate::errors::Result;
 
 /// The metadata of one command or subcommand.
 #[derive(Clone, Copy, Debug)]

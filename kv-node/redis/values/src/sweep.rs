@@ -17,10 +17,10 @@ use bytes::Bytes;
 use kv_proto::redis_rows::PagedHead;
 use kv_proto::timestamp::Timestamp;
 
-use crate::fault::Result;
+use crate::errors::Result;
 use crate::rows::{Batch, Edit, Row, Rows, Sort, ValueId, below, head_key};
 use crate::value::Value;
-use crate::value::pages::Source;
+use crate::value::pages::RowSource;
 
 /// The most rows deleted per batch, because other writes wait behind it.
 const ROWS_AT_ONCE: usize = 512;
@@ -131,7 +131,7 @@ pub fn orphans(rows: &Rc<dyn Rows>, now: u64, commit: Commit<'_>) -> Result<()> 
             let head_key = head_key(&owner.value);
             let head = rows.get(&head_key)?;
             let conditions = vec![(key, Some(owner.version)), (head_key, head.as_ref().map(|head| head.version))];
-            match head.map(|head| Value::decode(head.value, &Source::new(Rc::clone(rows)))) {
+            match head.map(|head| Value::decode(head.value, &RowSource::new(Rc::clone(rows)))) {
                 Some(Ok(Value::Collection(held))) if held.id() == id => Ok(()),
                 // Keep the pages of an undecodable head, which a newer version may have written.
                 Some(Err(_)) => Ok(()),

@@ -16,10 +16,10 @@ use kv_proto::redis_rows::TYPED;
 use kv_proto::slot::Slot;
 
 use self::codec::{Reader, put_bytes, put_number};
-use self::pages::{Pages, Source, Writer};
+use self::pages::{Pages, RowSource, Writer};
 use self::table::Table;
 use self::tree::Tree;
-use crate::fault::{Result, damaged};
+use crate::errors::{Result, damaged};
 use crate::rows::{Edit, Sort, ValueId, new_value_id};
 
 /// The most freed pages of one value that a batch deletes directly. More are left to the sweep.
@@ -98,7 +98,7 @@ impl Value {
         }
     }
 
-    pub(crate) fn decode(head: Bytes, source: &Rc<Source>) -> Result<Self> {
+    pub(crate) fn decode(head: Bytes, source: &Rc<RowSource>) -> Result<Self> {
         if !head.starts_with(TYPED) {
             return Ok(Self::String(head));
         }
@@ -136,7 +136,7 @@ impl Value {
 }
 
 impl Collection {
-    pub(crate) fn new(kind: Kind, key: &[u8], source: &Rc<Source>) -> Self {
+    pub(crate) fn new(kind: Kind, key: &[u8], source: &Rc<RowSource>) -> Self {
         let pages = Pages::new(source, new_value_id(key));
         let (main, index) = (Tree::new(&pages), Tree::new(&pages));
         Self { main, index, kind, summary: Bytes::new(), is_summary_changed: false, pages, written: (0, 0) }
@@ -160,7 +160,7 @@ impl Collection {
     }
 
     /// Returns a deep copy for `key`.
-    pub(crate) fn copy(&mut self, key: &[u8], source: &Rc<Source>) -> Result<Self> {
+    pub(crate) fn copy(&mut self, key: &[u8], source: &Rc<RowSource>) -> Result<Self> {
         self.check_owner()?;
         let mut copy = Self::new(self.kind, key, source);
         copy.summary = self.summary.clone();
@@ -185,7 +185,7 @@ impl Collection {
 
     /// Assigns a fresh ID before the first pages are written. They may be written ahead of the head, and must not
     /// collide with those of another attempt.
-    pub(crate) fn name_anew(&self, key: &[u8]) {
+    pub(crate) fn assign_new_id(&self, key: &[u8]) {
         self.pages.id.set(new_value_id(key));
     }
 

@@ -26,7 +26,7 @@ use crate::security::access::credentials::Shown;
 use crate::services::admin::AdminApi;
 use crate::time::now_ms;
 
-pub(super) struct Connected {
+pub(super) struct ConnectionCaller {
     redis: Arc<Redis>,
     /// The node's gRPC services, which rate-limit password checks and audit logins.
     routes: Router,
@@ -35,7 +35,7 @@ pub(super) struct Connected {
     _counted: Option<Counted>,
 }
 
-impl Connected {
+impl ConnectionCaller {
     pub(super) fn new(redis: Arc<Redis>, routes: Router, peer: Peer) -> Self {
         let caller = gate::proven(&peer).unwrap_or_default();
         let (caller, _counted) = match redis.shared().count_connection(&caller) {
@@ -52,7 +52,7 @@ impl Connected {
         request
     }
 
-    fn shown(&self, token: &str) -> Result<Caller, ServiceError> {
+    fn by_token(&self, token: &str) -> Result<Caller, ServiceError> {
         let header =
             format!("Bearer {token}").parse().map_err(|_| unknown("the credential is not a valid token or API key"))?;
         gate::shown(
@@ -65,7 +65,8 @@ impl Connected {
     async fn by_password(&self, user: &str, password: &str) -> Result<Caller, ServiceError> {
         let request = self.request(LoginRequest { user: user.to_owned(), password: password.to_owned() });
         let given = AccessServiceClient::new(self.routes.clone()).login(request).await;
-        let mut caller = self.shown(&given.map_err(|status| ServiceError::from_status(&status))?.into_inner().token)?;
+        let mut caller =
+            self.by_token(&given.map_err(|status| ServiceError::from_status(&status))?.into_inner().token)?;
         if let Caller::User(Shown::Token(claims)) = &mut caller {
             // The login must not expire, because Redis clients never reauthenticate a connection.
             claims.expires_ms = u64::MAX;
@@ -73,31 +74,31 @@ impl Connected {
         Ok(caller)
     }
 
-    fn standing_now(&self) -> Result<Standing, ServiceError> {
+    fn current_permissions(&self) -> Result<Standing, ServiceError> {
         self.caller.standing(self.redis.shared().view.load().access(), now_ms)
     }
 }
 
 #[tonic::async_trait]
-impl node::Caller for Connected {
+impl node::Caller for ConnectionCaller {
     async fn log_in(&self, user: &str, secret: &str) -> Result<Arc<dyn node::Caller>, ServiceError> {
         let is_named = |caller: &Caller| {
             let standing = caller.standing(self.redis.shared().view.load().access(), now_ms);
             matches!(standing, Ok(Standing::Bound(principal)) if principal.user.name == user)
         };
-        let caller = match self.shown(secret.trim()) {
+        let caller = match self.by_token(secret.trim()) {
             Ok(caller @ Caller::User(_)) if user == "default" || is_named(&caller) => caller,
             Ok(_) | Err(_) => self.by_password(user, secret).await?,
         };
         let _counted = self.redis.shared().count_connection(&caller)?;
         let (redis, routes, peer) = (Arc::clone(&self.redis), self.routes.clone(), self.peer.clone());
         let logged_in = Self { redis, routes, peer, caller, _counted };
-        logged_in.standing_now()?;
+        logged_in.current_permissions()?;
         Ok(Arc::new(logged_in))
     }
 
-    fn standing(&self) -> Result<node::Standing, ServiceError> {
-        let standing = self.standing_now()?;
+    fn identity(&self) -> Result<node::Identity, ServiceError> {
+        let standing = self.current_permissions()?;
         let (user, user_id, roles) = match &standing {
             Standing::Free => ("default".to_owned(), 0, Vec::new()),
             Standing::Bound(principal) => {
@@ -105,11 +106,11 @@ impl node::Caller for Connected {
             }
         };
         let [may_observe, may_operate] = [Verb::Observe, Verb::Operate].map(|verb| standing.may(verb, "").is_ok());
-        Ok(node::Standing { user, user_id, roles, may_observe, may_operate })
+        Ok(node::Identity { user, user_id, roles, may_observe, may_operate })
     }
 
-    fn rights(&self, database: u32) -> Result<Option<Rights>, ServiceError> {
-        self.redis.rights(&self.caller, database)
+    fn permissions(&self, database: u32) -> Result<Option<Rights>, ServiceError> {
+        self.redis.permissions(&self.caller, database)
     }
 
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
@@ -117,7 +118,7 @@ impl node::Caller for Connected {
     }
 
     async fn set_notifications(&self, flags: &str) -> Result<(), ServiceError> {
-        self.standing_now()?.may(Verb::Manage, "change settings: the manage permission is required")?;
+        self.current_permissions()?.may(Verb::Manage, "change settings: the manage permission is required")?;
         let set = vec![Setting { name: NOTIFICATIONS.to_owned(), value: flags.to_owned() }];
         let request = self.request(UpdateSettingsRequest { set, reset: Vec::new() });
         let changed = AdminApi::new(Arc::clone(self.redis.shared())).update_settings(request).await;

@@ -5,9 +5,9 @@ use kv_view::human;
 use kv_view::text::shorten;
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::parts::{Tone, ago, command, empty, known, state};
-use super::visit::Visit;
 use crate::summary::Summary;
 
 const FINDINGS_MAX: usize = 20;
@@ -15,8 +15,8 @@ const FINDINGS_MAX: usize = 20;
 const WHAT_CHARS_MAX: usize = 600;
 const HELP_MAX: usize = 4;
 
-pub(super) fn page(visit: &Visit) -> Shown {
-    let summary = visit.summary()?;
+pub(super) fn page(context: &PageContext) -> PageResult {
+    let summary = context.summary()?;
     let seen = format!(
         "{} and {}",
         human::count(summary.members().count(), "node"),

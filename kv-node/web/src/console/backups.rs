@@ -5,11 +5,11 @@ use kv_view::human;
 use kv_view::schedules::ScheduleView;
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::form::{Form, button, chosen};
 use super::parts::{Tone, ago, card, command, seconds, state};
 use super::table::Table;
-use super::visit::Visit;
 use crate::url;
 
 const DAY: u64 = 86_400;
@@ -22,8 +22,8 @@ fn status(schedule: &ScheduleView) -> Markup {
     }
 }
 
-pub(super) fn page(visit: &Visit) -> Shown {
-    let (all, may, now_ms) = (&visit.summary()?.facts.schedules, visit.may(Verb::Manage), human::now_ms());
+pub(super) fn page(context: &PageContext) -> PageResult {
+    let (all, may, now_ms) = (&context.summary()?.facts.schedules, context.may(Verb::Manage), human::now_ms());
     let table = Table::new("schedules", all.iter().map(ScheduleView::of))
         .prose("Name and target", |one| html! { (one.name) p.dim { code { (one.target) } } })
         .prose("State", status)
@@ -47,17 +47,17 @@ pub(super) fn page(visit: &Visit) -> Shown {
     } };
     let new = html! { @if may { (button("New schedule", "schedule/new", "")) } };
     Ok(
-        html! { (card("Schedules", new, table.render(visit, "No backups are scheduled."))) (card("Restore", html! {}, restore)) },
+        html! { (card("Schedules", new, table.render(context, "No backups are scheduled."))) (card("Restore", html! {}, restore)) },
     )
 }
 
-pub(super) fn form(verb: &str, visit: &Visit) -> Option<Form> {
-    let name = visit.text("id");
-    let says = html! { "All keyspaces will be backed up to " (chosen("target")) " now, and then every " (chosen("every_seconds")) "." };
+pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
+    let name = context.text("id");
+    let description = html! { "All keyspaces will be backed up to " (chosen("target")) " now, and then every " (chosen("every_seconds")) "." };
     let form = match verb {
-        "new" => Form::new("New schedule", "POST /v1/backup-schedules", says)
-            .needed("Name", "name")
-            .needed("Target: s3://BUCKET/PREFIX, or a directory under backup_folder", "target")
+        "new" => Form::new("New schedule", "POST /v1/backup-schedules", description)
+            .required("Name", "name")
+            .required("Target: s3://BUCKET/PREFIX, or a directory under backup_folder", "target")
             .choice("Every", "every_seconds", [(DAY, "day"), (3600, "hour"), (7 * DAY, "week")])
             .choice("Keep", "keep_seconds", [(0, "all backups"), (7 * DAY, "a week"), (30 * DAY, "30 days")]),
         "delete" => Form::new(

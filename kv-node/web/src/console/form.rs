@@ -26,7 +26,7 @@ pub(super) struct Form {
     title: String,
     /// Method and path.
     request: String,
-    says: Markup,
+    description: Markup,
     fields: Vec<Markup>,
     has_dry_run: bool,
     is_final: bool,
@@ -36,8 +36,8 @@ pub(super) struct Form {
 
 impl Form {
     /// Creates a form. `description` explains the effect of the change.
-    pub(super) fn new(title: impl Into<String>, request: impl Into<String>, says: impl Render) -> Self {
-        Self { title: title.into(), request: request.into(), says: says.render(), ..Self::default() }
+    pub(super) fn new(title: impl Into<String>, request: impl Into<String>, description: impl Render) -> Self {
+        Self { title: title.into(), request: request.into(), description: description.render(), ..Self::default() }
     }
 
     /// Makes the preview validate the request with a dry run.
@@ -46,13 +46,13 @@ impl Form {
     }
 
     /// Warns that the change cannot be undone.
-    pub(super) fn for_good(self) -> Self {
+    pub(super) fn irreversible(self) -> Self {
         Self { is_final: true, ..self }
     }
 
     /// Sets the message to show if the request's condition fails.
-    pub(super) fn on_conflict(self, says: &'static str) -> Self {
-        Self { conflict: Some(says), ..self }
+    pub(super) fn on_conflict(self, description: &'static str) -> Self {
+        Self { conflict: Some(description), ..self }
     }
 
     /// Sets the equivalent kvctl command, which is suggested with `--force` if a safety check refuses the change.
@@ -70,7 +70,7 @@ impl Form {
         self
     }
 
-    pub(super) fn needed(self, label: &str, name: &str) -> Self {
+    pub(super) fn required(self, label: &str, name: &str) -> Self {
         self.field(label, html! { input name=(name) required; })
     }
 
@@ -115,7 +115,7 @@ impl Form {
                 h2 #change { (self.title) }
                 fieldset { @for field in &self.fields { (field) } }
                 div.preview hidden aria-live="polite" {
-                    p { (self.says) @if self.is_final { " " strong { "This cannot be undone." } } }
+                    p { (self.description) @if self.is_final { " " strong { "This cannot be undone." } } }
                     div.diff {}
                     @if self.has_dry_run { p.state.good { "The dry run succeeded. Nothing has changed yet." } }
                     code.request {}

@@ -19,11 +19,11 @@ use kv_view::human;
 use kv_view::text::{shorten, show, utf8};
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::form::{Form, chosen};
 use super::parts::{card, empty, facts, keyspace_choice, known, refusal};
 use super::table::Table;
-use super::visit::Visit;
 use crate::problem::{Problem, invalid};
 use crate::rest::keys;
 use crate::url;
@@ -69,40 +69,40 @@ fn expiry(entry: &KeyValue) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: &Visit) -> Shown {
-    let content = content(visit).await.unwrap_or_else(|problem| refusal(&problem));
+pub(super) async fn page(context: &PageContext) -> PageResult {
+    let content = content(context).await.unwrap_or_else(|problem| refusal(&problem));
     Ok(html! {
         form.bar role="search" {
-            (keyspace_choice(visit))
-            input type="search" name="prefix" value=(visit.text("prefix")) placeholder="Key prefix" aria-label="Prefix";
+            (keyspace_choice(context))
+            input type="search" name="prefix" value=(context.text("prefix")) placeholder="Key prefix" aria-label="Prefix";
             button.primary { "Find" }
         }
         (content)
     })
 }
 
-async fn content(visit: &Visit) -> Shown {
-    let (call, keyspace) = (&visit.call, visit.keyspace());
+async fn content(context: &PageContext) -> PageResult {
+    let (call, keyspace) = (&context.call, context.keyspace());
     let id = call.read(keyspace, |header| ListRoutesRequest { header }).await?.keyspace_id;
     let (here, may_write) =
-        (format!("?keyspace={}", url::encode(keyspace)), visit.grants(Verb::Write, id).next().is_some());
+        (format!("?keyspace={}", url::encode(keyspace)), context.grants(Verb::Write, id).next().is_some());
     let of = |entry: &KeyValue| format!("{here}&key={}", url::encode(&entry.key));
     let buttons = |entry: &KeyValue| {
         html! {
-            @if visit.grants(Verb::Write, id).any(|grant| entry.key.starts_with(&grant.prefix)) {
+            @if context.grants(Verb::Write, id).any(|grant| entry.key.starts_with(&grant.prefix)) {
                 @if collection(keyspace, entry).is_none() { button data-form={ "key/edit" (of(entry)) } { "Edit" } }
                 button data-form={ "key/delete" (of(entry)) } { "Delete" }
             }
         }
     };
-    if let Some(key) = visit.bytes("key") {
+    if let Some(key) = context.bytes("key") {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
         return Ok(
             html! { (card(html! { code { (show(key)) } }, buttons(&entry), one(keyspace, &entry))) (watch(keyspace, "key", key)) },
         );
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
-    let Some(prefix) = visit.bytes("prefix") else {
+    let Some(prefix) = context.bytes("prefix") else {
         return Ok(card(
             keyspace,
             new,
@@ -111,7 +111,7 @@ async fn content(visit: &Visit) -> Shown {
     };
     let scan =
         ScanRequest { prefix: Bytes::copy_from_slice(prefix), page_size: PAGE_KEYS.into(), ..Default::default() };
-    let (mut entries, cursor) = keys::page(call, keyspace, scan, visit.text("cursor")).await?;
+    let (mut entries, cursor) = keys::page(call, keyspace, scan, context.text("cursor")).await?;
     // These rows hold the elements of collections.
     entries.retain(|entry| !(is_redis(keyspace) && entry.key.starts_with(&[255])));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
@@ -125,7 +125,7 @@ async fn content(visit: &Visit) -> Shown {
         .right("Expires", expiry)
         .buttons(may_write, buttons)
         .render(
-            visit,
+            context,
             if cursor.is_some() {
                 "No matches so far. Continue on the next page."
             } else {
@@ -133,7 +133,7 @@ async fn content(visit: &Visit) -> Shown {
             },
         );
     let more =
-        html! { @if let Some(cursor) = cursor { a href=(visit.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
+        html! { @if let Some(cursor) = cursor { a href=(context.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
     Ok(html! { (watch(keyspace, "prefix", prefix)) (card(title, more, table)) })
 }
 
@@ -176,35 +176,35 @@ fn watch(keyspace: &str, by: &str, bytes: &[u8]) -> Markup {
     } }
 }
 
-pub(super) async fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
+pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Problem> {
     // A batch carries its key in the body. In a URL, the browser would resolve a key such as ".." as a path segment.
-    let request = format!("POST /v1/keyspaces/{}/batch", url::encode(visit.keyspace()));
-    let Some(key) = visit.bytes("key") else {
-        let says =
+    let request = format!("POST /v1/keyspaces/{}/batch", url::encode(context.keyspace()));
+    let Some(key) = context.bytes("key") else {
+        let description =
             html! { (chosen("operations.0.key conditions.0.key")) " will be created, unless it already exists." };
-        let form = Form::new("New key", request, says)
+        let form = Form::new("New key", request, description)
             .on_conflict("This key already exists.")
-            .needed("Key", "operations.0.key conditions.0.key")
+            .required("Key", "operations.0.key conditions.0.key")
             .fixed("conditions.0.exists", false);
         return Ok(Some(value(form, b"").optional("Expires in", "operations.0.ttl", "never, or a TTL such as 30m")));
     };
-    let entry = keys::entry(&visit.call, visit.keyspace(), &Bytes::copy_from_slice(key), None).await?;
+    let entry = keys::entry(&context.call, context.keyspace(), &Bytes::copy_from_slice(key), None).await?;
     let form = |title, done| {
-        let says = html! { b { (brief(key)) } " will be " (done) ", unless another client changes it first." };
-        Form::new(format!("{title} {}", brief(key)), &request, says)
+        let description = html! { b { (brief(key)) } " will be " (done) ", unless another client changes it first." };
+        Form::new(format!("{title} {}", brief(key)), &request, description)
             .on_conflict("Another client has changed or deleted this key. Close this dialog and reload the key.")
             .fixed("operations.0.key_base64 conditions.0.key_base64", STANDARD.encode(key))
             .fixed("conditions.0.version", entry.commit_timestamp.to_string())
     };
     Ok(match verb {
-        "delete" => Some(form("Delete", "deleted").fixed("operations.0.op", "del").for_good()),
+        "delete" => Some(form("Delete", "deleted").fixed("operations.0.op", "del").irreversible()),
         "edit" if LeaseId::of_key(key).is_some() => {
             return Err(invalid(
                 "key",
                 "is a lease, which only its holder can write: delete the key to revoke the lease",
             ));
         }
-        "edit" if collection(visit.keyspace(), &entry).is_some() => {
+        "edit" if collection(context.keyspace(), &entry).is_some() => {
             return Err(invalid("key", "is a Redis collection: change it with a Redis client"));
         }
         "edit" if entry.lease_id != 0 => Some(

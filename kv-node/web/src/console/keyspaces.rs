@@ -10,15 +10,15 @@ use kv_view::keyspaces::{kind_name, state_word};
 use kv_view::shards::leader_of;
 use maud::html;
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::form::{Form, button, chosen};
 use super::parts::{Tone, card, seconds, state};
 use super::table::Table;
-use super::visit::Visit;
 use crate::url;
 
-pub(super) fn page(visit: &Visit) -> Shown {
-    let (summary, may, mut sums) = (visit.summary()?, visit.may(Verb::Manage), BTreeMap::<&str, (u64, u64)>::new());
+pub(super) fn page(context: &PageContext) -> PageResult {
+    let (summary, may, mut sums) = (context.summary()?, context.may(Verb::Manage), BTreeMap::<&str, (u64, u64)>::new());
     for listing in &summary.facts.shards {
         let (shards, bytes) = sums.entry(&listing.keyspace).or_default();
         *shards += 1;
@@ -40,15 +40,15 @@ pub(super) fn page(visit: &Visit) -> Shown {
             .right("Retention", |one| seconds(one.retention_seconds))
             .buttons(may, |one| button("Delete", "keyspace/delete", &one.name));
     let new = html! { @if may { (button("New keyspace", "keyspace/new", "")) } };
-    Ok(card(human::count(visit.keyspaces().count(), "keyspace"), new, table.render(visit, "No keyspaces yet.")))
+    Ok(card(human::count(context.keyspaces().count(), "keyspace"), new, table.render(context, "No keyspaces yet.")))
 }
 
-pub(super) fn form(verb: &str, visit: &Visit) -> Option<Form> {
-    let name = visit.text("id");
+pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
+    let name = context.text("id");
     let form = match verb {
         "new" => {
             Form::new("New keyspace", "POST /v1/keyspaces", html! { "Keyspace " (chosen("name")) " will be created." })
-                .needed("Name", "name")
+                .required("Name", "name")
                 .choice("Kind", "kind", [("hash", "hash: spread evenly"), ("range", "range: kept in order")])
                 .number("Replicas", "replicas", "the cluster's default")
                 .choice(
@@ -62,8 +62,8 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Option<Form> {
             format!("DELETE /v1/keyspaces/{}", url::encode(name)),
             "All keys in this keyspace will be deleted.",
         )
-        .needed("Keyspace name, to confirm", "confirm")
-        .for_good(),
+        .required("Keyspace name, to confirm", "confirm")
+        .irreversible(),
         _ => return None,
     };
     Some(form.dry_run())

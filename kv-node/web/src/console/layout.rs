@@ -6,9 +6,9 @@ use kv_view::doctor::Severity;
 use kv_view::human::count;
 use maud::{DOCTYPE, Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::parts::{Tone, refusal, state};
-use super::visit::Visit;
 use crate::summary::Summary;
 
 const PAGES: [(&str, &[(&str, &str)]); 3] = [
@@ -20,7 +20,7 @@ const PAGES: [(&str, &[(&str, &str)]); 3] = [
     ("Administration", &[("settings", "Settings"), ("users", "Users and tenants"), ("api", "REST API")]),
 ];
 
-pub(super) fn page(name: &str, visit: &Visit, shown: Shown) -> Markup {
+pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Markup {
     let title = PAGES
         .iter()
         .flat_map(|(_, pages)| *pages)
@@ -36,17 +36,17 @@ pub(super) fn page(name: &str, visit: &Visit, shown: Shown) -> Markup {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (title) " · kv" }
-                link rel="icon" href=(visit.link("console/icon.svg"));
-                link rel="stylesheet" href=(visit.link("console/console.css"));
-                script type="module" src=(visit.link("console/console.js")) {}
+                link rel="icon" href=(context.link("console/icon.svg"));
+                link rel="stylesheet" href=(context.link("console/console.css"));
+                script type="module" src=(context.link("console/console.js")) {}
             }
             body {
                 div #page data-live[is_live] {
-                    @if status == Some(StatusCode::UNAUTHORIZED) { (login(visit)) } @else {
+                    @if status == Some(StatusCode::UNAUTHORIZED) { (login(context)) } @else {
                         a.skip href="#main" { "Skip to content" }
-                        (navigation(name, visit))
+                        (navigation(name, context))
                         main #main tabindex="-1" {
-                            header { h1 { (title) } @if let (Ok(summary), true) = (visit.summary(), is_live) { (health(summary, visit)) } }
+                            header { h1 { (title) } @if let (Ok(summary), true) = (context.summary(), is_live) { (health(summary, context)) } }
                             (shown.unwrap_or_else(|problem| refusal(&problem)))
                         }
                     }
@@ -59,25 +59,25 @@ pub(super) fn page(name: &str, visit: &Visit, shown: Shown) -> Markup {
     }
 }
 
-fn brand(visit: &Visit) -> Markup {
-    html! { img src=(visit.link("console/icon.svg")) alt="" width="22" height="22"; b { "kv" } }
+fn brand(context: &PageContext) -> Markup {
+    html! { img src=(context.link("console/icon.svg")) alt="" width="22" height="22"; b { "kv" } }
 }
 
-fn navigation(name: &str, visit: &Visit) -> Markup {
+fn navigation(name: &str, context: &PageContext) -> Markup {
     html! {
         aside {
             div.brand {
-                (brand(visit))
-                @if let Ok(Summary { cluster_id, .. }) = visit.summary() {
+                (brand(context))
+                @if let Ok(Summary { cluster_id, .. }) = context.summary() {
                     code title={ "Cluster " (cluster_id) } { (cluster_id.get(..8).unwrap_or(cluster_id)) }
                 }
             }
             nav { @for (group, pages) in PAGES {
                 span { (group) }
-                @for (own, title) in pages { a href={ (visit.link("console/")) (own) } aria-current=[(*own == name).then_some("page")] { (title) } }
+                @for (own, title) in pages { a href={ (context.link("console/")) (own) } aria-current=[(*own == name).then_some("page")] { (title) } }
             } }
             footer {
-                @if let Some(user) = visit.caller().ok().filter(|caller| caller.kind == "user") {
+                @if let Some(user) = context.caller().ok().filter(|caller| caller.kind == "user") {
                     button.quiet data-logout { "Log out " (user.name) }
                 }
                 button.quiet data-theme { "Toggle theme" }
@@ -86,20 +86,20 @@ fn navigation(name: &str, visit: &Visit) -> Markup {
     }
 }
 
-fn health(summary: &Summary, visit: &Visit) -> Markup {
+fn health(summary: &Summary, context: &PageContext) -> Markup {
     let problems = summary.findings.iter().filter(|finding| finding.severity < Severity::Note).count();
     let said = match summary.findings.first().map(|worst| worst.severity) {
         Some(Severity::Critical) => state(Tone::Bad, count(problems, "problem")),
         Some(Severity::Warning) => state(Tone::Warn, count(problems, "warning")),
         Some(Severity::Note) | None => state(Tone::Good, "Healthy"),
     };
-    html! { a.health href=(visit.link("console/alerts")) { (said) } }
+    html! { a.health href=(context.link("console/alerts")) { (said) } }
 }
 
-fn login(visit: &Visit) -> Markup {
+fn login(context: &PageContext) -> Markup {
     html! {
         main.login { form.card method="post" data-login {
-            div.brand { (brand(visit)) }
+            div.brand { (brand(context)) }
             h1 { "Log in" }
             label { span { "User" } input name="user" autocomplete="username" autofocus; }
             label { span { "Password" } input name="password" type="password" autocomplete="current-password" required; }

@@ -7,18 +7,18 @@ use kv_view::human;
 use kv_view::shards::role;
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::nodes::{self, Row};
 use super::parts::{Tone, card, empty, state};
-use super::visit::Visit;
 use crate::summary::Summary;
 
 /// With more nodes or replicas than these limits, squares are hard to read and the map shows tiles.
 const COLUMNS_MAX: usize = 12;
 const SQUARES_MAX: usize = 500;
 
-pub(super) fn page(visit: &Visit) -> Shown {
-    let summary = visit.summary()?;
+pub(super) fn page(context: &PageContext) -> PageResult {
+    let summary = context.summary()?;
     let mut rows = nodes::rows(summary);
     rows.sort_by_key(|row| (&row.node.zone, row.node.node_id));
     let replicas: usize = summary.facts.shards.iter().map(|listing| listing.replicas.len()).sum();

@@ -7,13 +7,13 @@ use kv_view::human;
 use kv_view::nodes::{NodeRecordView, forecast, leaders, state_word};
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
 use super::alerts;
+use super::context::PageContext;
 use super::form::{Form, button};
 use super::parts::{Tone, card, command, facts, filter, known, node_link, seconds, shard_link, share, state};
 use super::shards::condition;
 use super::table::Table;
-use super::visit::Visit;
 use crate::problem::Problem;
 use crate::summary::Summary;
 
@@ -73,15 +73,15 @@ fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
     }
 }
 
-pub(super) fn page(visit: &Visit) -> Shown {
-    let (summary, word) = (visit.summary()?, visit.text("q").trim());
+pub(super) fn page(context: &PageContext) -> PageResult {
+    let (summary, word) = (context.summary()?, context.text("q").trim());
     let rows = rows(summary);
-    if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == visit.number("node")) {
-        return Ok(one(row, summary, visit));
+    if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == context.number("node")) {
+        return Ok(one(row, summary, context));
     }
     let seeds: Vec<_> =
         rows.iter().filter(|row| row.status.is_some()).take(3).map(|row| row.node.address.as_str()).collect();
-    let secret = if visit.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };
+    let secret = if context.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };
     let join = format!(
         "kv-node --data-dir EMPTY-DIRECTORY --listen HOST:7001 --http-listen HOST:7101{secret} --join {}",
         seeds.join(",")
@@ -95,11 +95,13 @@ pub(super) fn page(visit: &Visit) -> Shown {
             |id: u64| id == node.node_id,
         )
     });
-    let table = table(found).buttons(visit.may(Verb::Operate), buttons).render(visit, "No node matches.");
-    Ok(html! { (card(title, filter(visit, "ID, address, zone or state"), table)) (card("Add a node", html! {}, join)) })
+    let table = table(found).buttons(context.may(Verb::Operate), buttons).render(context, "No node matches.");
+    Ok(
+        html! { (card(title, filter(context, "ID, address, zone or state"), table)) (card("Add a node", html! {}, join)) },
+    )
 }
 
-fn one(row: &Row<'_>, summary: &Summary, visit: &Visit) -> Markup {
+fn one(row: &Row<'_>, summary: &Summary, context: &PageContext) -> Markup {
     let (node, from_status) = (row.node, |text: fn(&NodeStatus) -> String| known(row.status.map(text)));
     let about = facts(&[
         ("State", state(row.tone, row.word)),
@@ -126,12 +128,12 @@ fn one(row: &Row<'_>, summary: &Summary, visit: &Visit) -> Markup {
         .number("Applied index", human::grouped, |replica| Some(replica.applied_index))
         .number("Size", human::size, |replica| Some(replica.data_bytes));
     html! {
-        (card(format!("Node {}", node.node_id), html! { @if visit.may(Verb::Operate) { (buttons(row)) } }, about))
+        (card(format!("Node {}", node.node_id), html! { @if context.may(Verb::Operate) { (buttons(row)) } }, about))
         @for finding in findings(summary, node.node_id).take(3) { (alerts::finding(finding, summary, 2)) }
         @if row.status.is_some() {
-            (card("Replicas", html! {}, replicas.render(visit, "The node reports no replicas.")))
+            (card("Replicas", html! {}, replicas.render(context, "The node reports no replicas.")))
         } @else {
-            (card("Replicas assigned in the catalog", html! {}, placed(node.node_id, summary).render(visit, "No replicas.")))
+            (card("Replicas assigned in the catalog", html! {}, placed(node.node_id, summary).render(context, "No replicas.")))
         }
     }
 }
@@ -148,9 +150,9 @@ fn placed(node: u64, summary: &Summary) -> Table<'_, (u64, &ShardListing)> {
         .text("Shard state", |(_, listing)| state(condition(listing).0, condition(listing).1))
 }
 
-pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
-    let summary = visit.summary()?;
-    let Some(row) = rows(summary).into_iter().find(|row| Some(row.node.node_id) == visit.number("id")) else {
+pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Problem> {
+    let summary = context.summary()?;
+    let Some(row) = rows(summary).into_iter().find(|row| Some(row.node.node_id) == context.number("id")) else {
         return Ok(None);
     };
     let id = row.node.node_id;
@@ -176,14 +178,14 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             "The node's ID will never be reused.",
         )
         .forced_by(format!("kvctl node remove {id}"))
-        .for_good(),
+        .irreversible(),
         "remove" => Form::new(
             format!("Force-remove node {id}"),
             format!("DELETE /v1/nodes/{id}?force=not-drained"),
             format!("The node cannot rejoin with its current data. Other nodes will rebuild {held}."),
         )
         .forced_by(format!("kvctl node remove {id} --force not-drained"))
-        .for_good(),
+        .irreversible(),
         "edit" => Form::new(
             format!("Edit node {id}"),
             format!("PATCH /v1/nodes/{id}"),

@@ -7,22 +7,22 @@ use kv_view::human;
 use kv_view::shards::leader_of;
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::parts::{Tone, card, facts, known};
-use super::visit::Visit;
 use super::{alerts, chart, nodes, shards};
 use crate::summary::Summary;
 
 const WINDOWS: [(u32, &str); 3] = [(600, "10 min"), (3600, "1 hour"), (86_400, "1 day")];
 
-pub(super) async fn page(visit: &Visit) -> Shown {
-    let (summary, window_seconds) = (visit.summary()?, visit.text("window").parse().unwrap_or(600));
+pub(super) async fn page(context: &PageContext) -> PageResult {
+    let (summary, window_seconds) = (context.summary()?, context.text("window").parse().unwrap_or(600));
     let activity =
-        ActivityView::of(&visit.call.ask(GetActivityRequest { window_seconds, ..Default::default() }).await?);
+        ActivityView::of(&context.call.ask(GetActivityRequest { window_seconds, ..Default::default() }).await?);
     let windows = html! { div.tabs { @for (seconds, name) in WINDOWS {
         a href={ "?window=" (seconds) } aria-current=[(seconds == window_seconds).then_some("true")] { (name) }
     } } };
-    let worst = nodes::table(nodes::rows(summary).into_iter().take(5)).render(visit, "");
+    let worst = nodes::table(nodes::rows(summary).into_iter().take(5)).render(context, "");
     Ok(html! {
         div { @if let Some(worst) = summary.findings.first().filter(|worst| worst.severity < Severity::Note) {
             (alerts::finding(worst, summary, 1))

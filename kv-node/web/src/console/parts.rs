@@ -3,7 +3,7 @@
 use kv_view::human;
 use maud::{Markup, Render, html};
 
-use super::visit::Visit;
+use super::context::PageContext;
 use crate::problem::Problem;
 
 /// The severity of a status badge, worst first. Each has its own colour and shape.
@@ -81,19 +81,19 @@ pub(super) fn refusal(problem: &Problem) -> Markup {
 }
 
 /// Renders a search box that filters a table's rows.
-pub(super) fn filter(visit: &Visit, hint: &str) -> Markup {
-    html! { form role="search" { input type="search" name="q" value=(visit.text("q")) placeholder=(hint) aria-label=(hint); } }
+pub(super) fn filter(context: &PageContext, hint: &str) -> Markup {
+    html! { form role="search" { input type="search" name="q" value=(context.text("q")) placeholder=(hint) aria-label=(hint); } }
 }
 
 /// Renders a drop-down list of the visible keyspaces, or a text field if there are none or too many.
-pub(super) fn keyspace_choice(visit: &Visit) -> Markup {
+pub(super) fn keyspace_choice(context: &PageContext) -> Markup {
     html! {
-        @if (1..=200).contains(&visit.keyspaces().count()) {
+        @if (1..=200).contains(&context.keyspaces().count()) {
             select name="keyspace" aria-label="Keyspace" {
-                @for name in visit.keyspaces() { option selected[name == visit.keyspace()] { (name) } }
+                @for name in context.keyspaces() { option selected[name == context.keyspace()] { (name) } }
             }
         } @else {
-            input name="keyspace" aria-label="Keyspace" value=(visit.keyspace()) size="12";
+            input name="keyspace" aria-label="Keyspace" value=(context.keyspace()) size="12";
         }
     }
 }

@@ -3,8 +3,8 @@
 use maud::{Markup, html};
 use serde_json::Value;
 
+use super::context::PageContext;
 use super::parts::card;
-use super::visit::Visit;
 use crate::rest::openapi::DOCUMENT;
 
 fn at<'v>(value: &'v Value, pointer: &str) -> &'v Value {
@@ -23,7 +23,7 @@ fn entries<'v>(value: &'v Value, pointer: &str) -> impl Iterator<Item = (&'v Str
     at(value, pointer).as_object().into_iter().flatten()
 }
 
-pub(super) fn page(visit: &Visit) -> Markup {
+pub(super) fn page(context: &PageContext) -> Markup {
     let all = || {
         entries(&DOCUMENT, "/paths")
             .flat_map(|(path, item)| entries(item, "").map(move |(method, one)| (method, path, one)))
@@ -36,7 +36,7 @@ pub(super) fn page(visit: &Visit) -> Markup {
         (fields(at(&DOCUMENT, "/components/schemas/Problem")))
     } };
     html! {
-        p.dim { (text(&DOCUMENT, "/info/description")) " OpenAPI document: " a href=(visit.link("openapi.json")) { "openapi.json" } "." }
+        p.dim { (text(&DOCUMENT, "/info/description")) " OpenAPI document: " a href=(context.link("openapi.json")) { "openapi.json" } "." }
         @for tag in items(&DOCUMENT, "/tags").iter().map(|tag| text(tag, "/name")) {
             (card(tag, html! {}, html! {
                 @for (method, path, one) in all().filter(|(.., one)| text(one, "/tags/0") == tag) { (operation(method, path, one)) }
@@ -86,7 +86,7 @@ fn fields(schema: &Value) -> Markup {
     html! { @if schema.get("properties").is_some() {
         ul.fields { @for (name, field) in entries(schema, "/properties") { li {
             code { (name) }
-            i { (kind(field)) @if !items(schema, "/required").iter().any(|needed| needed == name) { ", optional" } }
+            i { (kind(field)) @if !items(schema, "/required").iter().any(|required| required == name) { ", optional" } }
             (text(field, "/description"))
             (fields(field))
         } } }

@@ -9,12 +9,12 @@ use kv_view::human;
 use kv_view::shards::{self, ShardView, lag_of, leader_of, range, role, worst_lag};
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::form::{Form, button, chosen};
 use super::nodes;
 use super::parts::{Tone, ago, card, facts, filter, known, node_link, shard_link, state};
 use super::table::Table;
-use super::visit::Visit;
 use crate::problem::Problem;
 use crate::summary::Summary;
 
@@ -47,12 +47,12 @@ fn replicas(listing: &ShardListing, shard: &Shard) -> Markup {
     html! { @for (node, role) in replicas { a.square.(role) href={ "nodes?node=" (node) } title=(role) { (node) } } }
 }
 
-pub(super) fn page(visit: &Visit) -> Shown {
-    let (summary, word) = (visit.summary()?, visit.text("q").trim());
+pub(super) fn page(context: &PageContext) -> PageResult {
+    let (summary, word) = (context.summary()?, context.text("q").trim());
     let mut rows: Vec<_> =
         summary.facts.shards.iter().filter_map(|listing| Some((listing, listing.shard.as_ref()?))).collect();
-    if let Some((listing, shard)) = rows.iter().find(|(_, shard)| Some(shard.shard_id) == visit.number("shard")) {
-        return Ok(one(listing, shard, summary, visit));
+    if let Some((listing, shard)) = rows.iter().find(|(_, shard)| Some(shard.shard_id) == context.number("shard")) {
+        return Ok(one(listing, shard, summary, context));
     }
     let title = human::count(rows.len(), "shard");
     rows.retain(|(listing, shard)| {
@@ -71,14 +71,14 @@ pub(super) fn page(visit: &Visit) -> Shown {
         })
         .number("Lag", human::grouped, |(listing, _)| worst_lag(listing))
         .number("Size", human::size, |(listing, _)| Some(leader_of(listing)?.data_bytes))
-        .buttons(visit.may(Verb::Operate), |(_, shard)| buttons(shard));
+        .buttons(context.may(Verb::Operate), |(_, shard)| buttons(shard));
     Ok(html! {
-        (card(title, filter(visit, "ID, keyspace or state"), table.render(visit, "No shard matches.")))
-        (actions(summary.facts.actions.iter().collect(), visit))
+        (card(title, filter(context, "ID, keyspace or state"), table.render(context, "No shard matches.")))
+        (actions(summary.facts.actions.iter().collect(), context))
     })
 }
 
-fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, visit: &Visit) -> Markup {
+fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageContext) -> Markup {
     let (view, (tone, word)) = (ShardView::of(listing, &summary.kinds), condition(listing));
     let about = facts(&[
         ("State", state(tone, word)),
@@ -95,13 +95,13 @@ fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, visit: &Visit) 
         .number("Lag", human::grouped, |replica| lag_of(listing, replica.replica))
         .number("Size", human::size, |replica| replica.data_bytes);
     html! {
-        (card(format!("Shard {}", view.shard), html! { @if visit.may(Verb::Operate) { (buttons(shard)) } }, about))
-        (card("Replicas", html! {}, replicas.render(visit, "")))
-        (actions(summary.facts.actions.iter().filter(|action| action.shard_id == view.shard).collect(), visit))
+        (card(format!("Shard {}", view.shard), html! { @if context.may(Verb::Operate) { (buttons(shard)) } }, about))
+        (card("Replicas", html! {}, replicas.render(context, "")))
+        (actions(summary.facts.actions.iter().filter(|action| action.shard_id == view.shard).collect(), context))
     }
 }
 
-fn actions(mut actions: Vec<&Action>, visit: &Visit) -> Markup {
+fn actions(mut actions: Vec<&Action>, context: &PageContext) -> Markup {
     let runs = |action: &Action| action.state() == ActionState::Running;
     actions.sort_by_key(|action| std::cmp::Reverse((runs(action), action.action_id)));
     let tone = |action: &Action| match action.state() {
@@ -126,14 +126,14 @@ fn actions(mut actions: Vec<&Action>, visit: &Visit) -> Markup {
         .prose("Reason", |action| action.reason.clone())
         .right("Started", |action| ago(action.started_ms))
         .buttons(
-            visit.may(Verb::Operate),
+            context.may(Verb::Operate),
             |action| html! { @if runs(action) { (button("Cancel", "shard/cancel", action.action_id)) } },
         );
-    card("Recent actions", html! {}, table.render(visit, "No recent actions."))
+    card("Recent actions", html! {}, table.render(context, "No recent actions."))
 }
 
-pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
-    let (summary, id) = (visit.summary()?, visit.number("id").unwrap_or(0));
+pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Problem> {
+    let (summary, id) = (context.summary()?, context.number("id").unwrap_or(0));
     if verb == "cancel" {
         return Ok(Some(
             Form::new(
@@ -158,11 +158,11 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             if others.is_empty() {
                 return refused("every healthy node already has a replica of this shard: add a node first");
             }
-            let says = html! {
+            let description = html! {
                 "The shard's " (human::size(size)) " on disk and its log are copied to " (chosen("to_node")) ". Once caught up, the new replica becomes a voter and "
                 (chosen("from_node")) " drops its replica. The shard stays available throughout."
             };
-            Form::new(format!("Move shard {id}"), format!("POST /v1/shards/{id}/move"), says)
+            Form::new(format!("Move shard {id}"), format!("POST /v1/shards/{id}/move"), description)
                 .choice("From", "from_node", holders().map(named))
                 .choice("To", "to_node", others)
                 .dry_run()
@@ -182,12 +182,12 @@ pub(super) fn form(verb: &str, visit: &Visit) -> Result<Option<Form>, Problem> {
             if voters.clone().next().is_none() {
                 return refused("this shard has no other voter");
             }
-            let says =
+            let description =
                 html! { "Leadership will be transferred to " (chosen("to_node")) ". Writes wait until it is elected." };
             Form::new(
                 format!("Transfer the leadership of shard {id}"),
                 format!("POST /v1/shards/{id}/transfer-leader"),
-                says,
+                description,
             )
             .choice("To", "to_node", voters.map(|replica| named(replica.node_id)))
         }

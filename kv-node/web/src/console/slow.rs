@@ -8,20 +8,20 @@ use kv_view::human;
 use kv_view::text::{shorten, show};
 use maud::html;
 
-use super::Shown;
+use super::PageResult;
 use super::chart;
+use super::context::PageContext;
 use super::parts::{Tone, ago, card, empty, keyspace_choice, known, node_link, refusal, shard_link, state};
 use super::table::Table;
-use super::visit::Visit;
 
 const ROWS: u32 = 8;
 /// The fewest requests for which a heat map is shown. Nodes sample 1 in 64, and fewer than ten samples are noise.
 const HEAT_REQUESTS_MIN: u64 = 640;
 
-pub(super) async fn page(visit: &Visit) -> Shown {
-    visit.summary()?;
-    let id = visit.text("id").trim();
-    let content = if id.is_empty() { lists(visit).await } else { explanation(id, visit).await };
+pub(super) async fn page(context: &PageContext) -> PageResult {
+    context.summary()?;
+    let id = context.text("id").trim();
+    let content = if id.is_empty() { lists(context).await } else { explanation(id, context).await };
     Ok(html! {
         form.bar role="search" {
             input type="search" name="id" value=(id) aria-label="Request id" placeholder="A request id: from X-Request-Id, kvctl --trace or a trace";
@@ -44,11 +44,11 @@ fn columns(table: Table<'_, RequestRecord>) -> Table<'_, RequestRecord> {
         .right("Duration", |one| human::micros(one.took_us))
 }
 
-async fn lists(visit: &Visit) -> Shown {
+async fn lists(context: &PageContext) -> PageResult {
     let (slowest, loads, activity) = tokio::try_join!(
-        visit.call.ask(ListRequestsRequest { limit: 5 * ROWS, ..Default::default() }),
-        visit.call.ask(ListLoadsRequest { limit: ROWS, ..Default::default() }),
-        visit.call.ask(GetActivityRequest { keyspace: visit.keyspace().to_owned(), ..Default::default() }),
+        context.call.ask(ListRequestsRequest { limit: 5 * ROWS, ..Default::default() }),
+        context.call.ask(ListLoadsRequest { limit: ROWS, ..Default::default() }),
+        context.call.ask(GetActivityRequest { keyspace: context.keyspace().to_owned(), ..Default::default() }),
     )?;
     let slowest = Table::new("requests", slowest.requests)
         .rows_max(ROWS as usize)
@@ -61,9 +61,9 @@ async fn lists(visit: &Visit) -> Shown {
         chart::heat(&activity)
     };
     Ok(html! {
-        (card("Slowest of the last hour", html! {}, slowest.render(visit, "No request exceeded the slow_request threshold.")))
-        (card("Busy shards and hot keys", html! {}, busiest(loads.shards).render(visit, "No recent reads or writes.")))
-        (card("Heat map", html! { form { (keyspace_choice(visit)) } }, heat))
+        (card("Slowest of the last hour", html! {}, slowest.render(context, "No request exceeded the slow_request threshold.")))
+        (card("Busy shards and hot keys", html! {}, busiest(loads.shards).render(context, "No recent reads or writes.")))
+        (card("Heat map", html! { form { (keyspace_choice(context)) } }, heat))
     })
 }
 
@@ -83,8 +83,8 @@ fn busiest(shards: Vec<ShardLoad>) -> Table<'static, ShardLoad> {
         .right("Cores", |shard| format!("{:.2}", shard.load.unwrap_or_default().cores))
 }
 
-async fn explanation(id: &str, visit: &Visit) -> Shown {
-    let response = visit.call.ask(ExplainRequest { id: id.to_owned() }).await?;
+async fn explanation(id: &str, context: &PageContext) -> PageResult {
+    let response = context.call.ask(ExplainRequest { id: id.to_owned() }).await?;
     let said = html! { div.padded {
         p { (response.summary) }
         @for cause in &response.causes { p { (state(Tone::Warn, &cause.what)) } }
@@ -99,6 +99,6 @@ async fn explanation(id: &str, visit: &Visit) -> Shown {
         }
     });
     Ok(
-        html! { (card("Explanation", html! {}, said)) (card("Attempts", html! {}, attempts.render(visit, "No attempts were recorded."))) },
+        html! { (card("Explanation", html! {}, said)) (card("Attempts", html! {}, attempts.render(context, "No attempts were recorded."))) },
     )
 }

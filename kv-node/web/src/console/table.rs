@@ -3,8 +3,8 @@
 use kv_view::human::grouped;
 use maud::{Markup, Render, html};
 
+use super::context::PageContext;
 use super::parts::empty;
-use super::visit::Visit;
 
 type Cell<'a, T, R> = Box<dyn Fn(&T) -> R + 'a>;
 
@@ -74,24 +74,24 @@ impl<'a, T> Table<'a, T> {
     }
 
     /// Renders the table, or the message `none` if it has no rows.
-    pub(super) fn render(mut self, visit: &Visit, none: &str) -> Markup {
+    pub(super) fn render(mut self, context: &PageContext, none: &str) -> Markup {
         let Some(last) = self.rows.len().checked_sub(1) else { return empty(none) };
         let (by, at) = (format!("{}_by", self.name), format!("{}_page", self.name));
-        let sorted = visit.text(&by);
+        let sorted = context.text(&by);
         if let Some(order) =
             self.columns.iter().find(|column| column.name == sorted).and_then(|column| column.order.as_ref())
         {
             self.rows.sort_by_key(|row| std::cmp::Reverse(order(row)));
         }
-        let page = (visit.number(&at).unwrap_or(0) as usize).min(last / self.rows_max);
+        let page = (context.number(&at).unwrap_or(0) as usize).min(last / self.rows_max);
         let (first, end) = (page * self.rows_max, self.rows.len().min((page + 1) * self.rows_max));
-        let turn = |page: usize| visit.with(&[(&at, &page.to_string())]);
+        let turn = |page: usize| context.with(&[(&at, &page.to_string())]);
         html! {
             div.scroll { table id=(self.name) {
                 thead { tr { @for Column { name, class, order, .. } in &self.columns {
                     th class=[class] aria-sort=[(*name == sorted).then_some("descending")] {
                         @if order.is_some() {
-                            a href=(visit.with(&[(&by, if *name == sorted { "" } else { name }), (&at, "0")])) { (name) }
+                            a href=(context.with(&[(&by, if *name == sorted { "" } else { name }), (&at, "0")])) { (name) }
                         } @else { span { (name) } }
                     }
                 } } }

@@ -5,11 +5,11 @@ use kv_view::access::{Names, QuotaView, TenantView, UserView, describe};
 use kv_view::human;
 use maud::{Markup, html};
 
-use super::Shown;
+use super::PageResult;
+use super::context::PageContext;
 use super::form::{Form, button, chosen};
 use super::parts::{Tone, card, known, state};
 use super::table::Table;
-use super::visit::Visit;
 use crate::url;
 
 const ADMIN: &str = "admin";
@@ -23,14 +23,14 @@ fn quota(quota: &QuotaView, show: fn(u64) -> String) -> Markup {
     html! { (show(quota.used)) @if quota.limit > 0 { span.dim { " of " (show(quota.limit)) } } }
 }
 
-pub(super) async fn page(visit: &Visit) -> Shown {
-    let call = &visit.call;
+pub(super) async fn page(context: &PageContext) -> PageResult {
+    let call = &context.call;
     let (users, roles, tenants) = (
         call.ask(ListUsersRequest {}).await?,
         call.ask(ListRolesRequest {}).await?,
         call.ask(ListTenantsRequest {}).await?,
     );
-    let keyspaces = visit.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
+    let keyspaces = context.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
     let names: Names = keyspaces.map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
     let users = Table::new("users", users.users.iter().map(UserView::of))
         .text("Name", |user| user.name.clone())
@@ -59,17 +59,17 @@ pub(super) async fn page(visit: &Visit) -> Shown {
         .right("Connections", |tenant| quota(&tenant.connections, human::grouped))
         .buttons(true, |tenant| buttons("tenant", &tenant.name));
     Ok(html! {
-        @if visit.caller()?.mode() != SecurityMode::Required {
+        @if context.caller()?.mode() != SecurityMode::Required {
             p.notice.warn { (state(Tone::Warn, "Insecure")) " Any client that can connect has full access. See " code { "kvctl security" } "." }
         }
-        (card("Users", button("New user", "user/new", ""), users.render(visit, "There are no users.")))
-        (card("Roles", button("New role", "role/new", ""), roles.render(visit, "Only the built-in admin role exists. It has all permissions.")))
-        (card("Tenants", button("New tenant", "tenant/new", ""), tenants.render(visit, "No tenants. A tenant is a group of keyspaces with shared quotas.")))
+        (card("Users", button("New user", "user/new", ""), users.render(context, "There are no users.")))
+        (card("Roles", button("New role", "role/new", ""), roles.render(context, "Only the built-in admin role exists. It has all permissions.")))
+        (card("Tenants", button("New tenant", "tenant/new", ""), tenants.render(context, "No tenants. A tenant is a group of keyspaces with shared quotas.")))
     })
 }
 
-pub(super) fn form(noun: &str, verb: &str, visit: &Visit) -> Option<Form> {
-    let name = visit.text("id");
+pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form> {
+    let name = context.text("id");
     let path = format!("/v1/{noun}s/{}", url::encode(name));
     let new = || {
         Form::new(
@@ -77,7 +77,7 @@ pub(super) fn form(noun: &str, verb: &str, visit: &Visit) -> Option<Form> {
             format!("POST /v1/{noun}s"),
             html! { "The " (noun) " " (chosen("name")) " will be created." },
         )
-        .needed("Name", "name")
+        .required("Name", "name")
     };
     let edit = || {
         Form::new(
@@ -86,7 +86,8 @@ pub(super) fn form(noun: &str, verb: &str, visit: &Visit) -> Option<Form> {
             "The change applies immediately, including to open connections.",
         )
     };
-    let delete = |says| Form::new(format!("Delete {noun} {name}"), format!("DELETE {path}"), says).for_good();
+    let delete =
+        |description| Form::new(format!("Delete {noun} {name}"), format!("DELETE {path}"), description).irreversible();
     let password =
         |hint| html! { input type="password" name="password" autocomplete="new-password" placeholder=(hint); };
     let limits = |form: Form, hint| {

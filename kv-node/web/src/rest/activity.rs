@@ -10,7 +10,7 @@ use kv_view::loads::ShardLoadView;
 use serde_json::{Value, json};
 
 use super::fields;
-use super::route::{Answered, Nothing, Route, inputs, outputs, route};
+use super::route::{NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -33,7 +33,7 @@ inputs! {
         #[serde(default)]
         recent: bool,
     }
-    struct Which {
+    struct RequestPath {
         /// The request ID, from the X-Request-Id header or from GET /v1/requests.
         id: String,
     }
@@ -75,7 +75,7 @@ outputs! {
     struct AuditVerdict { intact: bool, nodes: Vec<AuditView>, unreached_nodes: Vec<u64> }
 }
 
-async fn list_requests(call: Arc<Call>, Slowest { limit, recent }: Slowest) -> Answered<Requests> {
+async fn list_requests(call: Arc<Call>, Slowest { limit, recent }: Slowest) -> RestResult<Requests> {
     let listed = call.ask(pb::ListRequestsRequest { limit, recent, ..Default::default() }).await?;
     Ok(Requests {
         requests: listed.requests.iter().map(RequestView::of).collect(),
@@ -83,15 +83,15 @@ async fn list_requests(call: Arc<Call>, Slowest { limit, recent }: Slowest) -> A
     })
 }
 
-async fn explain(call: Arc<Call>, Which { id }: Which) -> Answered<ExplanationView> {
+async fn explain(call: Arc<Call>, RequestPath { id }: RequestPath) -> RestResult<ExplanationView> {
     Ok(ExplanationView::of(&call.ask(pb::ExplainRequest { id }).await?))
 }
 
-async fn get_activity(call: Arc<Call>, Window { window_seconds, keyspace }: Window) -> Answered<ActivityView> {
+async fn get_activity(call: Arc<Call>, Window { window_seconds, keyspace }: Window) -> RestResult<ActivityView> {
     Ok(ActivityView::of(&call.ask(pb::GetActivityRequest { window_seconds, keyspace, own_until_ms: 0 }).await?))
 }
 
-async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> Answered<Loads> {
+async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> RestResult<Loads> {
     Ok(Loads {
         shards: call
             .ask(pb::ListLoadsRequest { keyspace, limit })
@@ -103,7 +103,7 @@ async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> An
     })
 }
 
-async fn query_audit(call: Arc<Call>, input: Query) -> Answered<AuditEvents> {
+async fn query_audit(call: Arc<Call>, input: Query) -> RestResult<AuditEvents> {
     let Query { since_ms, until_ms, text, keyspace, key, key_base64, limit } = input;
     let key = fields::bytes("key", key, key_base64)?.unwrap_or_default();
     let found = call.ask(QueryAuditRequest { since_ms, until_ms, text, keyspace, key, limit, only_own: false }).await?;
@@ -112,7 +112,7 @@ async fn query_audit(call: Arc<Call>, input: Query) -> Answered<AuditEvents> {
     Ok(AuditEvents { events: events.collect(), unreached_nodes: found.unreached_node_ids })
 }
 
-async fn verify_audit(call: Arc<Call>, _: Nothing) -> Answered<AuditVerdict> {
+async fn verify_audit(call: Arc<Call>, _: NoInput) -> RestResult<AuditVerdict> {
     let found = call.ask(VerifyAuditRequest::default()).await?;
     let (intact, nodes) =
         (found.nodes.iter().all(|node| node.wrong.is_empty()), found.nodes.iter().map(AuditView::of).collect());

@@ -11,7 +11,7 @@ use kv_proto::pb::v1::write_operation::Operation as Does;
 use kv_view::entries::EntryView;
 
 use super::keys::refused;
-use super::route::{Answered, Kind, Route, inputs, outputs, route};
+use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
 use crate::call::Call;
 use crate::problem::invalid;
@@ -91,7 +91,7 @@ inputs! {
         /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
         consistency: Option<String>,
     }
-    struct Keep {
+    struct SnapshotOptions {
         keyspace: String,
         /// How long the snapshot stays readable. Defaults to 10m; at most 1h.
         keep: Option<String>,
@@ -126,7 +126,7 @@ outputs! {
 /// The number of concurrent reads when keys span shards. Each may return 1 MiB.
 const READS_AT_ONCE: usize = 16;
 
-fn conditions(given: Vec<Condition>) -> Answered<Vec<pb::Condition>> {
+fn conditions(given: Vec<Condition>) -> RestResult<Vec<pb::Condition>> {
     let one = |(at, given): (usize, Condition)| {
         let name = |field| format!("conditions[{at}]{field}");
         let expected =
@@ -136,15 +136,18 @@ fn conditions(given: Vec<Condition>) -> Answered<Vec<pb::Condition>> {
                 (None, None, Some(exists)) => Expected::Exists(exists),
                 _ => return Err(invalid(name(""), "must have exactly one of value, version and exists")),
             };
-        Ok(pb::Condition { key: fields::needed(&name(".key"), given.key, given.key_base64)?, expected: Some(expected) })
+        Ok(pb::Condition {
+            key: fields::required(&name(".key"), given.key, given.key_base64)?,
+            expected: Some(expected),
+        })
     };
     given.into_iter().enumerate().map(one).collect()
 }
 
-fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> Answered<Vec<pb::WriteOperation>> {
+fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> RestResult<Vec<pb::WriteOperation>> {
     let one = |(at, given): (usize, Operation)| {
         let name = |field| format!("{list}[{at}].{field}");
-        let key = fields::needed(&name("key"), given.key, given.key_base64)?;
+        let key = fields::required(&name("key"), given.key, given.key_base64)?;
         let expiry =
             fields::expiry(&name(""), (given.ttl, given.ttl_ms), given.expires_ms, given.lease, given.lease_ms)?;
         let value = fields::bytes(&name("value"), given.value, given.value_base64)?;
@@ -163,7 +166,7 @@ fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> Answered<Vec
     given.into_iter().enumerate().map(one).collect()
 }
 
-async fn batch_write(call: Arc<Call>, input: Batch) -> Answered<Applied> {
+async fn batch_write(call: Arc<Call>, input: Batch) -> RestResult<Applied> {
     let batch = pb::BatchWriteRequest {
         header: None,
         conditions: conditions(input.conditions)?,
@@ -182,7 +185,7 @@ async fn batch_write(call: Arc<Call>, input: Batch) -> Answered<Applied> {
     })
 }
 
-async fn transact(call: Arc<Call>, input: Transaction) -> Answered<Decided> {
+async fn transact(call: Arc<Call>, input: Transaction) -> RestResult<Decided> {
     let either = pb::TransactRequest {
         header: None,
         conditions: conditions(input.conditions)?,
@@ -197,9 +200,9 @@ async fn transact(call: Arc<Call>, input: Transaction) -> Answered<Decided> {
     })
 }
 
-async fn batch_get(call: Arc<Call>, input: Keys) -> Answered<Entries> {
+async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<Entries> {
     let encoded = input.keys_base64.into_iter().map(|key| fields::base64("keys_base64", key));
-    let keys = input.keys.into_iter().map(|key| Ok(key.into())).chain(encoded).collect::<Answered<Vec<Bytes>>>()?;
+    let keys = input.keys.into_iter().map(|key| Ok(key.into())).chain(encoded).collect::<RestResult<Vec<Bytes>>>()?;
     let read = fields::consistency(input.consistency)?;
     let entries =
         match call.read(&input.keyspace, |header| pb::BatchGetRequest { header, keys: keys.clone(), read }).await {
@@ -214,7 +217,7 @@ async fn one_by_one(
     keyspace: &str,
     keys: Vec<Bytes>,
     read: Option<pb::ReadOptions>,
-) -> Answered<Vec<pb::KeyValue>> {
+) -> RestResult<Vec<pb::KeyValue>> {
     let get = |key: Bytes| call.read(keyspace, move |header| pb::GetRequest { header, key: key.clone(), read });
     let (mut answers, mut entries, mut bytes) = (stream::iter(keys).map(get).buffered(READS_AT_ONCE), Vec::new(), 0);
     while let Some(answer) = answers.next().await {
@@ -229,7 +232,7 @@ async fn one_by_one(
     Ok(entries)
 }
 
-async fn take_snapshot(call: Arc<Call>, input: Keep) -> Answered<Snapshot> {
+async fn take_snapshot(call: Arc<Call>, input: SnapshotOptions) -> RestResult<Snapshot> {
     let keep_ms = fields::millis("keep", input.keep.as_deref().unwrap_or("10m"))?;
     let taken = call.write(&input.keyspace, |header| pb::TakeSnapshotRequest { header, keep_ms, since: 0 }).await?;
     Ok(Snapshot { snapshot: taken.snapshot_timestamp.to_string() })

@@ -11,7 +11,7 @@ use kv_view::loads::BalanceView;
 use kv_view::schedules::ScheduleView;
 use kv_view::settings::{SettingChangeView, SettingView};
 
-use super::route::{Answered, Kind, Named, Nothing, Route, inputs, outputs, route};
+use super::route::{Kind, Named, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::summary::Summary;
 
@@ -93,7 +93,7 @@ outputs! {
     struct DeletedSchedule { deleted: String }
 }
 
-async fn get_cluster(call: Arc<Call>, _: Nothing) -> Answered<Cluster> {
+async fn get_cluster(call: Arc<Call>, _: NoInput) -> RestResult<Cluster> {
     let catalog = call.ask(pb::GetCatalogRequest {}).await?.catalog.unwrap_or_default();
     let (feature_level, next_feature_level) = of_catalog(catalog.feature_level, catalog.next_feature_level);
     Ok(Cluster {
@@ -104,36 +104,36 @@ async fn get_cluster(call: Arc<Call>, _: Nothing) -> Answered<Cluster> {
     })
 }
 
-async fn diagnose(call: Arc<Call>, _: Nothing) -> Answered<DiagnosisView> {
+async fn diagnose(call: Arc<Call>, _: NoInput) -> RestResult<DiagnosisView> {
     Ok(DiagnosisView::of(&Summary::take(&call, None).await?.findings))
 }
 
-async fn list_settings(call: Arc<Call>, _: Nothing) -> Answered<Settings> {
+async fn list_settings(call: Arc<Call>, _: NoInput) -> RestResult<Settings> {
     let listed = call.ask(pb::ListSettingsRequest {}).await?;
     Ok(Settings { node: listed.node_id, settings: listed.settings.iter().map(SettingView::of).collect() })
 }
 
-async fn update_settings(call: Arc<Call>, Update { set, reset }: Update) -> Answered<SettingChanges> {
+async fn update_settings(call: Arc<Call>, Update { set, reset }: Update) -> RestResult<SettingChanges> {
     let set = set.into_iter().map(|(name, value)| pb::Setting { name, value }).collect();
     let done = call.change(pb::UpdateSettingsRequest { set, reset }).await?;
     Ok(SettingChanges { changes: done.changes.iter().map(SettingChangeView::of).collect() })
 }
 
-async fn get_balance(call: Arc<Call>, _: Nothing) -> Answered<BalanceView> {
+async fn get_balance(call: Arc<Call>, _: NoInput) -> RestResult<BalanceView> {
     Ok(BalanceView::of(&call.ask(pb::GetBalanceRequest {}).await?))
 }
 
-async fn set_balance(call: Arc<Call>, Pause { paused }: Pause) -> Answered<Paused> {
+async fn set_balance(call: Arc<Call>, Pause { paused }: Pause) -> RestResult<Paused> {
     Ok(Paused { paused: call.change(pb::SetBalanceRequest { paused }).await?.paused })
 }
 
-async fn list_schedules(call: Arc<Call>, _: Nothing) -> Answered<Schedules> {
+async fn list_schedules(call: Arc<Call>, _: NoInput) -> RestResult<Schedules> {
     Ok(Schedules {
         schedules: call.ask(pb::ListBackupSchedulesRequest {}).await?.schedules.iter().map(ScheduleView::of).collect(),
     })
 }
 
-async fn create_schedule(call: Arc<Call>, input: Schedule) -> Answered<ScheduleView> {
+async fn create_schedule(call: Arc<Call>, input: Schedule) -> RestResult<ScheduleView> {
     let schedule = Some(pb::BackupSchedule {
         name: input.name,
         target: input.target,
@@ -150,12 +150,12 @@ async fn create_schedule(call: Arc<Call>, input: Schedule) -> Answered<ScheduleV
     Ok(ScheduleView::of(&call.change(pb::CreateBackupScheduleRequest { schedule }).await?.schedule.unwrap_or_default()))
 }
 
-async fn delete_schedule(call: Arc<Call>, Named { name }: Named) -> Answered<DeletedSchedule> {
+async fn delete_schedule(call: Arc<Call>, Named { name }: Named) -> RestResult<DeletedSchedule> {
     call.change(pb::DeleteBackupScheduleRequest { name: name.clone() }).await?;
     Ok(DeletedSchedule { deleted: name })
 }
 
-async fn finish_upgrade(call: Arc<Call>, _: Nothing) -> Answered<Levels> {
+async fn finish_upgrade(call: Arc<Call>, _: NoInput) -> RestResult<Levels> {
     let pb::FinishUpgradeResponse { feature_level, next_feature_level } =
         call.change(pb::FinishUpgradeRequest {}).await?;
     Ok(Levels { feature_level, next_feature_level })

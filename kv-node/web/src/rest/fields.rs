@@ -22,7 +22,7 @@ pub(super) fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -
 }
 
 /// Parses a required byte string, given either as text or in base64.
-pub(super) fn needed(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Problem> {
+pub(super) fn required(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Problem> {
     bytes(name, text, encoded)?.ok_or_else(|| invalid(name, "is required"))
 }
 

@@ -14,14 +14,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
 use super::fields::duration;
-use super::route::{Answered, Kind, Route};
+use super::route::{Kind, RestResult, Route};
 use crate::budget::SMALL_BYTES;
 use crate::call::Call;
 use crate::problem::{Reason, invalid};
 use crate::url;
 
 /// Long enough to upload the largest body at 2 Mbit/s. The request's own timeout starts after the upload.
-const BODY_WITHIN: Duration = Duration::from_secs(40);
+const BODY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Limits the number of JSON values, which take more memory parsed than as text. The largest transaction has fewer.
 const ITEMS_MAX: usize = 24 * BATCH_OPERATIONS_MAX;
 /// Headers that make a write safe. A route that does not support one must refuse the request.
@@ -33,10 +33,10 @@ pub(super) async fn gather(
     route: &Route,
     named: Vec<(String, Vec<u8>)>,
     body: Body,
-) -> Answered<(Value, Option<OwnedSemaphorePermit>)> {
+) -> RestResult<(Value, Option<OwnedSemaphorePermit>)> {
     let began = Instant::now();
-    let late = |_| Reason::BodyLate.with(format!("the request body was not received within {BODY_WITHIN:?}"));
-    let (body, held) = timeout(BODY_WITHIN, read(call, body)).await.map_err(late)??;
+    let late = |_| Reason::BodyLate.with(format!("the request body was not received within {BODY_TIMEOUT:?}"));
+    let (body, held) = timeout(BODY_TIMEOUT, read(call, body)).await.map_err(late)??;
     call.deadline += began.elapsed();
     check_safeguards(call, route)?;
     let mut fields = of_body(call, route, body)?;
@@ -60,13 +60,13 @@ pub(super) async fn gather(
     Ok((fields.into(), held))
 }
 
-fn check_safeguards(call: &Call, route: &Route) -> Answered<()> {
+fn check_safeguards(call: &Call, route: &Route) -> RestResult<()> {
     for name in SAFEGUARDS.into_iter().filter(|_| route.method != "GET" && route.kind != Kind::Read) {
-        let is_heeded = route.headers.iter().any(|(own, _)| *own == name)
+        let is_supported = route.headers.iter().any(|(own, _)| *own == name)
             || (name == "Idempotency-Key" && route.kind == Kind::Write);
         match call.head.headers.get_all(name).iter().count() {
             0 => {}
-            1 if is_heeded => {}
+            1 if is_supported => {}
             1 => return Err(invalid(name, "is not supported by this route, so nothing was done: retry without it")),
             _ => return Err(invalid(name, "is given twice")),
         }
@@ -74,7 +74,7 @@ fn check_safeguards(call: &Call, route: &Route) -> Answered<()> {
     Ok(())
 }
 
-async fn read(call: &Call, body: Body) -> Answered<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
+async fn read(call: &Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
     let too_large = || {
         Reason::TooLarge.with(format!(
             "the body exceeds {MESSAGE_BYTES_MAX} bytes; the limit is 1 MiB per value and 4 MiB per batch"
@@ -103,7 +103,7 @@ async fn read(call: &Call, body: Body) -> Answered<(Vec<u8>, Option<OwnedSemapho
 
 /// Parses the body. Form and plain-text bodies are refused, because any web page can make a browser send them without a
 /// CORS preflight.
-fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> Answered<Map<String, Value>> {
+fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> RestResult<Map<String, Value>> {
     if call.header("content-encoding").is_some_and(|coding| !coding.eq_ignore_ascii_case("identity")) {
         return Err(
             Reason::MediaType.with("compressed bodies are not supported: send the request without Content-Encoding")
@@ -113,13 +113,13 @@ fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> Answered<Map<String
         call.header("content-type").and_then(|text| text.split(';').next()).map(|kind| kind.trim().to_lowercase());
     match kind.as_deref() {
         Some("application/json") if !body.is_empty() => return object(&body),
-        Some("application/octet-stream") | None if route.takes_bare && (kind.is_some() || !body.is_empty()) => {
+        Some("application/octet-stream") | None if route.accepts_raw_body && (kind.is_some() || !body.is_empty()) => {
             call.bare = Some(body.into())
         }
         Some("application/json") | None if body.is_empty() => {}
         _ if body.is_empty() && !route.has_body() => {}
         other => {
-            let bare = if route.takes_bare { ", or application/octet-stream for the raw value" } else { "" };
+            let bare = if route.accepts_raw_body { ", or application/octet-stream for the raw value" } else { "" };
             let given = shorten(other.unwrap_or("missing"), 80);
             return Err(
                 Reason::MediaType.with(format!("Content-Type is {given}: send application/json (curl --json){bare}"))
@@ -129,7 +129,7 @@ fn of_body(call: &mut Call, route: &Route, body: Vec<u8>) -> Answered<Map<String
     Ok(Map::new())
 }
 
-fn object(body: &[u8]) -> Answered<Map<String, Value>> {
+fn object(body: &[u8]) -> RestResult<Map<String, Value>> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
         return Err(invalid("body", "is UTF-16: save it as UTF-8"));
     }
@@ -160,7 +160,7 @@ fn items(json: &[u8]) -> usize {
 
 /// Adds a path or query parameter, converted to its type in the route's schema. A value that cannot be converted stays
 /// a string, which deserialization then refuses.
-fn add(fields: &mut Map<String, Value>, route: &Route, mut name: String, bytes: &[u8]) -> Answered<()> {
+fn add(fields: &mut Map<String, Value>, route: &Route, mut name: String, bytes: &[u8]) -> RestResult<()> {
     let schema = |name: &str| route.input.get("properties")?.get(name);
     let kind = schema(&name).and_then(|field| field.get("type")).and_then(|kind| kind.get(0).unwrap_or(kind).as_str());
     let value = match (std::str::from_utf8(bytes), if name == "dry_run" { Some("boolean") } else { kind }) {

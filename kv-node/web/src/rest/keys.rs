@@ -17,7 +17,7 @@ use kv_view::text::show;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 
-use super::route::{Answer, Answered, Kind, Route, inputs, outputs, route};
+use super::route::{Kind, RestResponse, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
 use crate::call::Call;
 use crate::problem::{Problem, Reason, invalid};
@@ -26,16 +26,16 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         route("GET /v1/keyspaces/{keyspace}/keys/{key}", get_key, "Get", "Read a key")
             .is(Kind::Read)
-            .heeds(&[("If-None-Match", "Return 304 if the key still has this version.")]),
+            .with_headers(&[("If-None-Match", "Return 304 if the key still has this version.")]),
         Route {
-            takes_bare: true,
+            accepts_raw_body: true,
             ..route("PUT /v1/keyspaces/{keyspace}/keys/{key}", put_key, "Put CompareAndSet", "Write a key")
                 .is(Kind::Write)
-                .heeds(CONDITIONS)
+                .with_headers(CONDITIONS)
         },
         route("DELETE /v1/keyspaces/{keyspace}/keys/{key}", delete_key, "Delete CompareAndSet", "Delete a key")
             .is(Kind::Write)
-            .heeds(CONDITIONS),
+            .with_headers(CONDITIONS),
         route("GET /v1/keyspaces/{keyspace}/keys", scan_keys, "Scan", "Read a page of keys").is(Kind::Read),
     ]
 }
@@ -112,7 +112,7 @@ outputs! {
     }
 }
 
-const BARE: &str = "application/octet-stream";
+const OCTET_STREAM: &str = "application/octet-stream";
 const CONDITIONS: &[(&str, &str)] = &[
     ("If-Match", "Apply only if the key has this version or, with *, if it exists."),
     ("If-None-Match", "With *, apply only if the key does not exist."),
@@ -123,7 +123,7 @@ const SCANS_MAX: usize = 16;
 /// A response that carries the key's version as its ETag.
 struct Tagged<T>(u64, T);
 
-impl<T: Answer> Answer for Tagged<T> {
+impl<T: RestResponse> RestResponse for Tagged<T> {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
         let mut responses = T::describe(schemas);
         if let Some(Value::Object(done)) = responses.get_mut("200") {
@@ -132,27 +132,28 @@ impl<T: Answer> Answer for Tagged<T> {
         responses
     }
 
-    fn respond(self, call: &Call) -> Answered<Response> {
+    fn respond(self, call: &Call) -> RestResult<Response> {
         Ok(([(ETAG, format!("\"{}\"", self.0))], self.1.respond(call)?).into_response())
     }
 }
 
-enum Found {
+enum GetResult {
     Entry(pb::KeyValue),
     Bare(Bytes),
     Unchanged,
 }
 
-impl Answer for Found {
+impl RestResponse for GetResult {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
-        let content = json!({ "application/json": { "schema": schemas.subschema_for::<EntryView>() }, BARE: {} });
+        let content =
+            json!({ "application/json": { "schema": schemas.subschema_for::<EntryView>() }, OCTET_STREAM: {} });
         json!({ "200": { "description": "The key.", "content": content }, "304": { "description": "The key has not changed." } })
     }
 
-    fn respond(self, call: &Call) -> Answered<Response> {
+    fn respond(self, call: &Call) -> RestResult<Response> {
         match self {
             Self::Entry(entry) => EntryView::of(&entry, true).respond(call),
-            Self::Bare(value) => Ok(([(CONTENT_TYPE, BARE)], call.shared.answers.hold(value)?).into_response()),
+            Self::Bare(value) => Ok(([(CONTENT_TYPE, OCTET_STREAM)], call.shared.answers.hold(value)?).into_response()),
             Self::Unchanged => Ok(StatusCode::NOT_MODIFIED.into_response()),
         }
     }
@@ -169,23 +170,23 @@ pub(crate) async fn entry(
     found.entry.ok_or_else(|| Reason::KeyNotFound.with(format!("key {} not found", show(key))))
 }
 
-async fn get_key(call: Arc<Call>, input: Get) -> Answered<Tagged<Found>> {
-    let (key, read) = (fields::needed("key", input.key, input.key_base64)?, fields::consistency(input.consistency)?);
+async fn get_key(call: Arc<Call>, input: Get) -> RestResult<Tagged<GetResult>> {
+    let (key, read) = (fields::required("key", input.key, input.key_base64)?, fields::consistency(input.consistency)?);
     let entry = entry(&call, &input.keyspace, &key, read).await?;
     redis::check_read(&input.keyspace, &entry)?;
     let version = entry.commit_timestamp;
     let is_known = |tag: &str| tag == "*" || tag.trim_start_matches("W/").trim_matches('"').parse() == Ok(version);
     let found = if call.header("if-none-match").is_some_and(|tags| tags.split(',').map(str::trim).any(is_known)) {
-        Found::Unchanged
-    } else if input.raw || call.header("accept").is_some_and(|kinds| kinds.starts_with(BARE)) {
-        Found::Bare(entry.value)
+        GetResult::Unchanged
+    } else if input.raw || call.header("accept").is_some_and(|kinds| kinds.starts_with(OCTET_STREAM)) {
+        GetResult::Bare(entry.value)
     } else {
-        Found::Entry(entry)
+        GetResult::Entry(entry)
     };
     Ok(Tagged(version, found))
 }
 
-fn condition(call: &Call, key: &Bytes) -> Answered<Option<pb::Condition>> {
+fn condition(call: &Call, key: &Bytes) -> RestResult<Option<pb::Condition>> {
     let expected = match (call.header("if-match"), call.header("if-none-match")) {
         (None, None) => return Ok(None),
         (Some("*"), None) => Expected::Exists(true),
@@ -217,7 +218,7 @@ async fn swap(
     condition: pb::Condition,
     value: Option<Bytes>,
     expiry: Option<pb::Expiry>,
-) -> Answered<u64> {
+) -> RestResult<u64> {
     let request = |header| pb::CompareAndSetRequest {
         header,
         condition: Some(condition.clone()),
@@ -228,11 +229,11 @@ async fn swap(
     if done.succeeded { Ok(done.commit_timestamp) } else { Err(refused(0, &condition.key, done.current)) }
 }
 
-async fn put_key(call: Arc<Call>, input: Put) -> Answered<Tagged<Written>> {
-    let key = fields::needed("key", input.key, input.key_base64)?;
+async fn put_key(call: Arc<Call>, input: Put) -> RestResult<Tagged<Written>> {
+    let key = fields::required("key", input.key, input.key_base64)?;
     let value = fields::bytes("value", input.value, input.value_base64)?.xor(call.bare.clone());
     let value = value.ok_or_else(|| {
-        invalid("value", format!("is required exactly once: as a JSON field, or as a body of type {BARE}"))
+        invalid("value", format!("is required exactly once: as a JSON field, or as a body of type {OCTET_STREAM}"))
     })?;
     if value.len() > VALUE_BYTES_MAX {
         return Err(
@@ -251,8 +252,8 @@ async fn put_key(call: Arc<Call>, input: Put) -> Answered<Tagged<Written>> {
     Ok(Tagged(version, Written { key: KeyView::of(&key), version: version.to_string() }))
 }
 
-async fn delete_key(call: Arc<Call>, input: Delete) -> Answered<Deletions> {
-    let key = fields::needed("key", input.key, input.key_base64)?;
+async fn delete_key(call: Arc<Call>, input: Delete) -> RestResult<Deletions> {
+    let key = fields::required("key", input.key, input.key_base64)?;
     redis::check_write("key", &input.keyspace, &key, None)?;
     let (existed, version) = match condition(&call, &key)? {
         Some(condition) => (
@@ -288,7 +289,7 @@ pub(crate) async fn page(
     Ok((entries, (!scan.cursor.is_empty()).then(|| URL_SAFE_NO_PAD.encode(scan.cursor))))
 }
 
-async fn scan_keys(call: Arc<Call>, input: Scan) -> Answered<Page> {
+async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<Page> {
     let scan = pb::ScanRequest {
         prefix: fields::bytes("prefix", input.prefix, input.prefix_base64)?.unwrap_or_default(),
         start: fields::bytes("start", input.start, input.start_base64)?.unwrap_or_default(),

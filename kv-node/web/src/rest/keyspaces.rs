@@ -7,7 +7,7 @@ use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1 as pb;
 use kv_view::keyspaces::KeyspaceView;
 
-use super::route::{Answered, Kind, Named, Nothing, Route, inputs, outputs, route};
+use super::route::{Kind, Named, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::problem::invalid;
 
@@ -85,7 +85,7 @@ pub(super) async fn known(call: &Call) -> Vec<pb::KeyspaceListing> {
     call.ask(pb::ListKeyspacesRequest {}).await.unwrap_or_default().keyspaces
 }
 
-async fn one(call: &Call, keyspace: Option<pb::Keyspace>) -> Answered<OneKeyspace> {
+async fn one(call: &Call, keyspace: Option<pb::Keyspace>) -> RestResult<OneKeyspace> {
     let id = |keyspace: &Option<pb::Keyspace>| keyspace.as_ref().map(|keyspace| keyspace.keyspace_id);
     let shards = known(call)
         .await
@@ -95,18 +95,18 @@ async fn one(call: &Call, keyspace: Option<pb::Keyspace>) -> Answered<OneKeyspac
     Ok(OneKeyspace { keyspace: KeyspaceView::of(&pb::KeyspaceListing { keyspace, shards }) })
 }
 
-async fn list_keyspaces(call: Arc<Call>, _: Nothing) -> Answered<Keyspaces> {
+async fn list_keyspaces(call: Arc<Call>, _: NoInput) -> RestResult<Keyspaces> {
     Ok(Keyspaces {
         keyspaces: call.ask(pb::ListKeyspacesRequest {}).await?.keyspaces.iter().map(KeyspaceView::of).collect(),
     })
 }
 
-async fn get_keyspace(call: Arc<Call>, Named { name }: Named) -> Answered<OneKeyspace> {
-    let found = list_keyspaces(call, Nothing {}).await?.keyspaces.into_iter().find(|keyspace| keyspace.name == name);
+async fn get_keyspace(call: Arc<Call>, Named { name }: Named) -> RestResult<OneKeyspace> {
+    let found = list_keyspaces(call, NoInput {}).await?.keyspaces.into_iter().find(|keyspace| keyspace.name == name);
     Ok(OneKeyspace { keyspace: found.ok_or(ServiceError::KeyspaceNotFound { name })? })
 }
 
-async fn create_keyspace(call: Arc<Call>, input: Create) -> Answered<OneKeyspace> {
+async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspace> {
     let Create { name, kind, replicas, shards, mut split_keys, retention_seconds, max_age_seconds, tenant, audit } =
         input;
     split_keys.sort();
@@ -124,7 +124,7 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> Answered<OneKeyspace
     one(&call, call.change(request).await?.keyspace).await
 }
 
-async fn update_keyspace(call: Arc<Call>, input: Update) -> Answered<OneKeyspace> {
+async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspace> {
     let Update { name, retention_seconds, max_age_seconds, audit, split, split_bytes, leader_zones } = input;
     let split = match split {
         None => pb::SplitMode::Unspecified,
@@ -147,7 +147,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> Answered<OneKeyspace
     one(&call, call.change(request).await?.keyspace).await
 }
 
-async fn delete_keyspace(call: Arc<Call>, Delete { name, confirm }: Delete) -> Answered<OneKeyspace> {
+async fn delete_keyspace(call: Arc<Call>, Delete { name, confirm }: Delete) -> RestResult<OneKeyspace> {
     if confirm != name {
         return Err(invalid(
             "confirm",

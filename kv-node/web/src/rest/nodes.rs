@@ -7,7 +7,7 @@ use kv_proto::pb::access::v1::CreateNodeTokenRequest;
 use kv_proto::pb::admin::v1 as pb;
 use kv_view::nodes::{NodeRecordView, NodeStatusView, NodeView};
 
-use super::route::{Answered, Kind, Nothing, Route, inputs, outputs, route};
+use super::route::{Kind, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::problem::invalid;
 
@@ -27,7 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 inputs! {
-    struct Which { node: u64 }
+    struct NodePath { node: u64 }
     struct Forced {
         node: u64,
         /// Safety checks to skip, as named in the error that refused the request.
@@ -58,26 +58,26 @@ fn one(node: Option<pb::Node>) -> OneNode {
     OneNode { node: NodeRecordView::of(&node.unwrap_or_default()) }
 }
 
-async fn get_own_node(call: Arc<Call>, _: Nothing) -> Answered<OwnNode> {
+async fn get_own_node(call: Arc<Call>, _: NoInput) -> RestResult<OwnNode> {
     let response = call.ask(pb::GetNodeStatusRequest::default()).await?;
     let status = response.status.unwrap_or_default();
     Ok(OwnNode { cluster_id: response.cluster_id, node: status.node_id, status: NodeStatusView::of(&status) })
 }
 
-async fn list_nodes(call: Arc<Call>, _: Nothing) -> Answered<Nodes> {
+async fn list_nodes(call: Arc<Call>, _: NoInput) -> RestResult<Nodes> {
     Ok(Nodes {
         nodes: call.ask(pb::ListNodesRequest {}).await?.nodes.iter().map(|node| NodeView::of(node, false)).collect(),
     })
 }
 
-async fn get_node(call: Arc<Call>, Which { node }: Which) -> Answered<Nodes> {
+async fn get_node(call: Arc<Call>, NodePath { node }: NodePath) -> RestResult<Nodes> {
     let nodes = call.ask(pb::ListNodesRequest {}).await?.nodes;
     let found = nodes.iter().find(|listing| listing.node.as_ref().is_some_and(|record| record.node_id == node));
     let found = found.ok_or_else(|| ServiceError::NotFound { what: "node".to_owned(), name: node.to_string() })?;
     Ok(Nodes { nodes: vec![NodeView::of(found, true)] })
 }
 
-async fn update_node(call: Arc<Call>, Update { node, zone, weight }: Update) -> Answered<OneNode> {
+async fn update_node(call: Arc<Call>, Update { node, zone, weight }: Update) -> RestResult<OneNode> {
     if weight.is_some_and(|weight| !(0.01..=100.0).contains(&weight)) {
         return Err(invalid("weight", "must be between 0.01 and 100"));
     }
@@ -85,19 +85,19 @@ async fn update_node(call: Arc<Call>, Update { node, zone, weight }: Update) -> 
     Ok(one(call.change(pb::UpdateNodeRequest { node_id: node, zone, weight }).await?.node))
 }
 
-async fn remove_node(call: Arc<Call>, Forced { node, force }: Forced) -> Answered<OneNode> {
+async fn remove_node(call: Arc<Call>, Forced { node, force }: Forced) -> RestResult<OneNode> {
     Ok(one(call.change(pb::RemoveNodeRequest { node_id: node, force }).await?.node))
 }
 
-async fn drain_node(call: Arc<Call>, Forced { node, force }: Forced) -> Answered<OneNode> {
+async fn drain_node(call: Arc<Call>, Forced { node, force }: Forced) -> RestResult<OneNode> {
     Ok(one(call.change(pb::DrainNodeRequest { node_id: node, force }).await?.node))
 }
 
-async fn undrain_node(call: Arc<Call>, Which { node }: Which) -> Answered<OneNode> {
+async fn undrain_node(call: Arc<Call>, NodePath { node }: NodePath) -> RestResult<OneNode> {
     Ok(one(call.change(pb::UndrainNodeRequest { node_id: node }).await?.node))
 }
 
-async fn create_node_token(call: Arc<Call>, Validity { valid_seconds }: Validity) -> Answered<NodeToken> {
+async fn create_node_token(call: Arc<Call>, Validity { valid_seconds }: Validity) -> RestResult<NodeToken> {
     let made = call.change(CreateNodeTokenRequest { valid_seconds }).await?;
     Ok(NodeToken { token: made.token, expires_ms: made.expires_ms })
 }

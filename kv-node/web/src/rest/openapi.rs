@@ -91,7 +91,7 @@ fn operation(tag: &str, route: &Route, schemas: &mut SchemaGenerator) -> Value {
 /// Returns a route's path and query parameters, and the request body that holds its other fields.
 fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
     let is_in_path = |name: &str| route.path.contains(&format!("{{{name}}}"));
-    let is_needed = |name: &str| {
+    let is_required = |name: &str| {
         route.input.get("required").and_then(Value::as_array).is_some_and(|names| names.contains(&json!(name)))
     };
     let (mut parameters, mut body) = (Vec::new(), Map::new());
@@ -100,26 +100,27 @@ fn fields(route: &Route) -> (Vec<Value>, Option<Value>) {
             parameters.push(parameter(name, "path", true, schema));
         } else if name.strip_suffix("_base64").is_some_and(is_in_path) {
             // A path can percent-encode any bytes, so it needs no base64 variant.
-        } else if !route.has_body() || (route.takes_bare && name == "ttl") {
-            parameters.push(parameter(name, "query", is_needed(name), schema));
+        } else if !route.has_body() || (route.accepts_raw_body && name == "ttl") {
+            parameters.push(parameter(name, "query", is_required(name), schema));
         } else {
             body.insert(name.clone(), schema.clone());
         }
     }
-    let needed: Vec<_> = body.keys().filter(|name| is_needed(name)).collect();
-    let schema = json!({ "schema": { "type": "object", "properties": body, "required": needed, "additionalProperties": false } });
+    let required: Vec<_> = body.keys().filter(|name| is_required(name)).collect();
+    let schema = json!({ "schema": { "type": "object", "properties": body, "required": required, "additionalProperties": false } });
     let bare = route
-        .takes_bare
+        .accepts_raw_body
         .then(|| ("application/octet-stream", json!({ "schema": { "type": "string", "format": "binary" } })));
     let content: Value = [("application/json", schema)].into_iter().chain(bare).collect();
     (
         parameters,
-        (!body.is_empty()).then(|| json!({ "required": route.takes_bare || !needed.is_empty(), "content": content })),
+        (!body.is_empty())
+            .then(|| json!({ "required": route.accepts_raw_body || !required.is_empty(), "content": content })),
     )
 }
 
 /// Describes one parameter. Removes null from its schema, because a URL cannot express it.
-fn parameter(name: &str, location: &str, is_needed: bool, schema: &Value) -> Value {
+fn parameter(name: &str, location: &str, is_required: bool, schema: &Value) -> Value {
     let mut schema = schema.as_object().cloned().unwrap_or_default();
     if let Some(kind) = schema.get("type").and_then(|kinds| kinds.get(0)).cloned() {
         schema.insert("type".to_owned(), kind);
@@ -128,7 +129,7 @@ fn parameter(name: &str, location: &str, is_needed: bool, schema: &Value) -> Val
         words.retain(|word| !word.is_null());
     }
     let about = schema.remove("description").unwrap_or_else(|| "".into());
-    json!({ "name": name, "in": location, "required": is_needed, "description": about, "explode": false, "schema": schema })
+    json!({ "name": name, "in": location, "required": is_required, "description": about, "explode": false, "schema": schema })
 }
 
 fn common(route: &Route) -> Vec<Value> {

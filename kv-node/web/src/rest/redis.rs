@@ -6,16 +6,16 @@ use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal
 use kv_view::entries::EntryView;
 use kv_view::text::show;
 
-use super::route::Answered;
+use super::route::RestResult;
 use crate::problem::invalid;
 
 /// Refuses a write that could damage a value. `value` is None for a delete or a change of expiry.
-pub(super) fn check_write(field: &str, keyspace: &str, key: &[u8], value: Option<&[u8]>) -> Answered<()> {
+pub(super) fn check_write(field: &str, keyspace: &str, key: &[u8], value: Option<&[u8]>) -> RestResult<()> {
     write_refusal(keyspace, key, value).map_or(Ok(()), |why| Err(invalid(field, why)))
 }
 
 /// Refuses to return the head of a collection as if it were the key's value.
-pub(super) fn check_read(keyspace: &str, entry: &KeyValue) -> Answered<()> {
+pub(super) fn check_read(keyspace: &str, entry: &KeyValue) -> RestResult<()> {
     let Some((kind, database)) = collection_type(&entry.value).zip(database(keyspace)) else { return Ok(()) };
     let key = show(&entry.key);
     let why =

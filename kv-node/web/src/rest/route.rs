@@ -37,26 +37,26 @@ macro_rules! outputs {
 pub(super) use {inputs, outputs};
 
 inputs! {
-    pub(super) struct Nothing {}
+    pub(super) struct NoInput {}
     pub(super) struct Named { pub(super) name: String }
 }
 
-pub(super) type Answered<T> = Result<T, Problem>;
+pub(super) type RestResult<T> = Result<T, Problem>;
 
 /// The successful result of a handler.
-pub(super) trait Answer {
+pub(super) trait RestResponse {
     /// Returns the OpenAPI responses object for this type.
     fn describe(schemas: &mut SchemaGenerator) -> Value;
 
-    fn respond(self, call: &Call) -> Answered<Response>;
+    fn respond(self, call: &Call) -> RestResult<Response>;
 }
 
-impl<T: Serialize + JsonSchema> Answer for T {
+impl<T: Serialize + JsonSchema> RestResponse for T {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
         json!({ "200": { "description": "Success.", "content": { "application/json": { "schema": schemas.subschema_for::<T>() } } } })
     }
 
-    fn respond(self, call: &Call) -> Answered<Response> {
+    fn respond(self, call: &Call) -> RestResult<Response> {
         let body = call.shared.answers.hold(document(&self, call.is_dry).into())?;
         Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
     }
@@ -87,7 +87,7 @@ pub(super) enum Kind {
     Write,
 }
 
-type Run = dyn Fn(Arc<Call>, Value) -> BoxFuture<'static, Answered<Response>> + Send + Sync;
+type Run = dyn Fn(Arc<Call>, Value) -> BoxFuture<'static, RestResult<Response>> + Send + Sync;
 
 pub(super) struct Route {
     pub(super) method: &'static str,
@@ -101,7 +101,7 @@ pub(super) struct Route {
     /// Names and descriptions of the headers that the route supports beyond those of its kind.
     pub(super) headers: &'static [(&'static str, &'static str)],
     /// Whether the body may be a raw value instead of JSON.
-    pub(super) takes_bare: bool,
+    pub(super) accepts_raw_body: bool,
     /// The JSON schema of the input fields.
     pub(super) input: Value,
     pub(super) describe: fn(&mut SchemaGenerator) -> Value,
@@ -112,14 +112,14 @@ pub(super) struct Route {
 pub(super) fn route<I, O, F, H>(line: &'static str, handler: H, rpcs: &'static str, summary: &'static str) -> Route
 where
     I: DeserializeOwned + JsonSchema + Send,
-    O: Answer,
-    F: Future<Output = Answered<O>> + Send,
+    O: RestResponse,
+    F: Future<Output = RestResult<O>> + Send,
     H: Fn(Arc<Call>, I) -> F + Copy + Send + Sync + 'static,
 {
     let (method, path) = line.split_once(' ').expect("a method stands before the path");
     let run = Box::new(move |call: Arc<Call>, fields: Value| {
         async move {
-            let input = serde_path_to_error::deserialize(fields).map_err(misread)?;
+            let input = serde_path_to_error::deserialize(fields).map_err(deserialization_problem)?;
             handler(Arc::clone(&call), input).await?.respond(&call)
         }
         .boxed()
@@ -137,7 +137,7 @@ where
         name,
         kind: Kind::Plain,
         headers: &[],
-        takes_bare: false,
+        accepts_raw_body: false,
         input,
         describe: O::describe,
         run,
@@ -145,7 +145,7 @@ where
 }
 
 /// Converts a serde error to a validation error that does not mention Rust types.
-fn misread(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
+fn deserialization_problem(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
     let (path, why) = (error.path().to_string(), kv_view::text::shorten(&error.inner().to_string(), 400));
     if let Some(name) = why.strip_prefix("missing field `") {
         return invalid(format!("{path}.{name}").trim_matches(['.', '`']), "is required");
@@ -173,7 +173,7 @@ impl Route {
         Self { kind, ..self }
     }
 
-    pub(super) fn heeds(self, headers: &'static [(&'static str, &'static str)]) -> Self {
+    pub(super) fn with_headers(self, headers: &'static [(&'static str, &'static str)]) -> Self {
         Self { headers, ..self }
     }
 

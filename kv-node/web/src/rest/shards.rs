@@ -10,7 +10,7 @@ use kv_view::shards::{CheckView, Kinds, ShardView};
 
 use super::fields;
 use super::keyspaces::known;
-use super::route::{Answered, Kind, Route, inputs, outputs, route};
+use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -59,7 +59,7 @@ inputs! {
         #[serde(default)]
         keyspace: String,
     }
-    struct Which { shard: u64 }
+    struct ShardPath { shard: u64 }
     struct Move {
         shard: u64,
         from_node: u64,
@@ -111,11 +111,11 @@ inputs! {
         #[serde(default)]
         epoch: u64,
     }
-    struct Running {
+    struct ActionFilter {
         #[serde(default)]
         running: bool,
     }
-    struct WhichAction { action: u64 }
+    struct ActionPath { action: u64 }
 }
 
 outputs! {
@@ -130,86 +130,86 @@ async fn kinds(call: &Call) -> Kinds {
     kv_view::shards::kinds(known(call).await.iter().filter_map(|listing| listing.keyspace.as_ref()))
 }
 
-async fn begun(call: &Call, action: Option<pb::Action>) -> Answered<OneAction> {
+async fn begun(call: &Call, action: Option<pb::Action>) -> RestResult<OneAction> {
     Ok(OneAction { action: ActionView::of(&action.unwrap_or_default(), &kinds(call).await) })
 }
 
-async fn listing(call: &Call, shard_id: u64) -> Answered<pb::ShardListing> {
+async fn listing(call: &Call, shard_id: u64) -> RestResult<pb::ShardListing> {
     let found = call.ask(pb::ListShardsRequest { shard_id, ..Default::default() }).await?.shards.pop();
     // In gRPC, shard ID 0 lists all shards.
     Ok(found.filter(|_| shard_id != 0).ok_or(ServiceError::ShardNotFound { shard: ShardId(shard_id) })?)
 }
 
-async fn list_shards(call: Arc<Call>, Filter { keyspace }: Filter) -> Answered<Shards> {
+async fn list_shards(call: Arc<Call>, Filter { keyspace }: Filter) -> RestResult<Shards> {
     let (mut shards, kinds) =
         (call.ask(pb::ListShardsRequest { keyspace, shard_id: 0 }).await?.shards, kinds(&call).await);
     shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| shard.start.clone()));
     Ok(Shards { shards: shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect() })
 }
 
-async fn get_shard(call: Arc<Call>, Which { shard }: Which) -> Answered<OneShard> {
+async fn get_shard(call: Arc<Call>, ShardPath { shard }: ShardPath) -> RestResult<OneShard> {
     Ok(OneShard { shard: ShardView::of(&listing(&call, shard).await?, &kinds(&call).await) })
 }
 
-async fn check_shard(call: Arc<Call>, Which { shard }: Which) -> Answered<CheckView> {
+async fn check_shard(call: Arc<Call>, ShardPath { shard }: ShardPath) -> RestResult<CheckView> {
     let record = listing(&call, shard).await?.shard.unwrap_or_default();
     Ok(CheckView::of(&record, &call.ask(pb::CheckShardRequest { shard_id: shard }).await?))
 }
 
-async fn transfer_leader(call: Arc<Call>, Transfer { shard, to_node, epoch }: Transfer) -> Answered<Leader> {
+async fn transfer_leader(call: Arc<Call>, Transfer { shard, to_node, epoch }: Transfer) -> RestResult<Leader> {
     let done = call.change(pb::TransferLeaderRequest { shard_id: shard, to_node_id: to_node, epoch }).await?;
     Ok(Leader { shard, leader_node: done.leader_node_id })
 }
 
-async fn move_replica(call: Arc<Call>, Move { shard, from_node, to_node, epoch }: Move) -> Answered<OneAction> {
+async fn move_replica(call: Arc<Call>, Move { shard, from_node, to_node, epoch }: Move) -> RestResult<OneAction> {
     let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from_node, to_node_id: to_node, epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn split_shard(call: Arc<Call>, Split { shard, at, at_base64, epoch }: Split) -> Answered<OneAction> {
+async fn split_shard(call: Arc<Call>, Split { shard, at, at_base64, epoch }: Split) -> RestResult<OneAction> {
     let request =
         pb::SplitShardRequest { shard_id: shard, at: fields::bytes("at", at, at_base64)?.unwrap_or_default(), epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn merge_shards(call: Arc<Call>, Merge { shard, epoch }: Merge) -> Answered<OneAction> {
+async fn merge_shards(call: Arc<Call>, Merge { shard, epoch }: Merge) -> RestResult<OneAction> {
     let request = pb::MergeShardsRequest { shard_id: shard, epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn add_learner(call: Arc<Call>, Replica { shard, node, epoch }: Replica) -> Answered<OneAction> {
+async fn add_learner(call: Arc<Call>, Replica { shard, node, epoch }: Replica) -> RestResult<OneAction> {
     let request = pb::AddLearnerRequest { shard_id: shard, node_id: node, epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn promote_learner(call: Arc<Call>, Replica { shard, node, epoch }: Replica) -> Answered<OneAction> {
+async fn promote_learner(call: Arc<Call>, Replica { shard, node, epoch }: Replica) -> RestResult<OneAction> {
     let request = pb::PromoteLearnerRequest { shard_id: shard, node_id: node, epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn change_voters(call: Arc<Call>, Voters { shard, nodes, force, epoch }: Voters) -> Answered<OneAction> {
+async fn change_voters(call: Arc<Call>, Voters { shard, nodes, force, epoch }: Voters) -> RestResult<OneAction> {
     let request = pb::ChangeVotersRequest { shard_id: shard, node_ids: nodes, force, epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn remove_replica(call: Arc<Call>, Removal { shard, node, force, epoch }: Removal) -> Answered<OneAction> {
+async fn remove_replica(call: Arc<Call>, Removal { shard, node, force, epoch }: Removal) -> RestResult<OneAction> {
     let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: node, force, epoch };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn cancel_action(call: Arc<Call>, WhichAction { action }: WhichAction) -> Answered<OneAction> {
+async fn cancel_action(call: Arc<Call>, ActionPath { action }: ActionPath) -> RestResult<OneAction> {
     let request = pb::CancelActionRequest { action_id: action };
     begun(&call, call.change(request).await?.action).await
 }
 
-async fn list_actions(call: Arc<Call>, Running { running }: Running) -> Answered<Actions> {
+async fn list_actions(call: Arc<Call>, ActionFilter { running }: ActionFilter) -> RestResult<Actions> {
     let (actions, kinds) = (call.ask(pb::ListActionsRequest { running }).await?.actions, kinds(&call).await);
     Ok(Actions { actions: actions.iter().rev().map(|action| ActionView::of(action, &kinds)).collect() })
 }
 
-async fn get_action(call: Arc<Call>, WhichAction { action }: WhichAction) -> Answered<OneAction> {
+async fn get_action(call: Arc<Call>, ActionPath { action }: ActionPath) -> RestResult<OneAction> {
     let found =
-        list_actions(call, Running { running: false }).await?.actions.into_iter().find(|one| one.action == action);
+        list_actions(call, ActionFilter { running: false }).await?.actions.into_iter().find(|one| one.action == action);
     Ok(OneAction {
         action: found.ok_or_else(|| ServiceError::NotFound { what: "action".to_owned(), name: action.to_string() })?,
     })

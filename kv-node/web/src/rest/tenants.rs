@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kv_proto::pb::access::v1 as pb;
 use kv_view::access::{ErasureView, TenantView};
 
-use super::route::{Answered, Named, Nothing, Route, inputs, outputs, route};
+use super::route::{Named, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::problem::invalid;
 
@@ -69,45 +69,45 @@ fn changed(tenant: Option<pb::Tenant>, unreached_nodes: Vec<u64>) -> ChangedTena
     ChangedTenant { tenant: tenant.unwrap_or_default().name, unreached_nodes }
 }
 
-async fn list_tenants(call: Arc<Call>, _: Nothing) -> Answered<Tenants> {
+async fn list_tenants(call: Arc<Call>, _: NoInput) -> RestResult<Tenants> {
     Ok(Tenants { tenants: call.ask(pb::ListTenantsRequest {}).await?.tenants.iter().map(TenantView::of).collect() })
 }
 
-async fn create_tenant(call: Arc<Call>, input: Create) -> Answered<ChangedTenant> {
+async fn create_tenant(call: Arc<Call>, input: Create) -> RestResult<ChangedTenant> {
     let Create { name, sealed, operations_per_second, bytes, connections } = input;
     let request = pb::SaveTenantRequest { name, create: true, sealed, operations_per_second, bytes, connections };
     call.change(request).await.map(|saved| changed(saved.tenant, saved.unreached_node_ids))
 }
 
-async fn update_tenant(call: Arc<Call>, input: Update) -> Answered<ChangedTenant> {
+async fn update_tenant(call: Arc<Call>, input: Update) -> RestResult<ChangedTenant> {
     let Update { name, operations_per_second, bytes, connections } = input;
     let request = pb::SaveTenantRequest { name, operations_per_second, bytes, connections, ..Default::default() };
     call.change(request).await.map(|saved| changed(saved.tenant, saved.unreached_node_ids))
 }
 
-async fn delete_tenant(call: Arc<Call>, Named { name }: Named) -> Answered<ChangedTenant> {
+async fn delete_tenant(call: Arc<Call>, Named { name }: Named) -> RestResult<ChangedTenant> {
     let gone = call.change(pb::DeleteTenantRequest { name: name.clone() }).await?;
     Ok(ChangedTenant { tenant: name, unreached_nodes: gone.unreached_node_ids })
 }
 
-async fn rotate_tenant_key(call: Arc<Call>, Named { name }: Named) -> Answered<ChangedTenant> {
+async fn rotate_tenant_key(call: Arc<Call>, Named { name }: Named) -> RestResult<ChangedTenant> {
     let saved = call.change(pb::RotateTenantKeyRequest { name, ..Default::default() }).await?;
     Ok(changed(saved.tenant, saved.unreached_node_ids))
 }
 
-async fn erase_tenant(call: Arc<Call>, Erase { name, confirm }: Erase) -> Answered<ErasureView> {
+async fn erase_tenant(call: Arc<Call>, Erase { name, confirm }: Erase) -> RestResult<ErasureView> {
     if confirm != name {
         return Err(invalid("confirm", "must be the tenant's name: nothing was erased"));
     }
     Ok(ErasureView::of(&name, &call.change(pb::EraseTenantRequest { name: confirm }).await?))
 }
 
-async fn export_tenant_keys(call: Arc<Call>, Export { name, passphrase }: Export) -> Answered<TenantKeys> {
+async fn export_tenant_keys(call: Arc<Call>, Export { name, passphrase }: Export) -> RestResult<TenantKeys> {
     let keys = call.ask(pb::ExportTenantKeysRequest { name: name.clone(), passphrase }).await?.keys;
     Ok(TenantKeys { tenant: name, keys })
 }
 
-async fn import_tenant_keys(call: Arc<Call>, Import { keys, passphrase }: Import) -> Answered<ChangedTenant> {
+async fn import_tenant_keys(call: Arc<Call>, Import { keys, passphrase }: Import) -> RestResult<ChangedTenant> {
     let taken = call.change(pb::ImportTenantKeysRequest { keys, passphrase }).await?;
     Ok(changed(taken.tenant, taken.unreached_node_ids))
 }

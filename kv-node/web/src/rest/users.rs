@@ -6,7 +6,7 @@ use kv_proto::pb::access::v1 as pb;
 use kv_view::access::{ApiKeyView, CallerView, Names, RoleView, UserView, granted_names, mode_name, parse_grant};
 
 use super::keyspaces::known;
-use super::route::{Answered, Named, Nothing, Route, inputs, outputs, route};
+use super::route::{Named, NoInput, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::problem::invalid;
 
@@ -70,7 +70,7 @@ inputs! {
         #[serde(default)]
         valid_seconds: u64,
     }
-    struct WhichKey { id: String }
+    struct ApiKeyPath { id: String }
     struct Security {
         security: Mode,
         #[serde(default)]
@@ -106,26 +106,26 @@ async fn names(call: &Call) -> Names {
         .collect()
 }
 
-async fn login(call: Arc<Call>, Login { user, password }: Login) -> Answered<Token> {
+async fn login(call: Arc<Call>, Login { user, password }: Login) -> RestResult<Token> {
     let pb::LoginResponse { token, expires_ms } = call.ask(pb::LoginRequest { user, password }).await?;
     Ok(Token { token, expires_ms })
 }
 
-async fn whoami(call: Arc<Call>, _: Nothing) -> Answered<CallerView> {
+async fn whoami(call: Arc<Call>, _: NoInput) -> RestResult<CallerView> {
     let caller = call.ask(pb::GetCallerRequest {}).await?;
     Ok(CallerView::of(&caller, &granted_names(&caller)))
 }
 
-async fn list_users(call: Arc<Call>, _: Nothing) -> Answered<Users> {
+async fn list_users(call: Arc<Call>, _: NoInput) -> RestResult<Users> {
     Ok(Users { users: call.ask(pb::ListUsersRequest {}).await?.users.iter().map(UserView::of).collect() })
 }
 
-async fn save_user(call: &Call, request: pb::SaveUserRequest) -> Answered<OneUser> {
+async fn save_user(call: &Call, request: pb::SaveUserRequest) -> RestResult<OneUser> {
     let saved = call.change(request).await?;
     Ok(OneUser { user: UserView::of(&saved.user.unwrap_or_default()), unreached_nodes: saved.unreached_node_ids })
 }
 
-async fn create_user(call: Arc<Call>, NewUser { name, password, roles, tenant }: NewUser) -> Answered<OneUser> {
+async fn create_user(call: Arc<Call>, NewUser { name, password, roles, tenant }: NewUser) -> RestResult<OneUser> {
     save_user(
         &call,
         pb::SaveUserRequest { name, create: true, password, add_roles: roles, tenant, ..Default::default() },
@@ -133,7 +133,7 @@ async fn create_user(call: Arc<Call>, NewUser { name, password, roles, tenant }:
     .await
 }
 
-async fn update_user(call: Arc<Call>, input: UserChange) -> Answered<OneUser> {
+async fn update_user(call: Arc<Call>, input: UserChange) -> RestResult<OneUser> {
     let UserChange { name, password, clear_password, add_roles, remove_roles, tenant } = input;
     save_user(
         &call,
@@ -142,21 +142,21 @@ async fn update_user(call: Arc<Call>, input: UserChange) -> Answered<OneUser> {
     .await
 }
 
-async fn delete_user(call: Arc<Call>, Named { name }: Named) -> Answered<DeletedUser> {
+async fn delete_user(call: Arc<Call>, Named { name }: Named) -> RestResult<DeletedUser> {
     let gone = call.change(pb::DeleteUserRequest { name: name.clone() }).await?;
     Ok(DeletedUser { user: name, unreached_nodes: gone.unreached_node_ids })
 }
 
-async fn list_roles(call: Arc<Call>, _: Nothing) -> Answered<Roles> {
+async fn list_roles(call: Arc<Call>, _: NoInput) -> RestResult<Roles> {
     let (roles, names) = (call.ask(pb::ListRolesRequest {}).await?.roles, names(&call).await);
     Ok(Roles { roles: roles.iter().map(|role| RoleView::of(role, &names)).collect() })
 }
 
-fn grants(field: &str, given: &[String]) -> Answered<Vec<pb::NamedGrant>> {
+fn grants(field: &str, given: &[String]) -> RestResult<Vec<pb::NamedGrant>> {
     given.iter().map(|text| parse_grant(text).map_err(|why| invalid(field, why))).collect()
 }
 
-async fn save_role(call: &Call, request: pb::SaveRoleRequest) -> Answered<OneRole> {
+async fn save_role(call: &Call, request: pb::SaveRoleRequest) -> RestResult<OneRole> {
     let saved = call.change(request).await?;
     Ok(OneRole {
         role: RoleView::of(&saved.role.unwrap_or_default(), &names(call).await),
@@ -164,38 +164,38 @@ async fn save_role(call: &Call, request: pb::SaveRoleRequest) -> Answered<OneRol
     })
 }
 
-async fn create_role(call: Arc<Call>, input: NewRole) -> Answered<OneRole> {
+async fn create_role(call: Arc<Call>, input: NewRole) -> RestResult<OneRole> {
     let add = grants("grants", &input.grants)?;
     save_role(&call, pb::SaveRoleRequest { name: input.name, create: true, add, remove: Vec::new() }).await
 }
 
-async fn update_role(call: Arc<Call>, input: RoleChange) -> Answered<OneRole> {
+async fn update_role(call: Arc<Call>, input: RoleChange) -> RestResult<OneRole> {
     let (add, remove) = (grants("grant", &input.grant)?, grants("revoke", &input.revoke)?);
     save_role(&call, pb::SaveRoleRequest { name: input.name, create: false, add, remove }).await
 }
 
-async fn delete_role(call: Arc<Call>, Named { name }: Named) -> Answered<DeletedRole> {
+async fn delete_role(call: Arc<Call>, Named { name }: Named) -> RestResult<DeletedRole> {
     let gone = call.change(pb::DeleteRoleRequest { name: name.clone() }).await?;
     Ok(DeletedRole { role: name, unreached_nodes: gone.unreached_node_ids })
 }
 
-async fn list_api_keys(call: Arc<Call>, _: Nothing) -> Answered<ApiKeys> {
+async fn list_api_keys(call: Arc<Call>, _: NoInput) -> RestResult<ApiKeys> {
     let users = call.ask(pb::ListUsersRequest {}).await?.users;
     Ok(ApiKeys { keys: users.iter().flat_map(|user| user.keys.iter().map(|key| ApiKeyView::of(user, key))).collect() })
 }
 
-async fn create_api_key(call: Arc<Call>, NewKey { user, note, valid_seconds }: NewKey) -> Answered<MadeApiKey> {
+async fn create_api_key(call: Arc<Call>, NewKey { user, note, valid_seconds }: NewKey) -> RestResult<MadeApiKey> {
     let made =
         call.change(pb::CreateKeyRequest { user: user.clone(), note, valid_seconds, ..Default::default() }).await?;
     Ok(MadeApiKey { key: made.key, id: made.key_id, user, expires_ms: made.expires_ms })
 }
 
-async fn delete_api_key(call: Arc<Call>, WhichKey { id }: WhichKey) -> Answered<DeletedApiKey> {
+async fn delete_api_key(call: Arc<Call>, ApiKeyPath { id }: ApiKeyPath) -> RestResult<DeletedApiKey> {
     let gone = call.change(pb::DeleteKeyRequest { key_id: id.clone() }).await?;
     Ok(DeletedApiKey { key: id, unreached_nodes: gone.unreached_node_ids })
 }
 
-async fn set_security(call: Arc<Call>, Security { security, force }: Security) -> Answered<SecurityMode> {
+async fn set_security(call: Arc<Call>, Security { security, force }: Security) -> RestResult<SecurityMode> {
     let mode = match security {
         Mode::Open => pb::SecurityMode::Open,
         Mode::Started => pb::SecurityMode::Started,

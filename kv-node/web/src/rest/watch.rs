@@ -31,7 +31,7 @@ use tonic::Status;
 
 use self::event_id::EventIds;
 use super::fields;
-use super::route::{Answer, Answered, Route, document, inputs, outputs, route};
+use super::route::{RestResponse, RestResult, Route, document, inputs, outputs, route};
 use crate::barrier::{self, Scope};
 use crate::budget::SMALL_BYTES;
 use crate::call::{Call, decode};
@@ -40,7 +40,7 @@ use crate::problem::{Problem, invalid};
 pub(super) fn routes() -> Vec<Route> {
     vec![
         route("GET /v1/keyspaces/{keyspace}/watch", watch_keys, "Watch", "Watch for changes, as server-sent events")
-            .heeds(&[(
+            .with_headers(&[(
                 "Last-Event-ID",
                 "Resume after this event. EventSource sends it on reconnect, and it overrides from.",
             )]),
@@ -79,7 +79,7 @@ outputs! {
 
 /// An idle watch sends its position at this interval. That keeps the client's position from being compacted, and
 /// proxies from closing the connection.
-const QUIET: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
@@ -104,7 +104,7 @@ struct Events {
     previous: bool,
 }
 
-async fn watch_keys(call: Arc<Call>, input: Watch) -> Answered<Events> {
+async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
     let keys = match (
         fields::bytes("key", input.key, input.key_base64)?,
         fields::bytes("prefix", input.prefix, input.prefix_base64)?,
@@ -152,12 +152,12 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> Answered<Events> {
 }
 
 /// Parses an event ID, or a position as kvctl prints it.
-fn position(text: &str) -> Answered<Vec<pb::WatchPosition>> {
+fn position(text: &str) -> RestResult<Vec<pb::WatchPosition>> {
     event_id::decode(text).ok_or_else(|| invalid("from", "is damaged: copy the id of the last event exactly"))
 }
 
 /// Starts a watch, and returns its messages and its first position.
-async fn begin(call: &Call, start: pb::StartWatch, deadline: Instant) -> Answered<(Messages, Positions)> {
+async fn begin(call: &Call, start: pb::StartWatch, deadline: Instant) -> RestResult<(Messages, Positions)> {
     let mut messages =
         call.stream(pb::WatchRequest { watch_id: 1, request: Some(pb::watch_request::Request::Start(start)) }).await?;
     let Some(WatchMessage::Started(started)) = timeout_at(deadline, next(&mut messages)).await.unwrap_or(Ok(None))?
@@ -169,7 +169,7 @@ async fn begin(call: &Call, start: pb::StartWatch, deadline: Instant) -> Answere
 
 /// Advances the shards of a watch to `target` by starting a second watch on the same keys. Returns the lowest shard
 /// position afterwards; all later commits are above it.
-async fn run_barrier(call: &Call, mut start: pb::StartWatch, target: Timestamp) -> Answered<Timestamp> {
+async fn run_barrier(call: &Call, mut start: pb::StartWatch, target: Timestamp) -> RestResult<Timestamp> {
     start.header.get_or_insert_default().began = target.0;
     let begun = begin(call, start, call.deadline.max(Instant::now() + barrier::INTERVAL)).await;
     let (_, reached) = begun.inspect_err(|problem| {
@@ -179,7 +179,7 @@ async fn run_barrier(call: &Call, mut start: pb::StartWatch, target: Timestamp) 
 }
 
 /// Returns the next message, or `None` if the node closed the stream. The client can then reconnect and resume.
-async fn next(messages: &mut Messages) -> Answered<Option<WatchMessage>> {
+async fn next(messages: &mut Messages) -> RestResult<Option<WatchMessage>> {
     let Some(Ok(message)) = messages.next().await else { return Ok(None) };
     match decode::<pb::WatchResponse>(message)?.response {
         Some(WatchMessage::Ended(failure)) => Err(Problem::of(Explained::from_failure(failure), Outcome::NotApplied)),
@@ -228,8 +228,8 @@ impl Events {
         }))
     }
 
-    async fn await_event(&mut self) -> Answered<Option<String>> {
-        let until = Instant::now() + QUIET;
+    async fn await_event(&mut self) -> RestResult<Option<String>> {
+        let until = Instant::now() + KEEPALIVE_INTERVAL;
         while self.left > 0 {
             let event = self.commit();
             if self.changes.is_empty() {
@@ -250,7 +250,7 @@ impl Events {
         Ok(None)
     }
 
-    fn gather(&mut self, message: pb::WatchChanges) -> Answered<()> {
+    fn gather(&mut self, message: pb::WatchChanges) -> RestResult<()> {
         let bytes = message.encoded_len();
         if bytes > SMALL_BYTES {
             self.held.push(self.call.shared.answers.take(bytes)?);
@@ -263,14 +263,14 @@ impl Events {
     }
 }
 
-impl Answer for Events {
+impl RestResponse for Events {
     fn describe(schemas: &mut SchemaGenerator) -> Value {
         let about = "One event per commit. An event of type error holds problem details and ends the stream.";
         let data = json!({ "x-data": schemas.subschema_for::<Commit>() });
         json!({ "200": { "description": about, "content": { "text/event-stream": data } } })
     }
 
-    fn respond(mut self, _: &Call) -> Answered<Response> {
+    fn respond(mut self, _: &Call) -> RestResult<Response> {
         let first = stream::iter([Bytes::from(self.event(Vec::new()))]);
         let events = first.chain(stream::unfold(self, async |mut events| Some((events.next().await?, events))));
         let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];

@@ -11,7 +11,7 @@ use kv_resp::Reply;
 use super::commands;
 use crate::args::{Args, integer};
 use crate::db::{Db, Expiry, STRING_BYTES_MAX};
-use crate::fault::{Result, SYNTAX, TOO_LONG, error};
+use crate::errors::{Result, SYNTAX, TOO_LONG, error};
 use crate::spec::Keys;
 
 commands! {

@@ -8,7 +8,7 @@ use kv_resp::Reply;
 use super::commands;
 use crate::args::{Args, integer, quoted};
 use crate::db::Db;
-use crate::fault::{Fault, NOT_INTEGER, Result, error};
+use crate::errors::{CommandError, NOT_INTEGER, Result, error};
 use crate::spec::Keys;
 
 commands! {
@@ -46,7 +46,7 @@ impl Unit {
     pub(super) const AT_MS: Self = Self { ms: 1, is_from_now: false };
 
     /// Converts a time argument to Unix time in milliseconds. Returns `None` on overflow.
-    pub(super) fn moment(self, time: i64, now: u64) -> Option<i64> {
+    pub(super) fn to_unix_ms(self, time: i64, now: u64) -> Option<i64> {
         time.checked_mul(self.ms.into())?.checked_add_unsigned(self.origin(now))
     }
 
@@ -55,7 +55,7 @@ impl Unit {
     }
 }
 
-pub(super) fn invalid_time(command: &str) -> Fault {
+pub(super) fn invalid_time(command: &str) -> CommandError {
     format!("ERR invalid expire time in '{command}' command").into()
 }
 
@@ -95,7 +95,7 @@ fn conditions(mut args: Args<'_>) -> Result<[bool; 4]> {
 fn expire(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {
     let (key, time) = (args.take()?, args.take()?);
     let [if_none, if_any, if_later, if_sooner] = conditions(args)?;
-    let at = unit.moment(integer(time).ok_or(NOT_INTEGER)?, db.now()).ok_or_else(|| invalid_time(args.name()))?;
+    let at = unit.to_unix_ms(integer(time).ok_or(NOT_INTEGER)?, db.now()).ok_or_else(|| invalid_time(args.name()))?;
     let at = u64::try_from(at).unwrap_or(0);
     let is_refused = match db.expiry(key)? {
         None => if_any || if_later || db.kind(key)?.is_none(),
@@ -125,8 +125,8 @@ mod tests {
     fn a_key_is_there_until_its_time_and_tells_what_is_left() {
         let memory = Memory::default();
         memory.run("SET a 1 PX 2500");
-        let told = ["TTL a", "PTTL a", "EXPIRETIME a", "PEXPIRETIME a"].map(|line| memory.run(line));
-        assert_eq!(told, [3, 2500, 4, 3500].map(Reply::Integer));
+        let matches = ["TTL a", "PTTL a", "EXPIRETIME a", "PEXPIRETIME a"].map(|line| memory.run(line));
+        assert_eq!(matches, [3, 2500, 4, 3500].map(Reply::Integer));
         let left = |now| memory.execute(job(&["PTTL a"]), &Context { now, ..Context::default() }).reply;
         assert_eq!([3499, 3500].map(left), [1, -2].map(Reply::Integer));
     }

@@ -8,7 +8,7 @@ use super::keys::{picking, scanning};
 use super::strings::{OVERFLOW, decimal};
 use crate::args::{Args, float, integer};
 use crate::db::Db;
-use crate::fault::{NOT_FLOAT, Result, error};
+use crate::errors::{NOT_FLOAT, Result, error};
 use crate::spec::Keys;
 use crate::value::Kind;
 use crate::value::tree::Entry;

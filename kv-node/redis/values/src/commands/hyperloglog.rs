@@ -14,7 +14,7 @@ use self::sketch::{REGISTERS, Sketch};
 use super::commands;
 use crate::args::Args;
 use crate::db::{Db, Expiry};
-use crate::fault::Result;
+use crate::errors::Result;
 use crate::spec::Keys;
 
 commands! {

@@ -15,7 +15,7 @@ use self::scanning::{Options, Pattern};
 use super::commands;
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{Fault, NO_KEY, Result, SYNTAX, error};
+use crate::errors::{CommandError, NO_KEY, Result, SYNTAX, error};
 use crate::spec::Keys;
 use crate::value::Kind;
 
@@ -53,7 +53,7 @@ commands! {
         "key [SAMPLES count]", "Estimates the size of a key and its value in bytes.";
 }
 
-const OTHER_DATABASE: Fault =
+const OTHER_DATABASE: CommandError =
     error("ERR a transaction cannot span databases: read the key from one database and write it to the other");
 
 /// The page limit of SCAN with TYPE. It reads every key's head row, and all must fit one round's memory even if they

@@ -13,7 +13,7 @@ use super::commands;
 use super::keys::picking::signed;
 use crate::args::{Args, positions};
 use crate::db::Db;
-use crate::fault::{NO_KEY, Result, SYNTAX, error};
+use crate::errors::{NO_KEY, Result, SYNTAX, error};
 use crate::spec::Keys;
 use crate::value::Kind;
 use crate::value::tree::Tree;

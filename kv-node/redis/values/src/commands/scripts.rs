@@ -24,11 +24,11 @@ use super::commands;
 use super::streams::help;
 use crate::args::{Args, quoted};
 use crate::db::Db;
-use crate::fault::{Fault, Result, error};
+use crate::errors::{CommandError, Result, error};
 use crate::spec::Keys;
 
 const KEYS: Keys = Keys::Counted { before: 0, at: 2 };
-const NO_SCRIPT: Fault = error("NOSCRIPT No matching script. Please use EVAL.");
+const NO_SCRIPT: CommandError = error("NOSCRIPT No matching script. Please use EVAL.");
 /// The length of a SHA-1 in hexadecimal.
 const NAME_BYTES: usize = 40;
 

@@ -8,7 +8,7 @@ use kv_resp::Reply;
 use super::commands;
 use crate::args::{Args, wrong_number};
 use crate::db::Db;
-use crate::fault::{Fault, Result};
+use crate::errors::{CommandError, Result};
 use crate::spec::Keys;
 
 commands! {
@@ -49,7 +49,7 @@ fn publish(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Returns each key's version as eight bytes, which the connection keeps until EXEC.
 fn watch(db: &mut Db, args: Args<'_>) -> Result<Reply> {
-    let version = |key| Ok(Reply::Bulk(db.version(key)?.ok_or(Fault::Defer)?.to_be_bytes().to_vec().into()));
+    let version = |key| Ok(Reply::Bulk(db.version(key)?.ok_or(CommandError::Defer)?.to_be_bytes().to_vec().into()));
     args.rest().iter().map(version).collect::<Result<_>>().map(Reply::Array)
 }
 

@@ -13,7 +13,7 @@ use super::commands;
 use super::keys::{picking, scanning};
 use crate::args::{Args, integer};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 use crate::spec::Keys;
 use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};

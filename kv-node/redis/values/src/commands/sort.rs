@@ -10,10 +10,10 @@ use kv_resp::Reply;
 
 use super::commands;
 use super::sorted_sets::ranges::loose_float;
-use super::sorted_sets::scored::Scored;
+use super::sorted_sets::scored::SortedSet;
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, WRONG_TYPE, error};
+use crate::errors::{Result, SYNTAX, WRONG_TYPE, error};
 use crate::rows::head_key;
 use crate::spec::Keys;
 use crate::value::Kind;
@@ -55,9 +55,9 @@ impl<'a> Pattern<'a> {
     }
 
     /// Prefetches the keys that the elements map to.
-    fn expect(&self, db: &Db, elements: &[Bytes]) {
+    fn prefetch(&self, db: &Db, elements: &[Bytes]) {
         if let Self::Key(before, after, _) = *self {
-            db.expect(elements.iter().map(|element| [before, element, after].concat().into()));
+            db.prefetch(elements.iter().map(|element| [before, element, after].concat().into()));
         }
     }
 
@@ -150,7 +150,7 @@ impl<'a> Query<'a> {
 
     /// Sorts the elements. Numeric ties are broken by the elements' bytes; alphabetic ties keep their order.
     fn sorted(&self, db: &mut Db, elements: Vec<Bytes>) -> Result<Vec<Bytes>> {
-        self.by.expect(db, &elements);
+        self.by.prefetch(db, &elements);
         let mut weighed = Vec::with_capacity(elements.len());
         for element in elements {
             let weight = self.by.look_up(db, &element)?;
@@ -182,7 +182,7 @@ fn read(db: &mut Db, key: &Bytes, kind: Kind, positions: Range<u64>) -> Result<V
             db.collection_or_new(key, kind)?.main.range(positions)?.into_iter().map(|entry| entry.1).collect()
         }
         Kind::Set => db.collection_or_new(key, kind)?.table().all()?.into_iter().map(|entry| entry.0).collect(),
-        Kind::SortedSet => Scored::or_new(db, key)?.range(positions)?.into_iter().map(|member| member.0).collect(),
+        Kind::SortedSet => SortedSet::or_new(db, key)?.range(positions)?.into_iter().map(|member| member.0).collect(),
         Kind::String | Kind::Hash | Kind::Stream => return Err(WRONG_TYPE),
     })
 }
@@ -190,7 +190,7 @@ fn read(db: &mut Db, key: &Bytes, kind: Kind, positions: Range<u64>) -> Result<V
 fn sort(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, mut query, mut found) = (args.take()?, Query::parse(args)?, Vec::new());
     let elements = query.elements(db, key)?;
-    query.gets.iter().for_each(|pattern| pattern.expect(db, &elements));
+    query.gets.iter().for_each(|pattern| pattern.prefetch(db, &elements));
     for element in elements {
         for pattern in &query.gets {
             let value = pattern.look_up(db, &element)?;

@@ -14,12 +14,12 @@ use kv_resp::{Reply, double_text};
 use self::combining::Operation::{Difference, Intersection, Union};
 use self::popping::End;
 use self::ranges::By;
-use self::scored::{Member, Scored};
+use self::scored::{Member, SortedSet};
 use super::commands;
 use super::keys::{picking, scanning};
 use crate::args::{Args, wrong_number};
 use crate::db::Db;
-use crate::fault::{Result, error};
+use crate::errors::{Result, error};
 use crate::spec::Keys;
 use crate::value::Kind;
 
@@ -113,7 +113,7 @@ fn listed(members: Vec<Member>, with_scores: bool) -> Reply {
 
 fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
-    let Some(mut set) = Scored::of(db, key)? else { return Ok(Reply::Integer(0)) };
+    let Some(mut set) = SortedSet::of(db, key)? else { return Ok(Reply::Integer(0)) };
     let removed: u64 = args.rest().iter().map(|member| set.remove(member).map(u64::from)).sum::<Result<_>>()?;
     if removed > 0 {
         db.notify('z', "zrem", key);
@@ -122,12 +122,12 @@ fn remove(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn length(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    Ok(Scored::of(db, args.take()?)?.map_or(0, |set| set.len()).into())
+    Ok(SortedSet::of(db, args.take()?)?.map_or(0, |set| set.len()).into())
 }
 
 /// Returns the scores for the arguments `key member [member ...]`.
 pub(super) fn scores(db: &mut Db, mut args: Args<'_>) -> Result<Vec<Option<f64>>> {
-    let mut set = Scored::of(db, args.take()?)?;
+    let mut set = SortedSet::of(db, args.take()?)?;
     args.rest().iter().map(|member| set.as_mut().map_or(Ok(None), |set| set.score(member))).collect()
 }
 
@@ -139,7 +139,7 @@ fn rank(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let with_score = args.keyword("WITHSCORE");
     args.end()?;
     let missing = if with_score { Reply::NullArray } else { Reply::Null };
-    let Some(mut set) = Scored::of(db, key)? else { return Ok(missing) };
+    let Some(mut set) = SortedSet::of(db, key)? else { return Ok(missing) };
     let Some(score) = set.score(member)? else { return Ok(missing) };
     let before = set.rank(score, member)?;
     let rank = if args.name() == "zrank" { before } else { set.len().saturating_sub(before + 1) };

@@ -15,7 +15,7 @@ use super::commands;
 use super::expiry::{Unit, expire_at, invalid_time, persist};
 use crate::args::{Args, integer};
 use crate::db::{Db, Expiry, STRING_BYTES_MAX};
-use crate::fault::{Fault, NOT_INTEGER, Result, SYNTAX, TOO_LONG, error};
+use crate::errors::{CommandError, NOT_INTEGER, Result, SYNTAX, TOO_LONG, error};
 use crate::spec::Keys;
 use crate::value::{Kind, marking_bytes};
 
@@ -59,21 +59,21 @@ commands! {
 }
 
 /// The error for a sum that does not fit 64 bits.
-pub(crate) const OVERFLOW: Fault = error("ERR increment or decrement would overflow");
+pub(crate) const OVERFLOW: CommandError = error("ERR increment or decrement would overflow");
 
 const UNITS: [(&str, Unit); 4] =
     [("EX", Unit::SECONDS), ("PX", Unit::MS), ("EXAT", Unit::AT_SECONDS), ("PXAT", Unit::AT_MS)];
 
 /// The expiry option of SET or GETEX. An option may be repeated, but different ones cannot be combined.
 #[derive(Clone, Copy)]
-enum Life<'a> {
-    Unsaid,
+enum ExpiryOption<'a> {
+    Unset,
     /// KEEPTTL for SET, or PERSIST for GETEX.
     Flagged,
     Timed(Unit, &'a Bytes),
 }
 
-impl<'a> Life<'a> {
+impl<'a> ExpiryOption<'a> {
     /// Parses the next argument as an expiry option, and checks that it is compatible with this one.
     fn and_next(self, args: &mut Args<'a>, flag: &str) -> Result<Self> {
         if args.keyword(flag) {
@@ -83,7 +83,7 @@ impl<'a> Life<'a> {
         match self {
             Self::Flagged => Err(SYNTAX),
             Self::Timed(before, _) if before != unit => Err(SYNTAX),
-            Self::Unsaid | Self::Timed(..) => Ok(Self::Timed(unit, args.take()?)),
+            Self::Unset | Self::Timed(..) => Ok(Self::Timed(unit, args.take()?)),
         }
     }
 }
@@ -91,7 +91,7 @@ impl<'a> Life<'a> {
 /// Converts a time argument to an expiry time. Unlike EXPIRE, these commands require a positive value.
 fn end_of(db: &Db, unit: Unit, time: &[u8], command: &str) -> Result<u64> {
     let time = integer(time).ok_or(NOT_INTEGER)?;
-    let at = unit.moment(time, db.now()).filter(|_| time > 0);
+    let at = unit.to_unix_ms(time, db.now()).filter(|_| time > 0);
     at.map(i64::unsigned_abs).ok_or_else(|| invalid_time(command))
 }
 
@@ -106,7 +106,7 @@ fn store(db: &mut Db, key: &Bytes, string: &Bytes, expiry: Expiry) -> Result<()>
 
 fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, string) = (args.take()?, args.take()?);
-    let (mut must_exist, mut returns_old, mut life) = (None, false, Life::Unsaid);
+    let (mut must_exist, mut returns_old, mut expiry_option) = (None, false, ExpiryOption::Unset);
     while !args.is_empty() {
         if must_exist != Some(true) && args.keyword("NX") {
             must_exist = Some(false);
@@ -115,13 +115,13 @@ fn set(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         } else if args.keyword("GET") {
             returns_old = true;
         } else {
-            life = life.and_next(&mut args, "KEEPTTL")?;
+            expiry_option = expiry_option.and_next(&mut args, "KEEPTTL")?;
         }
     }
-    let expiry = match life {
-        Life::Unsaid => Expiry::Never,
-        Life::Flagged => Expiry::Keep,
-        Life::Timed(unit, time) => Expiry::At(end_of(db, unit, time, args.name())?),
+    let expiry = match expiry_option {
+        ExpiryOption::Unset => Expiry::Never,
+        ExpiryOption::Flagged => Expiry::Keep,
+        ExpiryOption::Timed(unit, time) => Expiry::At(end_of(db, unit, time, args.name())?),
     };
     let before = if returns_old { db.string(key)? } else { None };
     if must_exist.is_some() && must_exist != Some(db.kind(key)?.is_some()) {
@@ -154,15 +154,15 @@ fn take(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn get_and_expire(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let (key, mut life) = (args.take()?, Life::Unsaid);
+    let (key, mut expiry_option) = (args.take()?, ExpiryOption::Unset);
     while !args.is_empty() {
-        life = life.and_next(&mut args, "PERSIST")?;
+        expiry_option = expiry_option.and_next(&mut args, "PERSIST")?;
     }
     let Some(string) = db.string(key)? else { return Ok(Reply::Null) };
-    match life {
-        Life::Unsaid => {}
-        Life::Flagged => drop(persist(db, key)?),
-        Life::Timed(unit, time) => expire_at(db, key, end_of(db, unit, time, args.name())?)?,
+    match expiry_option {
+        ExpiryOption::Unset => {}
+        ExpiryOption::Flagged => drop(persist(db, key)?),
+        ExpiryOption::Timed(unit, time) => expire_at(db, key, end_of(db, unit, time, args.name())?)?,
     }
     Ok(string.into())
 }
@@ -216,8 +216,8 @@ fn get_range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, first, last) = (args.take()?, args.integer()?, args.integer()?);
     let string = db.string(key)?.unwrap_or_default();
     let length = string.len() as i64;
-    let place = |index: i64| if index < 0 { (length + index).max(0) } else { index.min(length) };
-    let (start, end) = (place(first), (place(last) + 1).min(length));
+    let resolve = |index: i64| if index < 0 { (length + index).max(0) } else { index.min(length) };
+    let (start, end) = (resolve(first), (resolve(last) + 1).min(length));
     let is_empty = start >= end || (last < first && first < 0);
     Ok(if is_empty { Bytes::new() } else { string.slice(start as usize..end as usize) }.into())
 }
@@ -261,14 +261,14 @@ mod tests {
 
     use super::*;
     use crate::memory::{Memory, job};
-    use crate::round::{Bundle, Context, evaluate};
+    use crate::round::{Context, JobBatch, evaluate};
     use crate::rows::Rows;
 
     #[test]
     fn replacing_a_key_does_not_read_it() {
         let rows: Rc<dyn Rows> = Rc::new(Memory::default());
         let jobs = vec![job(&["SET a 1", "SET b 1 EX 5", "SETEX c 5 1", "MSET d 1 e 1"])];
-        let round = evaluate(&[Bundle { jobs, ..Bundle::default() }], &rows, &Context::default()).unwrap();
+        let round = evaluate(&[JobBatch { jobs, ..JobBatch::default() }], &rows, &Context::default()).unwrap();
         assert_eq!((round.batch.conditions.len(), round.batch.edits.len()), (0, 5));
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Publication, Rights, Wait};
 
 use super::Db;
-use crate::fault::{Fault, Result};
+use crate::errors::{CommandError, Result};
 
 /// The side effects of the running job.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub struct Effects {
     /// When the job's first script started.
     scripts_began: Option<Instant>,
     /// The error that aborted the job. No further command runs, even if a script catches it.
-    pub(crate) fault: Option<Fault>,
+    pub(crate) fault: Option<CommandError>,
 }
 
 impl Effects {
@@ -46,8 +46,8 @@ impl Db {
 
     /// Queues a message, which is published once the job has committed.
     pub fn publish(&mut self, publication: Publication) -> Result<()> {
-        if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
-            return Err(Fault::Abort("NOPERM this user has no permissions to publish".to_owned()));
+        if self.permissions.as_ref().is_some_and(|permissions| permissions.write.is_empty()) {
+            return Err(CommandError::Abort("NOPERM this user has no permissions to publish".to_owned()));
         }
         self.hold(publication.channel.len() + publication.payload.len() + size_of::<Publication>())?;
         self.effects.publications.push(publication);
@@ -62,7 +62,7 @@ impl Db {
     }
 
     /// Aborts the job, so that none of its writes are applied.
-    pub fn fail(&mut self, fault: Fault) {
+    pub fn fail(&mut self, fault: CommandError) {
         self.effects.fault.get_or_insert(fault);
     }
 
@@ -77,8 +77,8 @@ impl Db {
         *self.effects.scripts_began.get_or_insert_with(Instant::now)
     }
 
-    pub(crate) fn begin_job(&mut self, rights: Option<Rights>) {
-        self.rights = rights;
+    pub(crate) fn begin_job(&mut self, permissions: Option<Rights>) {
+        self.permissions = permissions;
     }
 
     pub(crate) fn end_job(&mut self) -> Effects {

@@ -5,7 +5,7 @@ use crate::rows::{Batch, Edit, Sort, head_key};
 use crate::value::Value;
 
 /// The writes and conditions that a round produced.
-pub(crate) struct Flushed {
+pub(crate) struct RoundWrites {
     pub(crate) batch: Batch,
     /// The pages and owner rows of new values. Nothing references them until the batch is applied.
     pub(crate) unseen: Vec<Edit>,
@@ -18,7 +18,7 @@ impl Db {
         (self.heads.len() + self.edits.len(), self.source.held())
     }
 
-    pub(crate) fn flush(self) -> Flushed {
+    pub(crate) fn flush(self) -> RoundWrites {
         let (mut batch, mut unseen) = (Batch { conditions: Vec::new(), edits: self.edits }, Vec::new());
         for (key, head) in self.heads {
             let row = head_key(&key);
@@ -31,7 +31,7 @@ impl Db {
             let value = head.value.map(|value| {
                 let Value::Collection(collection) = &value else { return value.encode(&mut batch.edits) };
                 if !collection.has_pages() {
-                    collection.name_anew(&key);
+                    collection.assign_new_id(&key);
                 }
                 let (owner, had_pages) = (collection.id().key(Sort::Owner, None), collection.has_pages());
                 let edits = if had_pages { &mut batch.edits } else { &mut unseen };
@@ -46,6 +46,6 @@ impl Db {
             });
             batch.edits.push(Edit { key: row, value, expires: head.expires });
         }
-        Flushed { batch, unseen, saw_expired: self.saw_expired }
+        RoundWrites { batch, unseen, saw_expired: self.saw_expired }
     }
 }

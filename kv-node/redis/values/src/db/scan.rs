@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kv_proto::slot::{SLOTS, Slot};
 
 use super::Db;
-use crate::fault::Result;
+use crate::errors::Result;
 use crate::rows::{self, user_key};
 
 /// The most keys fetched by one read.
@@ -34,7 +34,7 @@ impl Db {
             }
             from = next;
         }
-        found.retain(|key| !self.places.contains_key(key));
+        found.retain(|key| !self.head_indexes.contains_key(key));
         let own = self
             .heads
             .iter()

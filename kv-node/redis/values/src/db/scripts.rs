@@ -5,12 +5,12 @@ use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
 
 use super::Db;
-use crate::fault::{Fault, Result, error};
+use crate::errors::{CommandError, Result, error};
 use crate::rows::{Edit, Sort, below};
 
 /// A script stored by EVAL rather than SCRIPT LOAD expires after a week, because some applications generate a new
 /// script for every call.
-const RUN_MS: u64 = 7 * 24 * 3600 * 1000;
+const EVAL_SCRIPT_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
 
 fn key(name: &str) -> Bytes {
     [&Sort::Script.prefix(), name.as_bytes()].concat().into()
@@ -27,7 +27,7 @@ impl Db {
         if text.len() > VALUE_BYTES_MAX {
             return Err(format!("ERR the script has {} bytes; the limit is {VALUE_BYTES_MAX}", text.len()).into());
         }
-        if self.rights.as_ref().is_some_and(|rights| rights.write.is_empty()) {
+        if self.permissions.as_ref().is_some_and(|permissions| permissions.write.is_empty()) {
             return if is_loaded { Err(error("NOPERM this user has no permissions to load scripts")) } else { Ok(()) };
         }
         if let Some(why) = &self.context.refusal {
@@ -35,7 +35,7 @@ impl Db {
         }
         let key = key(name);
         if self.stored_script(&key)?.is_none_or(|(_, expires)| is_loaded && expires.is_some()) {
-            let expires = (!is_loaded).then_some(self.context.now + RUN_MS);
+            let expires = (!is_loaded).then_some(self.context.now + EVAL_SCRIPT_TTL_MS);
             self.edits.push(Edit { key, value: Some(text.clone()), expires });
             self.effects.wrote = true;
         }
@@ -63,7 +63,7 @@ impl Db {
         if self.may_write_all() {
             return Ok(());
         }
-        Err(Fault::Abort("NOPERM this user has no permissions to write all keys of this database".to_owned()))
+        Err(CommandError::Abort("NOPERM this user has no permissions to write all keys of this database".to_owned()))
     }
 
     fn stored_script(&self, key: &Bytes) -> Result<Option<(Bytes, Option<u64>)>> {

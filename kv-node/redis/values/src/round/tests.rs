@@ -5,17 +5,17 @@ use kv_proto::slot::Slot;
 use super::*;
 use crate::memory::{Memory, job};
 
-fn bundle(lines: &[&str]) -> Bundle {
+fn job_batch(lines: &[&str]) -> JobBatch {
     let jobs = (0..).zip(lines).map(|(connection, line)| Job { connection, ..job(&[line]) }).collect();
-    Bundle { jobs, ..Bundle::default() }
+    JobBatch { jobs, ..JobBatch::default() }
 }
 
-fn named(lines: &[&str]) -> Bundle {
-    Bundle { name: Some(bundle_name(Slot::of(b"a"), &[b"1"])), ..bundle(lines) }
+fn named(lines: &[&str]) -> JobBatch {
+    JobBatch { name: Some(job_batch_name(Slot::of(b"a"), &[b"1"])), ..job_batch(lines) }
 }
 
-fn replies(memory: &Memory, bundles: &[Bundle]) -> Vec<Option<Reply>> {
-    memory.round(bundles, &Context::default()).into_iter().flatten().map(|answer| Some(answer?.reply)).collect()
+fn replies(memory: &Memory, job_batches: &[JobBatch]) -> Vec<Option<Reply>> {
+    memory.round(job_batches, &Context::default()).into_iter().flatten().map(|answer| Some(answer?.reply)).collect()
 }
 
 fn numbers<const N: usize>(expected: [Option<i64>; N]) -> [Option<Reply>; N] {
@@ -32,7 +32,7 @@ fn large_list(memory: &Memory, key: &str) {
 #[test]
 fn jobs_see_those_before_them_and_a_hot_key_is_written_once() {
     let rows: Rc<dyn Rows> = Rc::new(Memory::default());
-    let round = evaluate(&[bundle(&["INCR a", "INCR a", "SET b 1"])], &rows, &Context::default()).unwrap();
+    let round = evaluate(&[job_batch(&["INCR a", "INCR a", "SET b 1"])], &rows, &Context::default()).unwrap();
     assert_eq!(round.batch.conditions, [("a".into(), None)], "b was not read");
     assert_eq!(round.batch.edits, [Edit::put("a".into(), "2"), Edit::put("b".into(), "1")]);
 }
@@ -62,7 +62,7 @@ fn a_read_before_a_write_of_its_connection_is_remembered_however_large() {
 #[test]
 fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_later() {
     let (memory, first) = (Memory::default(), named(&["GETDEL a"]));
-    assert_eq!(replies(&memory, &[Bundle { is_repeat: true, ..first.clone() }]), [Some(Reply::Null)]);
+    assert_eq!(replies(&memory, &[JobBatch { is_repeat: true, ..first.clone() }]), [Some(Reply::Null)]);
     memory.run("SET a job");
     assert_eq!((replies(&memory, &[first]), memory.run("GET a")), (vec![Some(Reply::Null)], "job".into()));
 }
@@ -71,7 +71,7 @@ fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_lat
 fn a_job_that_touches_what_it_may_not_leaves_nothing_and_costs_others_nothing() {
     let own = vec![UserRange { start: "a".into(), end: "b".into() }];
     let rights = Some(Rights { read: own.clone(), write: own });
-    let (memory, mut sent) = (Memory::default(), bundle(&["INCR a"]));
+    let (memory, mut sent) = (Memory::default(), job_batch(&["INCR a"]));
     sent.jobs.push(Job { rights, ..job(&["INCR a", "MSET a 9 b 9"]) });
     assert_eq!(replies(&memory, &[sent.clone()]), numbers([Some(1), None]));
     sent.jobs.remove(0);
@@ -87,7 +87,7 @@ fn only_a_user_that_may_write_all_keys_deletes_a_lease() {
         let ranges = vec![UserRange { start: start.into(), end: end.into() }];
         let rights = Some(Rights { read: ranges.clone(), write: ranges });
         let jobs = vec![Job { rights, ..job(&[&format!("DEL {key}")]) }];
-        replies(&memory, &[Bundle { jobs, ..bundle(&[]) }]) == numbers([Some(1)])
+        replies(&memory, &[JobBatch { jobs, ..job_batch(&[]) }]) == numbers([Some(1)])
     };
     assert!(delete("lease:", "lease;", "lease:notes") && delete("", "", "lease:00000000000000a7"));
     assert!(!delete("lease:", "lease;", "lease:00000000000000a7"));
@@ -96,12 +96,12 @@ fn only_a_user_that_may_write_all_keys_deletes_a_lease() {
 #[test]
 fn a_watch_waits_for_the_version_of_what_its_round_wrote_and_a_transaction_goes_by_it() {
     let memory = Memory::default();
-    assert_eq!(replies(&memory, &[bundle(&["INCR a", "WATCH a", "INCR a"])]), numbers([Some(1), None, None]));
+    assert_eq!(replies(&memory, &[job_batch(&["INCR a", "WATCH a", "INCR a"])]), numbers([Some(1), None, None]));
     let Reply::Array(versions) = memory.run("WATCH a") else { panic!() };
     let [Reply::Bulk(version)] = &versions[..] else { panic!() };
     let watched = vec![Watched { key: "a".into(), version: u64::from_be_bytes(version[..].try_into().unwrap()) }];
     let exec = Job { watched, ..job(&["INCR a", "PING"]) };
-    let both = replies(&memory, &[Bundle { jobs: vec![exec.clone(), exec], ..Bundle::default() }]);
+    let both = replies(&memory, &[JobBatch { jobs: vec![exec.clone(), exec], ..JobBatch::default() }]);
     assert!(matches!(&both[..], [Some(Reply::Array(_)), Some(Reply::NullArray)]), "{both:?}");
 }
 
@@ -147,7 +147,8 @@ fn pages_that_go_ahead_of_a_batch_that_fails_touch_no_value() {
     let memory = Memory::default();
     memory.run("RPUSH a first");
     let push = format!("RPUSH a{}", format!(" {}", "y".repeat(1000)).repeat(5000));
-    let late = evaluate(&[bundle(&[&push])], &(Rc::new(memory.clone()) as Rc<dyn Rows>), &Context::default()).unwrap();
+    let late =
+        evaluate(&[job_batch(&[&push])], &(Rc::new(memory.clone()) as Rc<dyn Rows>), &Context::default()).unwrap();
     memory.run(&format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(10)));
     let before = memory.run("LRANGE a 0 -1");
     assert!(
@@ -165,7 +166,7 @@ fn a_new_value_that_would_just_fill_a_batch_leaves_room_for_encryption() {
     let mut goes_ahead = Vec::new();
     for elements in (3900..4200).step_by(20) {
         let push = format!("RPUSH a{}", format!(" {}", "x".repeat(1000)).repeat(elements));
-        let round = evaluate(&[bundle(&[&push])], &rows, &Context::default()).unwrap();
+        let round = evaluate(&[job_batch(&[&push])], &rows, &Context::default()).unwrap();
         let bytes: usize = round.batch.edits.iter().map(|edit| edit.bytes() + GROWTH_BYTES).sum();
         assert!(bytes <= BATCH_BYTES_MAX, "{elements} elements take {bytes} bytes");
         goes_ahead.push(!round.ahead.is_empty());
@@ -195,7 +196,7 @@ fn the_sweep_leaves_what_is_held_and_nothing_else() {
 fn a_job_that_asks_for_all_memory_does_not_overflow_the_size_of_its_round() {
     let memory = Memory::default();
     memory.run("SADD set a");
-    let replies = replies(&memory, &[bundle(&["SRANDMEMBER set -9223372036854775807", "SCARD set"])]);
+    let replies = replies(&memory, &[job_batch(&["SRANDMEMBER set -9223372036854775807", "SCARD set"])]);
     assert!(matches!(&replies[0], Some(Reply::Error(text)) if text.contains("MiB of memory")), "{replies:?}");
 }
 
@@ -204,7 +205,7 @@ fn a_job_that_panics_changes_nothing_and_spares_the_jobs_before_it() {
     let rows: Rc<dyn Rows> = Rc::new(Memory::default());
     let evaluate = |lines: &[&str]| {
         let guard: Guard<'_> = &|job, run| Some(run()).filter(|_| job.commands[0].words[1] != "bug");
-        let round = evaluate_guarded(&[bundle(lines)], &rows, &Context::default(), guard).unwrap();
+        let round = evaluate_guarded(&[job_batch(lines)], &rows, &Context::default(), guard).unwrap();
         let replies: Vec<_> = round.answers.into_iter().flatten().map(|answer| Some(answer?.reply)).collect();
         (replies, round.batch.edits)
     };

@@ -299,7 +299,7 @@ fn sweep_between_steps(world: &RefCell<World>) {
             transfer.is_overdue |= is_late;
         }
         world.memory.commit(&batch);
-        if world.random.random_bool(0.1) { Err(crate::fault::Fault::Unreadable) } else { Ok(()) }
+        if world.random.random_bool(0.1) { Err(crate::errors::CommandError::Unreadable) } else { Ok(()) }
     };
     let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &commit).and_then(|()| garbage(&rows, &commit));
 }

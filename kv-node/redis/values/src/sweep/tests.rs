@@ -8,7 +8,7 @@ use rand::seq::SliceRandom as _;
 
 use super::*;
 use crate::memory::{Memory, job};
-use crate::round::{Bundle, Context, evaluate};
+use crate::round::{Context, JobBatch, evaluate};
 use crate::rows::{Among, Position};
 
 const DAY_MS: u64 = 25 * 3600 * 1000;
@@ -190,8 +190,8 @@ fn a_value_that_changes_while_it_is_read_is_not_reported_as_damaged() {
     write(&old, &dump(&new));
     new.run("LSET a 0 changed");
     for skewed in [Skewed(old.clone(), new.clone()), Skewed(new.clone(), old.clone())] {
-        let bundle = Bundle { jobs: vec![job(&["LINDEX a 0"])], ..Bundle::default() };
-        let round = evaluate(&[bundle], &(Rc::new(skewed) as Rc<dyn Rows>), &Context::default()).unwrap();
+        let job_batch = JobBatch { jobs: vec![job(&["LINDEX a 0"])], ..JobBatch::default() };
+        let round = evaluate(&[job_batch], &(Rc::new(skewed) as Rc<dyn Rows>), &Context::default()).unwrap();
         assert!(!new.commit(&round.batch), "the reply must not be confirmed");
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut as _, Bytes};
 
-use crate::fault::{Result, damaged};
+use crate::errors::{Result, damaged};
 
 pub(super) fn put_number(out: &mut Vec<u8>, number: u64) {
     prost::encoding::encode_varint(number, out);

@@ -11,8 +11,8 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::codec::{Reader, put_bytes, put_number};
-use super::pages::{Pages, Stored, Writer};
-use crate::fault::{Fault, Result, damaged};
+use super::pages::{PagePointer, Pages, Writer};
+use crate::errors::{CommandError, Result, damaged};
 
 /// A key and its value.
 pub type Entry = (Bytes, Bytes);
@@ -23,7 +23,7 @@ pub(super) const PAGE_BYTES: usize = 2048;
 /// The size charged per entry or child, in addition to its key and value.
 const ITEM_BYTES: usize = 16;
 /// The memory overhead per entry.
-pub(super) const HELD_BYTES: usize = size_of::<Entry>();
+pub(super) const ENTRY_MEMORY_BYTES: usize = size_of::<Entry>();
 /// The size limit of a separator key. An inner node splits only with four or more children, so three separators must
 /// fit a row, and those of two roots must fit a head.
 const BOUND_BYTES_MAX: usize = 128 << 10;
@@ -46,7 +46,7 @@ pub(super) enum Node {
 pub(super) struct Child {
     from: Bytes,
     count: u64,
-    stored: Option<Stored>,
+    stored: Option<PagePointer>,
     /// `None` until the page is loaded.
     node: Option<Node>,
     is_changed: bool,
@@ -64,7 +64,7 @@ impl Child {
             if node.height() + 1 != above || node.count() != self.count {
                 return Err(damaged());
             }
-            pages.source.hold(node.bytes() + node.items() * HELD_BYTES)?;
+            pages.source.hold(node.bytes() + node.items() * ENTRY_MEMORY_BYTES)?;
             self.node = Some(node);
         }
         self.node.as_mut().ok_or_else(damaged)
@@ -117,7 +117,7 @@ impl Node {
     /// Returns the rank of the sought entry, and the entry if it exists.
     pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<(u64, Option<&Entry>)> {
         match self {
-            Self::Leaf(entries) => Ok(match place(entries, seek) {
+            Self::Leaf(entries) => Ok(match locate(entries, seek) {
                 Ok(at) => (at as u64, entries.get(at)),
                 Err(at) => (at as u64, None),
             }),
@@ -157,7 +157,7 @@ impl Node {
     ) -> Result<T> {
         match self {
             Self::Leaf(entries) => {
-                let at = place(entries, seek);
+                let at = locate(entries, seek);
                 Ok(edit(entries, at))
             }
             Self::Inner(height, children) => {
@@ -258,7 +258,7 @@ impl Node {
         }
         let child = |_| {
             let (from, count) = (reader.bytes()?, reader.number()?.min(COUNT_MAX));
-            let stored = Some(Stored { page: reader.number()?, stamp: reader.number()? });
+            let stored = Some(PagePointer { page: reader.number()?, stamp: reader.number()? });
             Ok(Child { from, count, stored, node: None, is_changed: false })
         };
         Ok(Self::Inner(height, (0..items).map(child).collect::<Result<_>>()?))
@@ -288,7 +288,7 @@ impl Node {
     }
 }
 
-fn place(entries: &[Entry], seek: Seek<'_>) -> std::result::Result<usize, usize> {
+fn locate(entries: &[Entry], seek: Seek<'_>) -> std::result::Result<usize, usize> {
     match seek {
         Seek::Key(key) => entries.binary_search_by(|(other, _)| other.as_ref().cmp(key)),
         Seek::Index(index) if index < entries.len() as u64 => Ok(index as usize),
@@ -334,7 +334,7 @@ fn parts(children: &[Child], range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
 fn bound(left: &Bytes, right: &Bytes) -> Result<Bytes> {
     let same = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     if same >= BOUND_BYTES_MAX {
-        return Err(Fault::Abort(format!(
+        return Err(CommandError::Abort(format!(
             "ERR two members share a prefix of {} KiB or more, which is not supported",
             BOUND_BYTES_MAX >> 10
         )));

@@ -11,17 +11,17 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::codec::{Reader, put_number};
-use crate::fault::{Fault, Result};
+use crate::errors::{CommandError, Result};
 use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 
 /// The limit on the data that one round reads or creates. It is all in memory at once, at a few times this size.
-const HELD_BYTES_MAX: usize = 256 << 20;
+const ROUND_MEMORY_BYTES_MAX: usize = 256 << 20;
 
 /// A round's row source and memory accounting.
-pub(crate) struct Source {
+pub(crate) struct RowSource {
     pub(crate) rows: Rc<dyn Rows>,
     held: Cell<usize>,
-    /// The cause of the last [`Fault::Torn`].
+    /// The cause of the last [`CommandError::Torn`].
     pub(crate) mismatch: Cell<Option<Mismatch>>,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Mismatch {
     pub(crate) conditions: [(Bytes, Option<u64>); 2],
 }
 
-impl Source {
+impl RowSource {
     pub(crate) fn new(rows: Rc<dyn Rows>) -> Rc<Self> {
         Rc::new(Self { rows, held: Cell::new(0), mismatch: Cell::new(None) })
     }
@@ -42,10 +42,10 @@ impl Source {
     /// Counts bytes that stay in memory until the round ends.
     pub(crate) fn hold(&self, bytes: usize) -> Result<()> {
         // A client chooses `bytes`, and the round adds to the total afterwards.
-        self.held.set(self.held.get().saturating_add(bytes).min(HELD_BYTES_MAX + 1));
-        if self.held.get() > HELD_BYTES_MAX {
-            let most = HELD_BYTES_MAX >> 20;
-            return Err(Fault::Abort(format!(
+        self.held.set(self.held.get().saturating_add(bytes).min(ROUND_MEMORY_BYTES_MAX + 1));
+        if self.held.get() > ROUND_MEMORY_BYTES_MAX {
+            let most = ROUND_MEMORY_BYTES_MAX >> 20;
+            return Err(CommandError::Abort(format!(
                 "ERR the command needs more than {most} MiB of memory: request less data at a time"
             )));
         }
@@ -59,7 +59,7 @@ impl Source {
 
 /// A pointer to a stored page.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stored {
+pub(super) struct PagePointer {
     pub(super) page: u64,
     pub(super) stamp: u64,
 }
@@ -81,14 +81,14 @@ enum Owner {
 
 /// Reads the pages of one value, and tracks the pages that have been freed.
 pub(super) struct Pages {
-    pub(super) source: Rc<Source>,
+    pub(super) source: Rc<RowSource>,
     pub(super) id: Cell<ValueId>,
     origin: OnceCell<Origin>,
     freed: RefCell<Vec<u64>>,
 }
 
 impl Pages {
-    pub(super) fn new(source: &Rc<Source>, id: ValueId) -> Rc<Self> {
+    pub(super) fn new(source: &Rc<RowSource>, id: ValueId) -> Rc<Self> {
         Rc::new(Self {
             source: Rc::clone(source),
             id: Cell::new(id),
@@ -120,7 +120,7 @@ impl Pages {
         self.origin.get().is_some_and(|origin| matches!(origin.owner, Owner::OtherKey { .. }))
     }
 
-    pub(super) fn read(&self, Stored { page, stamp }: Stored) -> Result<Reader> {
+    pub(super) fn read(&self, PagePointer { page, stamp }: PagePointer) -> Result<Reader> {
         let key = self.id.get().key(Sort::Page, Some(page));
         let Some(row) = self.source.rows.get(&key)? else { return Err(self.torn(key, None)) };
         let mut reader = Reader(row.value);
@@ -128,16 +128,16 @@ impl Pages {
     }
 
     /// Records that a row does not fit the head.
-    fn torn(&self, row: Bytes, version: Option<u64>) -> Fault {
+    fn torn(&self, row: Bytes, version: Option<u64>) -> CommandError {
         self.source.mismatch.set(self.origin.get().map(|origin| Mismatch {
             key: origin.key.clone(),
             is_foreign: self.is_foreign(),
             conditions: [(head_key(&origin.key), Some(origin.version)), (row, version)],
         }));
-        Fault::Torn
+        CommandError::Torn
     }
 
-    pub(super) fn free(&self, stored: Option<Stored>) {
+    pub(super) fn free(&self, stored: Option<PagePointer>) {
         self.freed.borrow_mut().extend(stored.map(|stored| stored.page));
     }
 
@@ -156,13 +156,17 @@ pub(super) struct Writer<'e> {
 }
 
 impl Writer<'_> {
-    pub(super) fn write(&mut self, before: Option<Stored>, body: impl FnOnce(&mut Vec<u8>, &mut Self)) -> Stored {
+    pub(super) fn write(
+        &mut self,
+        before: Option<PagePointer>,
+        body: impl FnOnce(&mut Vec<u8>, &mut Self),
+    ) -> PagePointer {
         let page = before.map_or(self.next, |before| before.page);
         self.next = self.next.wrapping_add(before.is_none().into());
         let mut row = Vec::new();
         put_number(&mut row, self.stamp);
         body(&mut row, self);
         self.edits.push(Edit::put(self.id.key(Sort::Page, Some(page)), row));
-        Stored { page, stamp: self.stamp }
+        PagePointer { page, stamp: self.stamp }
     }
 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::tree::{Entry, Tree};
-use crate::fault::Result;
+use crate::errors::Result;
 
 /// A table keeps insertion order up to this many fields.
 const SMALL_FIELDS_MAX: u64 = 128;

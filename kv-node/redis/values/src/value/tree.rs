@@ -14,9 +14,9 @@ use kv_proto::limits::VALUE_BYTES_MAX;
 
 use super::codec::{Reader, put_number};
 pub use super::node::Entry;
-use super::node::{Child, HELD_BYTES, Node, PAGE_BYTES, Seek};
+use super::node::{Child, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek};
 use super::pages::{Pages, Writer};
-use crate::fault::{Fault, Result};
+use crate::errors::{CommandError, Result};
 
 /// The size limit of a key and its value together. The largest entry fills a page by itself.
 pub const ENTRY_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
@@ -119,11 +119,13 @@ impl Tree {
     fn write(&mut self, seek: Seek<'_>, entry: Entry, replaces: bool) -> Result<()> {
         let bytes = entry.0.len() + entry.1.len();
         if bytes > ENTRY_BYTES_MAX {
-            return Err(Fault::Abort(format!("ERR the element has {bytes} bytes; the limit is {ENTRY_BYTES_MAX}")));
+            return Err(CommandError::Abort(format!(
+                "ERR the element has {bytes} bytes; the limit is {ENTRY_BYTES_MAX}"
+            )));
         }
-        self.pages.source.hold(bytes + HELD_BYTES)?;
+        self.pages.source.hold(bytes + ENTRY_MEMORY_BYTES)?;
         self.is_changed = true;
-        self.root.change(seek, &self.pages, |entries, place| match place {
+        self.root.change(seek, &self.pages, |entries, position| match position {
             Ok(at) if replaces => drop(entries.splice(at..=at, [entry])),
             Ok(at) | Err(at) => entries.insert(at, entry),
         })?;

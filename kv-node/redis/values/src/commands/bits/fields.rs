@@ -5,7 +5,7 @@ use kv_resp::Reply;
 use super::{bit, grown, offset, set_bit};
 use crate::args::{Args, integer};
 use crate::db::{Db, Expiry};
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 
 const BAD_TYPE: &str =
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";

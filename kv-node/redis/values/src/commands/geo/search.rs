@@ -7,9 +7,9 @@ use super::earth::{Area, Point, Shape};
 use super::{coordinates, distance_text, point, unit};
 use crate::args::{Args, float};
 use crate::commands::sorted_sets::adding::raise;
-use crate::commands::sorted_sets::scored::{Scored, store};
+use crate::commands::sorted_sets::scored::{SortedSet, store};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 
 /// Members are read in chunks of this size, so that ANY can stop early.
 const STEP: u64 = 256;
@@ -44,7 +44,7 @@ struct Query<'a> {
     stores_distance: bool,
 }
 
-struct Found {
+struct GeoMatch {
     member: Bytes,
     score: f64,
     /// The distance from the centre, in the unit of the search.
@@ -52,7 +52,7 @@ struct Found {
 }
 
 impl<'a> Query<'a> {
-    fn parse(&mut self, args: &mut Args<'a>, form: Form, set: &mut Option<Scored<'_>>) -> Result<()> {
+    fn parse(&mut self, args: &mut Args<'a>, form: Form, set: &mut Option<SortedSet<'_>>) -> Result<()> {
         match form {
             Form::AroundPoint => (self.centre, self.shape) = (Some(Centre::Given(point(args)?)), Some(circle(args)?)),
             Form::AroundMember if set.is_none() => drop(args.take_many(3)?),
@@ -101,7 +101,7 @@ impl<'a> Query<'a> {
         Ok(true)
     }
 
-    fn take_area(&mut self, args: &mut Args<'_>, set: &mut Option<Scored<'_>>) -> Result<bool> {
+    fn take_area(&mut self, args: &mut Args<'_>, set: &mut Option<SortedSet<'_>>) -> Result<bool> {
         let following = args.rest().len().saturating_sub(1);
         if !matches!(self.centre, Some(Centre::Given(_))) && args.keyword("FROMMEMBER") {
             self.centre = Some(member(args, set)?);
@@ -136,7 +136,7 @@ impl<'a> Query<'a> {
         self.with_distance || self.with_hash || self.with_coordinates
     }
 
-    fn find(&self, set: Option<Scored<'_>>) -> Result<Vec<Found>> {
+    fn find(&self, set: Option<SortedSet<'_>>) -> Result<Vec<GeoMatch>> {
         let (Some(mut set), Some(Centre::Member(centre) | Centre::Given(centre)), Some((shape, unit))) =
             (set, self.centre, self.shape)
         else {
@@ -154,7 +154,7 @@ impl<'a> Query<'a> {
         Ok(found)
     }
 
-    fn reply(&self, Found { member, score, distance }: Found) -> Reply {
+    fn reply(&self, GeoMatch { member, score, distance }: GeoMatch) -> Reply {
         if !self.has_details() {
             return member.into();
         }
@@ -169,7 +169,7 @@ impl<'a> Query<'a> {
 }
 
 /// Parses a member as the centre. If the key does not exist, the centre is arbitrary, because nothing will be found.
-fn member(args: &mut Args<'_>, set: &mut Option<Scored<'_>>) -> Result<Centre> {
+fn member(args: &mut Args<'_>, set: &mut Option<SortedSet<'_>>) -> Result<Centre> {
     let member = args.take()?;
     let Some(set) = set else { return Ok(Centre::Member(Point::default())) };
     let score = set.score(member)?.ok_or(error("ERR could not decode requested zset member"))?;
@@ -194,14 +194,14 @@ fn rectangle(args: &mut Args<'_>) -> Result<(Shape, f64)> {
 }
 
 /// Scans the covering cells until `enough` members have been found.
-fn within(set: &mut Scored<'_>, area: &Area, enough: usize) -> Result<Vec<Found>> {
+fn within(set: &mut SortedSet<'_>, area: &Area, enough: usize) -> Result<Vec<GeoMatch>> {
     let mut found = Vec::new();
     for scores in area.scores() {
         let (start, end) = (set.below_score(scores.start, false)?, set.below_score(scores.end, false)?);
         for first in (start..end).step_by(STEP as usize) {
             for (member, score) in set.range(first..end.min(first + STEP))? {
                 let metres = area.reach(Point::of_score(score));
-                found.extend(metres.map(|metres| Found { member, score, distance: metres / area.unit }));
+                found.extend(metres.map(|metres| GeoMatch { member, score, distance: metres / area.unit }));
                 if found.len() == enough {
                     return Ok(found);
                 }
@@ -213,7 +213,7 @@ fn within(set: &mut Scored<'_>, area: &Area, enough: usize) -> Result<Vec<Found>
 
 pub(super) fn run(db: &mut Db, mut args: Args<'_>, form: Form) -> Result<Reply> {
     let destination = if form == Form::SearchStore { Some(args.take()?) } else { None };
-    let (mut query, mut set) = (Query { destination, ..Query::default() }, Scored::of(db, args.take()?)?);
+    let (mut query, mut set) = (Query { destination, ..Query::default() }, SortedSet::of(db, args.take()?)?);
     query.parse(&mut args, form, &mut set)?;
     let found = query.find(set)?.into_iter();
     let Some(destination) = query.destination else { return Ok(Reply::array(found.map(|one| query.reply(one)))) };

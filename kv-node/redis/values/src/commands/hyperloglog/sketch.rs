@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::fault::{Fault, Result, error};
+use crate::errors::{CommandError, Result, error};
 
 pub(super) const REGISTERS: usize = 1 << 14;
 
@@ -18,7 +18,7 @@ const DENSE_BYTES: usize = REGISTERS * 6 / 8;
 const SPARSE_BYTES_MAX: usize = 3000;
 const SPARSE_VALUE_MAX: u8 = 32;
 const STALE: u64 = 1 << 63;
-const CORRUPT: Fault = error("INVALIDOBJ Corrupted HLL object detected");
+const CORRUPT: CommandError = error("INVALIDOBJ Corrupted HLL object detected");
 
 /// Consecutive registers with the same value in the sparse encoding.
 #[derive(Clone, Copy)]

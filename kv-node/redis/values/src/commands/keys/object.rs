@@ -5,7 +5,7 @@ use kv_resp::Reply;
 
 use crate::args::{Args, integer};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, damaged, error};
+use crate::errors::{Result, SYNTAX, damaged, error};
 use crate::value::tree::Tree;
 use crate::value::{Collection, Kind};
 

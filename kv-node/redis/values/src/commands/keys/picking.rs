@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{Result, damaged, error};
+use crate::errors::{Result, damaged, error};
 use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 

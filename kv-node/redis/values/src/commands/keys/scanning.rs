@@ -7,7 +7,7 @@ use kv_resp::Reply;
 
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 

@@ -7,7 +7,7 @@ use kv_resp::Reply;
 
 use crate::args::{Args, timeout_ms, wrong_number};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX};
+use crate::errors::{Result, SYNTAX};
 use crate::value::Kind;
 
 /// The head or the tail.

@@ -23,21 +23,21 @@ const STEPS: usize = 1 << 14;
 const CALLERS_MAX: usize = 16;
 
 /// All state that a script can change outside Lua. It is reset for each script.
-pub(super) struct Run {
+pub(super) struct ScriptRun {
     began: Cell<Instant>,
     steps: Cell<usize>,
     /// The script has been aborted and must not continue, even if it catches the error.
-    pub(super) is_ended: Cell<bool>,
+    pub(super) is_aborted: Cell<bool>,
     /// Set by `redis.setresp`.
     pub(super) is_resp3: Cell<bool>,
     /// The state of `math.random`, seeded on first use.
     pub(super) seed: Cell<Option<u64>>,
 }
 
-impl Run {
+impl ScriptRun {
     pub(super) fn new() -> Self {
-        let (steps, is_ended, is_resp3, seed) = Default::default();
-        Self { began: Cell::new(Instant::now()), steps, is_ended, is_resp3, seed }
+        let (steps, is_aborted, is_resp3, seed) = Default::default();
+        Self { began: Cell::new(Instant::now()), steps, is_aborted, is_resp3, seed }
     }
 
     pub(super) fn begin(&self, began: Instant) {
@@ -52,8 +52,8 @@ impl Run {
 
     /// Fails if the script has been aborted or has timed out.
     pub(super) fn check(&self) -> Result<()> {
-        self.is_ended.set(self.is_ended.get() || self.elapsed() > TIME_MAX);
-        if self.is_ended.get() { fail("the script was aborted") } else { Ok(()) }
+        self.is_aborted.set(self.is_aborted.get() || self.elapsed() > TIME_MAX);
+        if self.is_aborted.get() { fail("the script was aborted") } else { Ok(()) }
     }
 
     /// Counts work and periodically checks the timeout, for Rust loops that Lua's instruction hook cannot interrupt.
@@ -99,7 +99,7 @@ pub(super) fn as_number(value: &Value) -> Option<f64> {
 /// One call from Lua to Rust. Arguments are numbered from 1.
 pub(super) struct Call<'a> {
     pub(super) lua: &'a Lua,
-    pub(super) run: &'a Run,
+    pub(super) run: &'a ScriptRun,
     pub(super) name: &'static str,
     pub(super) values: MultiValue,
 }
@@ -133,7 +133,7 @@ impl Call<'_> {
 /// A Lua table in which Rust functions are registered.
 pub(super) struct Library<'a> {
     pub(super) lua: &'a Lua,
-    pub(super) run: &'a Rc<Run>,
+    pub(super) run: &'a Rc<ScriptRun>,
     pub(super) table: Table,
 }
 

@@ -42,7 +42,7 @@ pub(super) fn add_bits(bit: &Library<'_>) -> Result<()> {
 
 /// Registers `math.random` and `math.randomseed`. They use POSIX's `lrand48`, so a seed yields the same sequence as in
 /// Redis.
-pub(super) fn add_chance(math: &Library<'_>) -> Result<()> {
+pub(super) fn add_random(math: &Library<'_>) -> Result<()> {
     math.add("randomseed", |call| {
         call.run.seed.set(Some(u64::from(call.number(1)? as i64 as u32) << 16 | 0x330e));
         Ok(())

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use mlua::Result;
 
-use super::native::{Run, fail};
+use super::native::{ScriptRun, fail};
 
 const CAPTURES_MAX: usize = 32;
 /// The recursion limit for captures and repetitions, as in later Lua versions.
@@ -20,7 +20,7 @@ pub(super) enum Capture {
 }
 
 pub(super) struct Matcher<'a> {
-    run: &'a Run,
+    run: &'a ScriptRun,
     pub(super) text: &'a [u8],
     pattern: &'a [u8],
     pub(super) is_anchored: bool,
@@ -29,7 +29,7 @@ pub(super) struct Matcher<'a> {
 }
 
 impl<'a> Matcher<'a> {
-    pub(super) fn new(run: &'a Run, text: &'a [u8], pattern: &'a [u8]) -> Self {
+    pub(super) fn new(run: &'a ScriptRun, text: &'a [u8], pattern: &'a [u8]) -> Self {
         // In Lua 5.1 a pattern ends at a NUL byte.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
         let after = pattern.strip_prefix(b"^");

@@ -10,7 +10,7 @@ use super::native::{Call, Library, as_number};
 use super::sha1;
 use crate::commands::{self, find};
 use crate::db::Db;
-use crate::fault::Fault;
+use crate::errors::CommandError;
 use crate::spec::{Effect, Spec};
 
 /// Commands that scripts cannot call because they need a connection.
@@ -118,7 +118,7 @@ pub(super) fn command(call: &Call<'_>, db: &mut Db, may_write: bool) -> Result<R
         Err(text) => Reply::error(text),
     };
     if db.has_failed() {
-        call.run.is_ended.set(true);
+        call.run.is_aborted.set(true);
     }
     call.run.check().map(|()| reply)
 }
@@ -143,7 +143,7 @@ fn permit(words: &[Bytes], may_write: bool) -> std::result::Result<(), &'static 
         Ok(spec) if spec.effect == Effect::Script || spec.name == "watch" => REFUSED,
         Ok(spec) if !may_write && writes(spec) => "ERR Write commands are not allowed from read-only scripts.",
         Ok(_) => return Ok(()),
-        Err(Fault::Error(text)) if text.starts_with("ERR wrong number") => {
+        Err(CommandError::Error(text)) if text.starts_with("ERR wrong number") => {
             "ERR Wrong number of args calling Redis command from script"
         }
         Err(_) if NOT_ALLOWED.iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes())) => REFUSED,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kv_resp::{Reply, double_text};
 use mlua::{IntoLua, Lua, Result, Table, Value};
 
-use super::native::{Run, as_number, fail};
+use super::native::{ScriptRun, as_number, fail};
 use crate::db::Db;
 
 /// Nodes send replies to each other as protobuf messages, whose depth is limited.
@@ -19,7 +19,7 @@ pub(super) fn one_line(text: &[u8]) -> String {
 }
 
 /// Converts a reply to the value that `redis.call` returns.
-pub(super) fn to_lua(lua: &Lua, run: &Run, reply: Reply) -> Result<Value> {
+pub(super) fn to_lua(lua: &Lua, run: &ScriptRun, reply: Reply) -> Result<Value> {
     run.spend_value(0)?;
     let is_resp3 = run.is_resp3.get();
     let tagged = |tag: &str, value: Value| lua.create_table_from([(tag, value)]).map(Value::Table);
@@ -55,7 +55,7 @@ pub(super) fn to_lua(lua: &Lua, run: &Run, reply: Reply) -> Result<Value> {
     }
 }
 
-pub(super) fn list(lua: &Lua, run: &Run, items: impl Iterator<Item = Reply>) -> Result<Value> {
+pub(super) fn list(lua: &Lua, run: &ScriptRun, items: impl Iterator<Item = Reply>) -> Result<Value> {
     let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
     for (at, item) in (1..).zip(items) {
         table.raw_seti(at, to_lua(lua, run, item)?)?;
@@ -65,7 +65,7 @@ pub(super) fn list(lua: &Lua, run: &Run, items: impl Iterator<Item = Reply>) -> 
 
 /// Converts a script's result to a reply. The reply is charged to the memory limit, because shared references can make
 /// it far larger than the Lua value.
-pub(super) fn from_lua(db: &mut Db, run: &Run, value: &Value, depth: usize) -> Result<Reply> {
+pub(super) fn from_lua(db: &mut Db, run: &ScriptRun, value: &Value, depth: usize) -> Result<Reply> {
     hold(db, run, size_of::<Reply>() + value.as_string().map_or(0, |text| text.as_bytes().len()))?;
     if let Value::Table(table) = value {
         return if depth < DEPTH_MAX { from_table(db, run, table, depth + 1) } else { fail("reached lua stack limit") };
@@ -79,16 +79,16 @@ pub(super) fn from_lua(db: &mut Db, run: &Run, value: &Value, depth: usize) -> R
     })
 }
 
-fn hold(db: &mut Db, run: &Run, bytes: usize) -> Result<()> {
+fn hold(db: &mut Db, run: &ScriptRun, bytes: usize) -> Result<()> {
     if let Err(fault) = db.hold(bytes) {
         db.fail(fault);
-        run.is_ended.set(true);
+        run.is_aborted.set(true);
         return run.check();
     }
     run.spend_value(0)
 }
 
-fn from_table(db: &mut Db, run: &Run, table: &Table, depth: usize) -> Result<Reply> {
+fn from_table(db: &mut Db, run: &ScriptRun, table: &Table, depth: usize) -> Result<Reply> {
     if let Some(reply) = scalar(table)? {
         hold(db, run, reply.bytes())?;
         return Ok(reply);

@@ -15,11 +15,11 @@ use bytes::Bytes;
 use kv_resp::Reply;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
-use super::native::{Call, Library, MEMORY_BYTES_MAX, Run, SOURCE, TIME_MAX, line, type_name};
+use super::native::{Call, Library, MEMORY_BYTES_MAX, SOURCE, ScriptRun, TIME_MAX, line, type_name};
 use super::redis::{self, Refusal};
 use super::{NO_SCRIPT, json, message_pack, numbers, replies, sha1, strings, structs};
 use crate::db::Db;
-use crate::fault::{Fault, Result};
+use crate::errors::{CommandError, Result};
 
 /// The number of Lua instructions between timeout checks. It is small because one instruction may copy a long string.
 const INSTRUCTIONS: u32 = 250;
@@ -47,7 +47,7 @@ pub(super) struct Sandbox {
     compiled: Table,
     compiler: Function,
     runner: Function,
-    run: Rc<Run>,
+    run: Rc<ScriptRun>,
     lua: Lua,
 }
 
@@ -56,8 +56,8 @@ pub(super) fn with<T>(began: Instant, work: impl FnOnce(&Sandbox) -> Result<T>) 
     let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
     sandbox.run.begin(began);
     let result = work(&sandbox);
-    let (lua, is_ended) = (&sandbox.lua, sandbox.run.is_ended.get());
-    if !is_ended
+    let (lua, is_aborted) = (&sandbox.lua, sandbox.run.is_aborted.get());
+    if !is_aborted
         && (lua.used_memory() < KEPT_BYTES_MAX || (lua.gc_collect().is_ok() && lua.used_memory() < KEPT_BYTES_MAX / 2))
     {
         SANDBOX.set(Some(sandbox));
@@ -68,7 +68,7 @@ pub(super) fn with<T>(began: Instant, work: impl FnOnce(&Sandbox) -> Result<T>) 
 impl Sandbox {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let run = Rc::new(Run::new());
+        let run = Rc::new(ScriptRun::new());
         let library = |name: &str| {
             let table = lua.globals().raw_get::<Option<Table>>(name)?.map_or_else(|| lua.create_table(), Ok)?;
             lua.globals().raw_set(name, &table).map(|()| Library { lua: &lua, run: &run, table })
@@ -78,7 +78,7 @@ impl Sandbox {
         message_pack::add(&library("cmsgpack")?)?;
         structs::add(&library("struct")?)?;
         numbers::add_bits(&library("bit")?)?;
-        numbers::add_chance(&library("math")?)?;
+        numbers::add_random(&library("math")?)?;
         strings::add(&library("string")?)?;
         library("os")?.add("clock", |call| Ok(call.run.elapsed().as_secs_f64()))?;
         let host = library("host")?;
@@ -102,10 +102,10 @@ impl Sandbox {
             return Err(NO_SCRIPT);
         }
         let compiled = self.lua.create_string(script.code).and_then(|code| self.compiler.call((code, SOURCE)));
-        let compiled: (Option<Function>, Value) = compiled.map_err(|error| self.give_up(&error))?;
+        let compiled: (Option<Function>, Value) = compiled.map_err(|error| self.abort(&error))?;
         match compiled {
             (Some(function), Value::Nil) => {
-                self.compiled.raw_set(script.name, &function).map_err(|error| self.give_up(&error))?;
+                self.compiled.raw_set(script.name, &function).map_err(|error| self.abort(&error))?;
                 Ok(function)
             }
             (_, why) => Err(format!("ERR Error compiling script (new function): {}", self.text(&why).0).into()),
@@ -145,27 +145,27 @@ impl Sandbox {
             ))
         });
         let (is_ok, result, line) =
-            ran.and_then(|ran| run.check().map(|()| ran)).map_err(|error| self.give_up(&error))?;
+            ran.and_then(|ran| run.check().map(|()| ran)).map_err(|error| self.abort(&error))?;
         if !is_ok {
             return Ok(self.failure(script, &result, line));
         }
         let db = db.into_inner();
         replies::from_lua(db, run, &result, 0).or_else(|error| match run.check() {
             Ok(()) => Ok(Reply::error(format!("ERR {}", explain(&error).0))),
-            Err(error) => Err(self.give_up(&error)),
+            Err(error) => Err(self.abort(&error)),
         })
     }
 
     /// Aborts the job and marks this state for disposal. If the job has already failed, the earlier error takes
     /// precedence.
-    fn give_up(&self, error: &Error) -> Fault {
-        self.run.is_ended.set(true);
+    fn abort(&self, error: &Error) -> CommandError {
+        self.run.is_aborted.set(true);
         let why = if self.run.elapsed() > TIME_MAX {
             format!("it exceeded the time limit of {} seconds", TIME_MAX.as_secs())
         } else {
             explain(error).0
         };
-        Fault::Abort(format!("ERR the script was aborted and changed nothing: {why}"))
+        CommandError::Abort(format!("ERR the script was aborted and changed nothing: {why}"))
     }
 
     fn failure(&self, script: &Script<'_>, problem: &Value, line: Option<usize>) -> Reply {

@@ -23,7 +23,7 @@ pub(super) fn step(call: &Call<'_>) -> Result<MultiValue> {
     let (text, pattern) = (call.string(1)?.as_bytes(), call.string(2)?.as_bytes());
     let mut matcher = Matcher::new(call.run, &text, &pattern);
     let Some(found) = matcher.find((call.number(3)? as usize).saturating_sub(1))? else { return Ok(nil()) };
-    Ok(placed(&found, captures(call, &matcher, Some(found.clone()))?))
+    Ok(with_positions(&found, captures(call, &matcher, Some(found.clone()))?))
 }
 
 fn find(call: &Call<'_>) -> Result<MultiValue> {
@@ -35,13 +35,13 @@ fn find(call: &Call<'_>) -> Result<MultiValue> {
             let Some(part) = text.get(at..at + pattern.len()) else { break };
             call.run.spend(1 + pattern.len() / 16)?;
             if part.first() == pattern.first() && *part == *pattern {
-                return Ok(placed(&(at..at + pattern.len()), MultiValue::new()));
+                return Ok(with_positions(&(at..at + pattern.len()), MultiValue::new()));
             }
         }
         return Ok(nil());
     }
     let mut matcher = Matcher::new(call.run, &text, &pattern);
-    matcher.find(from)?.map_or_else(|| Ok(nil()), |found| Ok(placed(&found, captures(call, &matcher, None)?)))
+    matcher.find(from)?.map_or_else(|| Ok(nil()), |found| Ok(with_positions(&found, captures(call, &matcher, None)?)))
 }
 
 /// Implements `gsub` with a replacement string.
@@ -113,7 +113,7 @@ fn captures(call: &Call<'_>, matcher: &Matcher<'_>, whole: Option<Range<usize>>)
 }
 
 /// Prepends the first and last position of a match to its captures.
-fn placed(found: &Range<usize>, mut captures: MultiValue) -> MultiValue {
+fn with_positions(found: &Range<usize>, mut captures: MultiValue) -> MultiValue {
     captures.push_front(Value::Integer(found.end as i64));
     captures.push_front(Value::Integer(found.start as i64 + 1));
     captures

@@ -15,7 +15,7 @@ pub(super) fn add(library: &Library<'_>) -> Result<()> {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Sort {
+enum FieldType {
     Signed,
     Unsigned,
     Float,
@@ -40,10 +40,10 @@ impl<'a> Format<'a> {
     }
 
     /// Returns the type, aligned offset and size of the next field at or after `offset`.
-    fn next(&mut self, offset: usize) -> Result<Option<(Sort, usize, usize)>> {
+    fn next(&mut self, offset: usize) -> Result<Option<(FieldType, usize, usize)>> {
         while let Some(&letter) = self.rest.split_off_first() {
             self.call.run.spend_value(0)?;
-            let whole = if letter.is_ascii_lowercase() { Sort::Signed } else { Sort::Unsigned };
+            let whole = if letter.is_ascii_lowercase() { FieldType::Signed } else { FieldType::Unsigned };
             let (sort, bytes) = match letter {
                 b'b' | b'B' => (whole, 1),
                 b'h' | b'H' => (whole, 2),
@@ -52,17 +52,17 @@ impl<'a> Format<'a> {
                     bytes @ ..=INTEGER_BYTES_MAX => (whole, bytes),
                     bytes => return fail(format!("integral size {bytes} is larger than limit of {INTEGER_BYTES_MAX}")),
                 },
-                b'f' => (Sort::Float, 4),
-                b'd' => (Sort::Float, 8),
-                b'x' => (Sort::Padding, 1),
-                b'c' => (Sort::Counted, self.number(1)?),
-                b's' => (Sort::Ended, 0),
+                b'f' => (FieldType::Float, 4),
+                b'd' => (FieldType::Float, 8),
+                b'x' => (FieldType::Padding, 1),
+                b'c' => (FieldType::Counted, self.number(1)?),
+                b's' => (FieldType::Ended, 0),
                 _ => {
                     self.set(letter)?;
                     continue;
                 }
             };
-            let mask = if sort == Sort::Counted { 0 } else { bytes.clamp(1, self.alignment) - 1 };
+            let mask = if sort == FieldType::Counted { 0 } else { bytes.clamp(1, self.alignment) - 1 };
             return Ok(Some((sort, offset + ((mask + 1 - (offset & mask)) & mask), bytes)));
         }
         Ok(None)
@@ -103,17 +103,17 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
     while let Some((sort, start, bytes)) = format.next(out.len())? {
         call.run.spend_value(start)?;
         out.resize(start, 0);
-        at += usize::from(sort != Sort::Padding);
+        at += usize::from(sort != FieldType::Padding);
         match sort {
-            Sort::Padding => out.push(0),
-            Sort::Counted | Sort::Ended => {
+            FieldType::Padding => out.push(0),
+            FieldType::Counted | FieldType::Ended => {
                 let string = call.string(at)?.as_bytes();
                 let part = if bytes == 0 { Some(&*string) } else { string.get(..bytes) };
                 out.extend_from_slice(part.map_or_else(|| call.bad(at + 1, "string too short"), Ok)?);
-                out.extend((sort == Sort::Ended).then_some(0));
+                out.extend((sort == FieldType::Ended).then_some(0));
             }
-            Sort::Signed | Sort::Unsigned | Sort::Float => {
-                let bits = match (call.number(at)?, sort == Sort::Float) {
+            FieldType::Signed | FieldType::Unsigned | FieldType::Float => {
+                let bits = match (call.number(at)?, sort == FieldType::Float) {
                     (number, true) if bytes == 4 => (number as f32).to_bits().into(),
                     (number, true) => number.to_bits(),
                     (number @ ..0.0, false) => (number as i64).cast_unsigned(),
@@ -137,19 +137,19 @@ fn unpack(call: &Call<'_>) -> Result<MultiValue> {
     let mut offset = position - 1;
     while let Some((sort, start, mut bytes)) = format.next(offset)? {
         let Some(rest) = data.get(start..) else { return call.bad(2, TOO_SHORT) };
-        if sort == Sort::Ended {
+        if sort == FieldType::Ended {
             bytes = rest.iter().position(|byte| *byte == 0).map_or_else(|| fail("unfinished string in data"), Ok)?;
-        } else if (sort, bytes) == (Sort::Counted, 0) {
+        } else if (sort, bytes) == (FieldType::Counted, 0) {
             let length = values.pop_back().as_ref().and_then(as_number);
             bytes = length.map_or_else(|| fail("format 'c0' needs a previous size"), Ok)? as usize;
         }
         let Some(field) = rest.get(..bytes) else { return call.bad(2, TOO_SHORT) };
-        offset = start + bytes + usize::from(sort == Sort::Ended);
+        offset = start + bytes + usize::from(sort == FieldType::Ended);
         match sort {
             _ if values.len() == RESULTS_MAX => return fail("too many results"),
-            Sort::Padding => {}
-            Sort::Counted | Sort::Ended => values.push_back(Value::String(call.lua.create_string(field)?)),
-            Sort::Signed | Sort::Unsigned | Sort::Float => {
+            FieldType::Padding => {}
+            FieldType::Counted | FieldType::Ended => values.push_back(Value::String(call.lua.create_string(field)?)),
+            FieldType::Signed | FieldType::Unsigned | FieldType::Float => {
                 values.push_back(number(sort, &format.turned(field.to_vec())))
             }
         }
@@ -159,13 +159,13 @@ fn unpack(call: &Call<'_>) -> Result<MultiValue> {
 }
 
 /// Decodes a number from little-endian bytes.
-fn number(sort: Sort, bytes: &[u8]) -> Value {
+fn number(sort: FieldType, bytes: &[u8]) -> Value {
     let bits = bytes.iter().rev().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
     let unused = 64 - 8 * bytes.len().clamp(1, 8);
     Value::Number(match (sort, bytes.len()) {
-        (Sort::Float, 4) => f32::from_bits(bits as u32).into(),
-        (Sort::Float, _) => f64::from_bits(bits),
-        (Sort::Signed, _) => ((bits << unused).cast_signed() >> unused) as f64,
+        (FieldType::Float, 4) => f32::from_bits(bits as u32).into(),
+        (FieldType::Float, _) => f64::from_bits(bits),
+        (FieldType::Signed, _) => ((bits << unused).cast_signed() >> unused) as f64,
         _ => bits as f64,
     })
 }
@@ -175,8 +175,8 @@ fn size(call: &Call<'_>) -> Result<usize> {
     let (mut format, mut offset) = (Format::new(call, &text), 0);
     while let Some((sort, start, bytes)) = format.next(offset)? {
         offset = match (sort, bytes) {
-            (Sort::Ended, _) => return call.bad(1, "option 's' has no fixed size"),
-            (Sort::Counted, 0) => return call.bad(1, "option 'c0' has no fixed size"),
+            (FieldType::Ended, _) => return call.bad(1, "option 's' has no fixed size"),
+            (FieldType::Counted, 0) => return call.bad(1, "option 'c0' has no fixed size"),
             _ => start + bytes,
         };
     }

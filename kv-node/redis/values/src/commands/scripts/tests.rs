@@ -8,9 +8,9 @@ use kv_proto::pb::redis::v1::{Command, Job, Rights};
 use kv_resp::Reply;
 
 use super::sha1;
-use crate::fault::Result;
+use crate::errors::Result;
 use crate::memory::Memory;
-use crate::round::{Bundle, Context, Guard, evaluate_guarded};
+use crate::round::{Context, Guard, JobBatch, evaluate_guarded};
 use crate::rows::{Among, Position, Row, Rows};
 
 fn eval_as(memory: &Memory, rights: Option<Rights>, script: &str) -> Reply {
@@ -234,8 +234,8 @@ fn a_script_cannot_catch_a_panic_and_leaves_nothing_behind() {
         let script = format!("local function get() redis.call('GET', 'bug') end redis.call('SET', 'a', 1) {caught}");
         let words = ["EVAL", script.as_str(), "0"].map(|word| word.to_owned().into()).to_vec();
         let jobs = vec![Job { commands: vec![Command { words }], ..Job::default() }];
-        let bundles = [Bundle { jobs, ..Bundle::default() }];
-        let round = evaluate_guarded(&bundles, &rows, &Context::default(), guard).unwrap();
+        let job_batches = [JobBatch { jobs, ..JobBatch::default() }];
+        let round = evaluate_guarded(&job_batches, &rows, &Context::default(), guard).unwrap();
         assert!(round.batch.edits.is_empty(), "{caught}");
         let reply = &round.answers[0][0].as_ref().unwrap().reply;
         assert!(matches!(reply, Reply::Error(text) if text.contains("panic")), "{caught}: {reply:?}");

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use crate::db::Db;
-use crate::fault::Result;
+use crate::errors::Result;
 use crate::value::Kind;
 
 /// An intersection reads its smallest set in chunks of this size, so that LIMIT can stop it early.

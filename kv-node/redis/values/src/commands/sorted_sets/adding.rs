@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use kv_resp::Reply;
 
-use super::scored::{Member, Scored};
+use super::scored::{Member, SortedSet};
 use crate::args::{Args, float};
 use crate::db::Db;
-use crate::fault::{NOT_FLOAT, Result, SYNTAX, error};
+use crate::errors::{NOT_FLOAT, Result, SYNTAX, error};
 
 /// The options of ZADD.
 #[derive(Clone, Copy, Default)]
@@ -70,7 +70,7 @@ pub(super) fn zadd(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Sets the scores that the flags permit, and returns the reply of ZADD.
 pub(crate) fn add(db: &mut Db, key: &Bytes, flags: Flags, members: &[Member]) -> Result<Reply> {
-    let mut set = Scored::or_new(db, key)?;
+    let mut set = SortedSet::or_new(db, key)?;
     let (length, mut changed, mut last) = (set.len(), 0, None);
     for (member, given) in members {
         let before = set.score(member)?;

@@ -14,7 +14,7 @@ use super::listed;
 use super::scored::{Member, decode, store};
 use crate::args::{Args, float};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 use crate::value::Kind;
 
 /// An intersection reads members in chunks of this size, so that LIMIT can stop it early.

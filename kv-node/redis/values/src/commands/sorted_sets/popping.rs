@@ -4,10 +4,10 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::listed;
-use super::scored::{Member, Scored};
+use super::scored::{Member, SortedSet};
 use crate::args::{Args, timeout_ms};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX};
+use crate::errors::{Result, SYNTAX};
 
 /// The end of a sorted set to pop from.
 #[derive(Clone, Copy)]
@@ -19,7 +19,7 @@ pub(super) enum End {
 /// Pops up to `count` members from the first existing key, outermost first.
 fn take<'k>(db: &mut Db, keys: &'k [Bytes], end: End, count: u64) -> Result<Option<(&'k Bytes, Vec<Member>)>> {
     for key in keys {
-        let Some(mut set) = Scored::of(db, key)? else { continue };
+        let Some(mut set) = SortedSet::of(db, key)? else { continue };
         let (length, count) = (set.len(), count.min(set.len()));
         let (members, event) = match end {
             End::Min => (set.take(0..count)?, "zpopmin"),

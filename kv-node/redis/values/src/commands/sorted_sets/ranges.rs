@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::listed;
-use super::scored::{Member, Scored, store};
+use super::scored::{Member, SortedSet, store};
 use crate::args::{Args, integer, positions};
 use crate::db::Db;
-use crate::fault::{NOT_INTEGER, Result, SYNTAX, error};
+use crate::errors::{NOT_INTEGER, Result, SYNTAX, error};
 
 /// The type of a range's bounds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl<'a> Name<'a> {
         }
     }
 
-    fn rank(&self, set: &mut Scored<'_>, is_end: bool) -> Result<u64> {
+    fn rank(&self, set: &mut SortedSet<'_>, is_end: bool) -> Result<u64> {
         match self {
             Self::Least => Ok(0),
             Self::Greatest => Ok(set.len()),
@@ -71,7 +71,7 @@ impl<'a> Bounds<'a> {
 
     /// Converts the bounds to ranks counted from the lowest score. If `is_reversed`, rank bounds count from the
     /// highest.
-    fn ranks(&self, set: &mut Scored<'_>, is_reversed: bool) -> Result<Range<u64>> {
+    fn ranks(&self, set: &mut SortedSet<'_>, is_reversed: bool) -> Result<Range<u64>> {
         let (start, end) = match self {
             Self::Ranks(first, last) => {
                 let Range { start, end } = positions(*first, *last, set.len());
@@ -135,7 +135,7 @@ impl<'a> Query<'a> {
     }
 
     fn members(&self, db: &mut Db) -> Result<Vec<Member>> {
-        let Some(mut set) = Scored::of(db, self.key)? else { return Ok(Vec::new()) };
+        let Some(mut set) = SortedSet::of(db, self.key)? else { return Ok(Vec::new()) };
         let Range { start, end } = self.bounds.ranks(&mut set, self.is_reversed)?;
         // A negative offset skips all, and a negative count takes all.
         let at_most = |number: i64, most: u64| u64::try_from(number).map_or(most, |number| number.min(most));
@@ -163,14 +163,14 @@ pub(super) fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 pub(super) fn count(db: &mut Db, mut args: Args<'_>, by: By) -> Result<Reply> {
     let (key, bounds) = (args.take()?, Bounds::parse(by, args.take()?, args.take()?)?);
-    let Some(mut set) = Scored::of(db, key)? else { return Ok(Reply::Integer(0)) };
+    let Some(mut set) = SortedSet::of(db, key)? else { return Ok(Reply::Integer(0)) };
     let ranks = bounds.ranks(&mut set, false)?;
     Ok((ranks.end - ranks.start).into())
 }
 
 pub(super) fn remove(db: &mut Db, mut args: Args<'_>, by: By) -> Result<Reply> {
     let (key, bounds) = (args.take()?, Bounds::parse(by, args.take()?, args.take()?)?);
-    let Some(mut set) = Scored::of(db, key)? else { return Ok(Reply::Integer(0)) };
+    let Some(mut set) = SortedSet::of(db, key)? else { return Ok(Reply::Integer(0)) };
     let ranks = bounds.ranks(&mut set, false)?;
     let removed = set.take(ranks)?.len();
     if removed > 0 {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::db::Db;
-use crate::fault::{Result, damaged};
+use crate::errors::{Result, damaged};
 use crate::value::{Collection, Kind};
 
 /// A member and its score.
@@ -20,9 +20,9 @@ const SCORE_BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
 
 /// A view of a collection as a sorted set, which keeps its table and index in sync.
-pub(crate) struct Scored<'c>(&'c mut Collection);
+pub(crate) struct SortedSet<'c>(&'c mut Collection);
 
-impl<'c> Scored<'c> {
+impl<'c> SortedSet<'c> {
     /// Opens the sorted set at `key`, if it exists.
     pub(crate) fn of(db: &'c mut Db, key: &Bytes) -> Result<Option<Self>> {
         Ok(db.collection(key, Kind::SortedSet)?.map(Self))
@@ -108,7 +108,7 @@ impl<'c> Scored<'c> {
 pub(crate) fn store(db: &mut Db, key: &Bytes, members: &[Member], event: &str) -> Result<usize> {
     let existed = db.delete(key)?;
     if !members.is_empty() {
-        let mut set = Scored::or_new(db, key)?;
+        let mut set = SortedSet::or_new(db, key)?;
         members.iter().try_for_each(|(member, score)| set.put(member, *score))?;
         db.notify('z', event, key);
     } else if existed {

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::id::Id;
-use super::stream::{Stream, first, shown};
+use super::stream::{Stream, entry_replies, first};
 use crate::args::{Args, wrong_number};
 use crate::db::Db;
-use crate::fault::{NO_KEY, Result, SYNTAX, error};
+use crate::errors::{NO_KEY, Result, SYNTAX, error};
 
 /// The default LIMIT for approximate trimming with `~`.
 const TRIMMED_MAX: u64 = 10_000;
@@ -81,13 +81,13 @@ fn unsigned(args: &mut Args<'_>, if_negative: &'static str) -> Result<u64> {
 
 /// The ID argument of XADD: `*`, `ms-*` or an explicit ID.
 #[derive(Clone, Copy, PartialEq)]
-enum Wanted {
+enum RequestedId {
     Any,
     Within(u64),
     Exactly(Id),
 }
 
-impl Wanted {
+impl RequestedId {
     fn parse(text: &[u8]) -> Result<Self> {
         match text.strip_suffix(b"-*") {
             _ if text == b"*" => Ok(Self::Any),
@@ -117,11 +117,11 @@ pub(super) fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
             break;
         }
     }
-    let wanted = args.take().ok().map(|text| Wanted::parse(text)).transpose()?;
+    let wanted = args.take().ok().map(|text| RequestedId::parse(text)).transpose()?;
     trimming.check(false)?;
     let has_pairs = !args.pairs()?.is_empty();
     let wanted = wanted.filter(|_| has_pairs).ok_or_else(|| wrong_number("xadd"))?;
-    if wanted == Wanted::Exactly(Id::MIN) {
+    if wanted == RequestedId::Exactly(Id::MIN) {
         return Err(error("ERR The ID specified in XADD must be greater than 0-0"));
     }
     if !makes && db.kind(key)?.is_none() {
@@ -178,7 +178,7 @@ pub(super) fn range(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if is_reversed {
         entries.reverse();
     }
-    shown(db, entries).map(Reply::Array)
+    entry_replies(db, entries).map(Reply::Array)
 }
 
 pub(super) fn delete(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {

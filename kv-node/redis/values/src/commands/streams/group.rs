@@ -19,7 +19,7 @@ use super::id::Id;
 use super::stream::{Stream, first, take_number};
 use crate::args::quoted;
 use crate::db::Db;
-use crate::fault::{Fault, Result, damaged};
+use crate::errors::{CommandError, Result, damaged};
 use crate::value::tree::Tree;
 
 /// The stored value of an unknown count or time.
@@ -40,7 +40,7 @@ pub(super) struct Consumer {
 }
 
 /// An entry that was delivered and not acknowledged.
-pub(super) struct Pending {
+pub(super) struct PendingEntry {
     pub(super) id: Id,
     pub(super) consumer: Bytes,
     pub(super) delivered: i64,
@@ -52,15 +52,16 @@ pub(super) fn now(db: &Db) -> i64 {
     db.now().try_into().unwrap_or(i64::MAX)
 }
 
-/// Opens a stream and one of its groups. If either is missing, `whose` is appended to the error.
-pub(super) fn open<'a>(db: &'a mut Db, key: &Bytes, name: &Bytes, whose: &str) -> Result<(Stream<'a>, Group)> {
-    let missing = || format!("NOGROUP No such key '{}' or consumer group '{}'{whose}", quoted(key), quoted(name));
+/// Opens a stream and one of its groups. If either is missing, `error_suffix` is appended to the error.
+pub(super) fn open<'a>(db: &'a mut Db, key: &Bytes, name: &Bytes, error_suffix: &str) -> Result<(Stream<'a>, Group)> {
+    let missing =
+        || format!("NOGROUP No such key '{}' or consumer group '{}'{error_suffix}", quoted(key), quoted(name));
     let mut stream = Stream::open(db, key)?.ok_or_else(missing)?;
     let group = stream.group(name)?.ok_or_else(missing)?;
     Ok((stream, group))
 }
 
-pub(super) fn no_group(key: &Bytes, name: &Bytes) -> Fault {
+pub(super) fn no_group(key: &Bytes, name: &Bytes) -> CommandError {
     format!("NOGROUP No such consumer group '{}' for key name '{}'", quoted(name), quoted(key)).into()
 }
 
@@ -105,7 +106,7 @@ impl Consumer {
     }
 }
 
-impl Pending {
+impl PendingEntry {
     fn decode(id: Id, mut value: Bytes) -> Result<Self> {
         Ok(Self { id, delivered: take_number(&mut value)?, deliveries: take_number(&mut value)?, consumer: value })
     }
@@ -160,7 +161,7 @@ impl Stream<'_> {
 
     /// Creates a consumer if necessary, and returns whether it is new. An existing consumer is updated only if it
     /// received entries, because every write wakes all blocked readers.
-    pub(super) fn meet(&mut self, group: &Group, name: &Bytes, now: i64, got_entries: bool) -> Result<bool> {
+    pub(super) fn touch_consumer(&mut self, group: &Group, name: &Bytes, now: i64, got_entries: bool) -> Result<bool> {
         let key = key(b'c', &[&group.name], name);
         let is_new = self.trees.index.get(&key)?.is_none();
         if is_new || got_entries {
@@ -178,8 +179,12 @@ impl Stream<'_> {
         Ok(self.trees.index.remove(&key(b'c', &[&group.name], name))?.map(|_| own.len()))
     }
 
-    pub(super) fn pending(&mut self, group: &Group, id: Id) -> Result<Option<Pending>> {
-        self.trees.index.get(&group.pending_key(None, &id.key()))?.map(|value| Pending::decode(id, value)).transpose()
+    pub(super) fn pending(&mut self, group: &Group, id: Id) -> Result<Option<PendingEntry>> {
+        self.trees
+            .index
+            .get(&group.pending_key(None, &id.key()))?
+            .map(|value| PendingEntry::decode(id, value))
+            .transpose()
     }
 
     /// Returns the index positions of the pending entries in an inclusive ID range, optionally for one consumer.
@@ -196,11 +201,11 @@ impl Stream<'_> {
     }
 
     /// Returns the pending entries at positions from [`Self::pending_between`].
-    pub(super) fn pending_at(&mut self, group: &Group, positions: Range<u64>) -> Result<Vec<Pending>> {
+    pub(super) fn pending_at(&mut self, group: &Group, positions: Range<u64>) -> Result<Vec<PendingEntry>> {
         let found = self.trees.index.range(positions)?;
         let decode = |(key, value): (Bytes, Bytes)| match (Id::of_key(&key)?, value.is_empty()) {
             (id, true) => self.pending(group, id)?.ok_or_else(damaged),
-            (id, false) => Pending::decode(id, value),
+            (id, false) => PendingEntry::decode(id, value),
         };
         found.into_iter().map(decode).collect()
     }
@@ -212,7 +217,7 @@ impl Stream<'_> {
         of: Option<&Bytes>,
         start: Id,
         count: u64,
-    ) -> Result<Vec<Pending>> {
+    ) -> Result<Vec<PendingEntry>> {
         let positions = self.pending_between(group, of, start, Id::MAX)?;
         self.pending_at(group, first(positions, count))
     }
@@ -222,12 +227,12 @@ impl Stream<'_> {
     }
 
     /// Stores a pending entry, and removes it from its previous consumer.
-    pub(super) fn put_pending(&mut self, group: &Group, pending: &Pending) -> Result<()> {
+    pub(super) fn put_pending(&mut self, group: &Group, pending: &PendingEntry) -> Result<()> {
         let (index, id) = (&mut self.trees.index, pending.id.key());
         let value =
             [&pending.delivered.to_be_bytes()[..], &pending.deliveries.to_be_bytes(), &pending.consumer].concat();
         if let Some(before) = index.put(group.pending_key(None, &id), value.into())? {
-            let before = Pending::decode(pending.id, before)?;
+            let before = PendingEntry::decode(pending.id, before)?;
             if before.consumer == pending.consumer {
                 return Ok(());
             }
@@ -239,7 +244,7 @@ impl Stream<'_> {
     /// Removes a pending entry, and returns whether it existed.
     pub(super) fn remove_pending(&mut self, group: &Group, id: Id) -> Result<bool> {
         let Some(before) = self.trees.index.remove(&group.pending_key(None, &id.key()))? else { return Ok(false) };
-        self.trees.index.remove(&group.pending_key(Some(&Pending::decode(id, before)?.consumer), &id.key()))?;
+        self.trees.index.remove(&group.pending_key(Some(&PendingEntry::decode(id, before)?.consumer), &id.key()))?;
         Ok(true)
     }
 

@@ -9,14 +9,14 @@ use super::id::Id;
 use super::stream::Stream;
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{Fault, Result, error};
+use crate::errors::{CommandError, Result, error};
 
-const NO_STREAM: Fault = error(
+const NO_STREAM: CommandError = error(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
 );
 
 /// Returns the error for arguments that a subcommand does not accept.
-pub(super) fn misused(args: &Args<'_>) -> Fault {
+pub(super) fn misused(args: &Args<'_>) -> CommandError {
     let name = args.name().to_uppercase();
     let (container, sub) = name.split_once('|').unwrap_or_default();
     format!("ERR unknown subcommand or wrong number of arguments for '{sub}'. Try {container} HELP.").into()
@@ -85,7 +85,7 @@ pub(super) fn destroy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 pub(super) fn create_consumer(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let (key, now) = (args.take()?, now(db));
     let (mut stream, group) = open(db, key, args.take()?)?;
-    let is_new = stream.meet(&group, args.take()?, now, false)?;
+    let is_new = stream.touch_consumer(&group, args.take()?, now, false)?;
     Ok(counted(db, is_new.into(), "xgroup-createconsumer", key))
 }
 

@@ -5,9 +5,9 @@ use std::fmt;
 use bytes::{Buf as _, Bytes};
 use kv_resp::Reply;
 
-use crate::fault::{Fault, Result, damaged, error};
+use crate::errors::{CommandError, Result, damaged, error};
 
-const INVALID: Fault = error("ERR Invalid stream ID specified as stream command argument");
+const INVALID: CommandError = error("ERR Invalid stream ID specified as stream command argument");
 
 /// An entry ID: milliseconds in the upper 64 bits, and a sequence number in the lower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

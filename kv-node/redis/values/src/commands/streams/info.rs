@@ -2,26 +2,26 @@
 
 use kv_resp::Reply;
 
-use super::group::{Consumer, Group, Pending, no_group, now};
+use super::group::{Consumer, Group, PendingEntry, no_group, now};
 use super::groups::misused;
 use super::id::Id;
-use super::stream::{Stream, shown};
+use super::stream::{Stream, entry_replies};
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{NO_KEY, Result};
+use crate::errors::{NO_KEY, Result};
 
 /// The default COUNT for each list in XINFO STREAM FULL.
-const LISTED: u64 = 10;
+const FULL_COUNT_DEFAULT: u64 = 10;
 /// Clients expect the size of Redis's radix tree, so it is reported as if each node held this many entries.
 const NODE_ENTRIES: u64 = 100;
 
 /// Parses the FULL option, and returns its limit per list.
 fn full(mut args: Args<'_>) -> Result<Option<u64>> {
     match (args.keyword("FULL"), args.rest().len()) {
-        (is_full, 0) => Ok(is_full.then_some(LISTED)),
+        (is_full, 0) => Ok(is_full.then_some(FULL_COUNT_DEFAULT)),
         (true, 2) if args.keyword("COUNT") => Ok(Some(match args.integer()? {
             0 => u64::MAX,
-            count => count.try_into().unwrap_or(LISTED),
+            count => count.try_into().unwrap_or(FULL_COUNT_DEFAULT),
         })),
         _ => Err(misused(&args)),
     }
@@ -42,12 +42,12 @@ pub(super) fn stream(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     if let Some(count) = full(args)? {
         let groups = stream.groups()?.into_iter().map(|group| full_group(&mut stream, &group, count));
         let (groups, entries) = (groups.collect::<Result<_>>()?, stream.at(0..count.min(length))?);
-        fields.extend([("entries", Reply::Array(shown(db, entries)?)), ("groups", Reply::Array(groups))]);
+        fields.extend([("entries", Reply::Array(entry_replies(db, entries)?)), ("groups", Reply::Array(groups))]);
     } else {
         fields.push(("groups", stream.count_groups()?.into()));
         let ends = [("first-entry", stream.at(0..1)?), ("last-entry", stream.at(length.saturating_sub(1)..length)?)];
         for (name, entry) in ends {
-            fields.push((name, shown(db, entry)?.pop().into()));
+            fields.push((name, entry_replies(db, entry)?.pop().into()));
         }
     }
     Ok(Reply::record(fields))
@@ -62,7 +62,7 @@ fn progress(stream: &mut Stream<'_>, group: &Group) -> Result<[(&'static str, Re
 }
 
 fn full_group(stream: &mut Stream<'_>, group: &Group, count: u64) -> Result<Reply> {
-    let show = |one: Pending| {
+    let show = |one: PendingEntry| {
         Reply::Array(vec![one.id.into(), one.consumer.into(), one.delivered.into(), one.deliveries.into()])
     };
     let mut fields = vec![("name", group.name.clone().into())];
@@ -75,7 +75,7 @@ fn full_group(stream: &mut Stream<'_>, group: &Group, count: u64) -> Result<Repl
 }
 
 fn full_consumer(stream: &mut Stream<'_>, group: &Group, consumer: &Consumer, count: u64) -> Result<Reply> {
-    let show = |one: Pending| Reply::Array(vec![one.id.into(), one.delivered.into(), one.deliveries.into()]);
+    let show = |one: PendingEntry| Reply::Array(vec![one.id.into(), one.delivered.into(), one.deliveries.into()]);
     let own = Some(&consumer.name);
     Ok(Reply::record([
         ("name", consumer.name.clone().into()),

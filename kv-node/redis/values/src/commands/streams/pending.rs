@@ -6,15 +6,15 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::entries::counted;
-use super::group::{Group, Pending, now, open};
+use super::group::{Group, PendingEntry, now, open};
 use super::id::Id;
-use super::stream::{Entry, Stream, first, shown};
+use super::stream::{Entry, Stream, entry_replies, first};
 use crate::args::{Args, integer, quoted};
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 
 /// XAUTOCLAIM scans at most this many pending entries per entry that it may claim.
-const LOOKS: u64 = 10;
+const SCAN_FACTOR: u64 = 10;
 /// The chunk size for reading pending entries when the number needed is unknown.
 const STEP: u64 = 128;
 
@@ -47,8 +47,9 @@ pub(super) fn list(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         left.start = step.end;
         found.extend(stream.pending_at(&group, step)?.into_iter().filter(|one| one.idle(now) >= least_idle));
     }
-    let show =
-        |one: Pending| vec![one.id.into(), one.consumer.clone().into(), one.idle(now).into(), one.deliveries.into()];
+    let show = |one: PendingEntry| {
+        vec![one.id.into(), one.consumer.clone().into(), one.idle(now).into(), one.deliveries.into()]
+    };
     Ok(Reply::array(found.into_iter().map(show).map(Reply::Array)))
 }
 
@@ -109,7 +110,7 @@ impl<'a> Claim<'a> {
 
     /// Claims an entry if it has been idle long enough. `before` is `None` when FORCE claims an entry that is not
     /// pending.
-    fn take(&mut self, stream: &mut Stream<'_>, group: &Group, id: Id, before: Option<Pending>) -> Result<()> {
+    fn take(&mut self, stream: &mut Stream<'_>, group: &Group, id: Id, before: Option<PendingEntry>) -> Result<()> {
         let entry = stream.get(id)?;
         if entry.1.is_none() {
             self.gone.push(id);
@@ -119,7 +120,7 @@ impl<'a> Claim<'a> {
             let deliveries = self.deliveries.filter(|count| *count >= 0).unwrap_or(counted);
             stream.put_pending(
                 group,
-                &Pending { id, consumer: self.consumer.clone(), delivered: self.delivered, deliveries },
+                &PendingEntry { id, consumer: self.consumer.clone(), delivered: self.delivered, deliveries },
             )?;
             self.claimed.push(entry);
         }
@@ -128,12 +129,13 @@ impl<'a> Claim<'a> {
 
     /// Updates the consumer, and returns the claimed entries.
     fn finish(self, db: &mut Db, key: &Bytes, group: &Group) -> Result<Reply> {
-        let is_new = Stream::open_or_new(db, key)?.meet(group, self.consumer, self.now, !self.claimed.is_empty())?;
+        let is_new =
+            Stream::open_or_new(db, key)?.touch_consumer(group, self.consumer, self.now, !self.claimed.is_empty())?;
         counted(db, is_new.into(), "xgroup-createconsumer", key);
         if self.is_just_id {
             return Ok(Reply::array(self.claimed.into_iter().map(|(id, _)| id)));
         }
-        shown(db, self.claimed).map(Reply::Array)
+        entry_replies(db, self.claimed).map(Reply::Array)
     }
 }
 
@@ -174,12 +176,14 @@ pub(super) fn claim_idle(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         }
     }
     let (mut stream, group) = open(db, key, name, "")?;
-    let (mut next, mut looks) = (stream.pending_from(&group, None, start, 1)?.pop(), count * LOOKS);
-    while let Some(pending) = next.take_if(|_| looks > 0 && claim.claimed.len() + claim.gone.len() < count as usize) {
+    let (mut next, mut scan_budget) = (stream.pending_from(&group, None, start, 1)?.pop(), count * SCAN_FACTOR);
+    while let Some(pending) =
+        next.take_if(|_| scan_budget > 0 && claim.claimed.len() + claim.gone.len() < count as usize)
+    {
         let id = pending.id;
         claim.take(&mut stream, &group, id, Some(pending))?;
         next = id.next().map_or(Ok(Vec::new()), |after| stream.pending_from(&group, None, after, 1))?.pop();
-        looks -= 1;
+        scan_budget -= 1;
     }
     let gone = Reply::array(std::mem::take(&mut claim.gone));
     Ok(Reply::Array(vec![next.map_or(Id::MIN, |next| next.id).into(), claim.finish(db, key, &group)?, gone]))

@@ -7,18 +7,18 @@ use bytes::Bytes;
 use kv_resp::Reply;
 
 use super::entries::counted;
-use super::group::{self, Group, Pending, now};
+use super::group::{self, Group, PendingEntry, now};
 use super::id::Id;
-use super::stream::{Entry, Stream, shown};
+use super::stream::{Entry, Stream, entry_replies};
 use crate::args::{Args, integer};
 use crate::db::Db;
-use crate::fault::{Fault, Result, SYNTAX, error};
+use crate::errors::{CommandError, Result, SYNTAX, error};
 
-const WHOSE: &str = " in XREADGROUP with GROUP option";
-const LAST_IN_GROUP: Fault = error(
+const ERROR_SUFFIX: &str = " in XREADGROUP with GROUP option";
+const LAST_IN_GROUP: CommandError = error(
     "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
 );
-const NEW_WITHOUT_GROUP: Fault =
+const NEW_WITHOUT_GROUP: CommandError =
     error("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.");
 
 #[derive(Default)]
@@ -83,7 +83,7 @@ impl<'a> Request<'a> {
     /// Resolves the ID after which to read. `Id::MAX` represents `>`.
     fn resolve(&self, db: &mut Db, key: &Bytes, id: &[u8]) -> Result<Id> {
         let stream = match self.reader {
-            Some((group, _)) => Some(group::open(db, key, group, WHOSE)?.0),
+            Some((group, _)) => Some(group::open(db, key, group, ERROR_SUFFIX)?.0),
             None => Stream::open(db, key)?,
         };
         match (id, self.reader) {
@@ -102,12 +102,12 @@ impl<'a> Request<'a> {
             return Ok(entries.filter(|entries| !entries.is_empty()));
         };
         let now = now(db);
-        let (mut stream, mut group) = group::open(db, key, name, WHOSE)?;
+        let (mut stream, mut group) = group::open(db, key, name, ERROR_SUFFIX)?;
         let entries = match after.next() {
             Some(start) => self.deliver_again(&mut stream, &group, start, now)?,
             None => self.deliver(&mut stream, &mut group, consumer, now)?,
         };
-        let is_new = stream.meet(&group, consumer, now, !entries.is_empty())?;
+        let is_new = stream.touch_consumer(&group, consumer, now, !entries.is_empty())?;
         counted(db, is_new.into(), "xgroup-createconsumer", key);
         Ok(Some(entries).filter(|entries| after != Id::MAX || !entries.is_empty()))
     }
@@ -121,8 +121,10 @@ impl<'a> Request<'a> {
                 Some(_) | None => stream.added_through(id)?,
             };
             if !self.needs_no_ack {
-                stream
-                    .put_pending(group, &Pending { id, consumer: consumer.clone(), delivered: now, deliveries: 1 })?;
+                stream.put_pending(
+                    group,
+                    &PendingEntry { id, consumer: consumer.clone(), delivered: now, deliveries: 1 },
+                )?;
             }
         }
         stream.put_group(group)?;
@@ -131,10 +133,10 @@ impl<'a> Request<'a> {
 
     fn deliver_again(&self, stream: &mut Stream<'_>, group: &Group, start: Id, now: i64) -> Result<Vec<Entry>> {
         let own = stream.pending_from(group, self.reader.map(|(_, consumer)| consumer), start, self.count)?;
-        let again = |pending: Pending| {
+        let again = |pending: PendingEntry| {
             let (entry, deliveries) = (stream.get(pending.id)?, pending.deliveries.saturating_add(1));
             if entry.1.is_some() {
-                stream.put_pending(group, &Pending { delivered: now, deliveries, ..pending })?;
+                stream.put_pending(group, &PendingEntry { delivered: now, deliveries, ..pending })?;
             }
             Ok(entry)
         };
@@ -155,7 +157,7 @@ pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     for (key, after) in request.keys.iter().zip(&ids) {
         if let Some(entries) = request.serve(db, key, *after)? {
             db.hold(entries.len() * size_of::<Reply>())?;
-            found.push((key.clone().into(), Reply::Array(shown(db, entries)?)));
+            found.push((key.clone().into(), Reply::Array(entry_replies(db, entries)?)));
         }
     }
     if !found.is_empty() {

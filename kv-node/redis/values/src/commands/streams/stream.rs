@@ -9,7 +9,7 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::id::Id;
 use crate::db::Db;
-use crate::fault::{Result, damaged};
+use crate::errors::{Result, damaged};
 use crate::value::{Collection, Kind};
 
 /// An ID and its packed fields. The fields are `None` for a pending entry that has been deleted.
@@ -122,7 +122,7 @@ pub(super) fn take_number(bytes: &mut Bytes) -> Result<i64> {
 
 /// Converts entries to replies. They are charged to the memory limit, because a command may request one entry many
 /// times.
-pub(super) fn shown(db: &Db, entries: Vec<Entry>) -> Result<Vec<Reply>> {
+pub(super) fn entry_replies(db: &Db, entries: Vec<Entry>) -> Result<Vec<Reply>> {
     let show = |(id, packed): Entry| {
         let Some(mut packed) = packed else { return Ok(Reply::Array(vec![id.into(), Reply::NullArray])) };
         let (mut fields, bytes) = (Vec::new(), packed.len());

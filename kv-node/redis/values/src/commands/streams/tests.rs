@@ -4,9 +4,9 @@ use kv_resp::Reply;
 
 use crate::commands::find;
 use crate::memory::{Memory, job};
-use crate::round::{Answer, Context};
+use crate::round::{Context, JobResponse};
 
-fn at(memory: &Memory, now: u64, line: &str) -> Answer {
+fn at(memory: &Memory, now: u64, line: &str) -> JobResponse {
     memory.execute(job(&[line]), &Context { now, notifications: "Et".to_owned(), ..Context::default() })
 }
 

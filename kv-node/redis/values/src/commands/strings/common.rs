@@ -8,7 +8,7 @@ use kv_resp::Reply;
 
 use crate::args::Args;
 use crate::db::Db;
-use crate::fault::{Result, SYNTAX, error};
+use crate::errors::{Result, SYNTAX, error};
 use crate::value::Kind;
 
 /// The limit on the product of both lengths, as in Redis. It amounts to about 16 MiB and two million steps.
@@ -40,11 +40,11 @@ pub(super) fn subsequence(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let runs = runs(&left, &right);
     let length: usize = runs.iter().map(|run| run.length).sum();
     if options.positions {
-        let told = runs.iter().filter(|run| run.length >= options.shortest).map(|run| {
+        let matches = runs.iter().filter(|run| run.length >= options.shortest).map(|run| {
             let positions = [run.left, run.right].map(|first| Reply::array([first, first + run.length - 1]));
             Reply::array(positions.into_iter().chain(options.with_lengths.then(|| run.length.into())))
         });
-        return Ok(Reply::record([("matches", Reply::array(told)), ("len", length.into())]));
+        return Ok(Reply::record([("matches", Reply::array(matches)), ("len", length.into())]));
     }
     let bytes = runs.iter().rev().flat_map(|run| left.slice(run.left..run.left + run.length));
     Ok(if options.only_length { length.into() } else { Reply::Bulk(bytes.collect()) })

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::args::float;
-use crate::fault::{NOT_FLOAT, Result, error};
+use crate::errors::{NOT_FLOAT, Result, error};
 
 /// The most digits printed after the decimal point.
 const DECIMALS_MAX: u32 = 17;

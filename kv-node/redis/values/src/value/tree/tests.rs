@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::memory::Memory;
 use crate::rows::{Batch, Sort};
-use crate::value::pages::Source;
+use crate::value::pages::RowSource;
 use crate::value::{Collection, Kind, Value};
 
 #[derive(Clone, Debug)]
@@ -28,12 +28,12 @@ fn stored(collection: Collection, memory: &Memory) -> Collection {
     let mut edits = Vec::new();
     let head = Value::Collection(Box::new(collection)).encode(&mut edits);
     assert!(memory.commit(&Batch { conditions: Vec::new(), edits }));
-    let Ok(Value::Collection(read)) = Value::decode(head, &Source::new(Rc::new(memory.clone()))) else { panic!() };
+    let Ok(Value::Collection(read)) = Value::decode(head, &RowSource::new(Rc::new(memory.clone()))) else { panic!() };
     *read
 }
 
 fn new(memory: &Memory) -> Collection {
-    Collection::new(Kind::List, b"key", &Source::new(Rc::new(memory.clone())))
+    Collection::new(Kind::List, b"key", &RowSource::new(Rc::new(memory.clone())))
 }
 
 proptest! {
@@ -86,7 +86,7 @@ fn a_page_of_a_later_version_is_not_taken_for_that_of_an_earlier_head() {
     let head = Value::Collection(Box::new(value)).encode(&mut edits);
     memory.commit(&Batch { conditions: Vec::new(), edits });
     let read = || {
-        let Ok(Value::Collection(read)) = Value::decode(head.clone(), &Source::new(Rc::new(memory.clone()))) else {
+        let Ok(Value::Collection(read)) = Value::decode(head.clone(), &RowSource::new(Rc::new(memory.clone()))) else {
             panic!()
         };
         *read
@@ -94,6 +94,6 @@ fn a_page_of_a_later_version_is_not_taken_for_that_of_an_earlier_head() {
     let (mut earlier, mut later) = (read(), read());
     later.main.replace_at(0, (Bytes::new(), "new".into())).unwrap();
     stored(later, &memory);
-    assert_eq!(earlier.main.at(0), Err(Fault::Torn));
+    assert_eq!(earlier.main.at(0), Err(CommandError::Torn));
     assert_eq!(earlier.main.at(499), Ok(Some((Bytes::new(), "old".into()))));
 }

@@ -12,18 +12,18 @@ use tokio_util::task::TaskTracker;
 use crate::client::Port;
 use crate::connection::{self, Stream};
 use crate::node::{Caller, Node};
-use crate::session::Shared;
+use crate::session::FrontendState;
 
 /// A node's Redis frontend. It exists even without a Redis port, because the gRPC method `Execute` publishes through
 /// it.
-pub struct Door(Arc<Shared>);
+pub struct Frontend(Arc<FrontendState>);
 
-impl Door {
+impl Frontend {
     /// Creates a frontend whose tasks run on `tasks`. Once `stop` is cancelled, connections finish the requests that
     /// they have received and close, and the tasks end.
     #[must_use]
     pub fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self(Arc::new(Shared::new(node, tasks, stop, crate::commands::all().len()))))
+        Arc::new(Self(Arc::new(FrontendState::new(node, tasks, stop, crate::commands::all().len()))))
     }
 
     /// Serves a connection until it closes. `addresses` are the remote and the local address.
@@ -46,8 +46,8 @@ impl Door {
 
     /// Handles a relay request from another node's frontend.
     #[must_use]
-    pub fn relayed(&self, request: RelayRequest) -> RelayResponse {
-        let Shared { channels, relay, .. } = &*self.0;
+    pub fn handle_relay(&self, request: RelayRequest) -> RelayResponse {
+        let FrontendState { channels, relay, .. } = &*self.0;
         RelayResponse {
             receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },

@@ -19,8 +19,8 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::Door;
-use kv_redis::node::{Facts, Lane, Node, Pending, Slots};
+use kv_redis::Frontend;
+use kv_redis::node::{Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
 use kv_values::rows::{DATABASES, head_key, keyspace};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -28,7 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{PATIENCE, Redis};
+use super::{COMMAND_TIMEOUT, Redis};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
@@ -37,9 +37,9 @@ use crate::version::VERSION;
 use crate::watch::stream::{UNSENT, run};
 
 /// How long a node still receives pub/sub messages after it becomes unreachable.
-const LATELY: Duration = Duration::from_secs(10);
+const RELAY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-struct Behind {
+struct NodeAdapter {
     redis: Arc<Redis>,
     /// The keyspace of each database.
     names: Vec<String>,
@@ -48,9 +48,9 @@ struct Behind {
 impl Redis {
     /// Creates this node's Redis frontend. Its connections close once `stop` is cancelled.
     #[must_use]
-    pub fn door(self: &Arc<Self>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Door> {
-        Door::new(
-            Arc::new(Behind { redis: Arc::clone(self), names: (0..DATABASES).map(keyspace).collect() }),
+    pub fn frontend(self: &Arc<Self>, tasks: TaskTracker, stop: CancellationToken) -> Arc<Frontend> {
+        Frontend::new(
+            Arc::new(NodeAdapter { redis: Arc::clone(self), names: (0..DATABASES).map(keyspace).collect() }),
             tasks,
             stop,
         )
@@ -78,11 +78,11 @@ fn first_slot(shard: &ShardInfo) -> u16 {
 }
 
 #[tonic::async_trait]
-impl Node for Behind {
+impl Node for NodeAdapter {
     /// If the database does not exist yet, its jobs wait under the unused shard ID 0 while it is created.
-    fn lane(&self, database: u32, slot: Slot) -> Lane {
+    fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
         let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
-        Lane { database, shard: Some(shard.map_or(0, |shard| shard.0)) }
+        ShardQueueId { database, shard: Some(shard.map_or(0, |shard| shard.0)) }
     }
 
     /// The cross-shard queue has the unused shard ID `u64::MAX`, so its rounds run on this node and read each key by a
@@ -90,7 +90,7 @@ impl Node for Behind {
     ///
     /// Those rounds count TTLs from this node's time. Unless the wall clock is confirmed and no shard is known to be
     /// ahead of it, the jobs go to the leaders instead.
-    fn lane_across(&self, database: u32) -> Option<Lane> {
+    fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId> {
         let shared = self.redis.shared();
         if !matches!(shared.clock.basis(), TimeBasis::Wall(_) | TimeBasis::SingleNode(_))
             || shared.host.has_shard_ahead()
@@ -99,12 +99,12 @@ impl Node for Behind {
         }
         let view = self.redis.shared().view.load();
         let shards = view.shards_of(KeyspaceId(view.keyspace(self.names.get(database as usize)?)?.keyspace_id));
-        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(Lane { database, shard: Some(u64::MAX) })
+        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId { database, shard: Some(u64::MAX) })
     }
 
-    fn submit(&self, lane: Lane, job: Job) -> Pending {
+    fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {
         panic_failpoint!("redis.submit", job);
-        self.redis.submit(lane, job)
+        self.redis.submit(queue_id, job)
     }
 
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {
@@ -129,16 +129,17 @@ impl Node for Behind {
             .boxed()
     }
 
-    fn others(&self) -> Vec<u64> {
+    fn reachable_nodes(&self) -> Vec<u64> {
         let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
         let is_heard = |node: &u64| *node != shared.node().0 && shared.host.context().transport().alive(NodeId(*node));
         view.members().map(|node| node.node_id).filter(is_heard).collect()
     }
 
-    fn heard_lately(&self) -> Vec<u64> {
+    fn recently_reachable(&self) -> Vec<u64> {
         let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
         let transport = shared.host.context().transport();
-        let was_heard = |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= LATELY);
+        let was_heard =
+            |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= RELAY_GRACE_PERIOD);
         view.members()
             .map(|node| node.node_id)
             .filter(|node| *node != shared.node().0 && was_heard(NodeId(*node)))
@@ -154,42 +155,42 @@ impl Node for Behind {
         Some(timeout(STATUS_TIMEOUT, asked).await.ok()??.into_inner())
     }
 
-    async fn slots(&self) -> Result<Vec<Slots>, ServiceError> {
-        let space = self.redis.open(0, Instant::now() + PATIENCE).await?.space;
+    async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {
+        let space = self.redis.open(0, Instant::now() + COMMAND_TIMEOUT).await?.space;
         let shards = self.redis.shared().view.load().shards_of(space.id);
         let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
-        let others = self.others();
+        let others = self.reachable_nodes();
         let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
             let (leader, own) = (self.redis.leader(shard.id()), self.redis.shared().node());
             let mut nodes: Vec<_> = shard.nodes().collect();
             // List live replicas first: during an election they accept commands and hold them until there is a leader.
             nodes.sort_by_key(|node| (*node != own && !others.contains(&node.0), Some(*node) != leader));
             let nodes = nodes.into_iter().map(|node| node.0).collect();
-            (first_slot(shard) < end).then(|| Slots { slots: first_slot(shard)..=end - 1, nodes })
+            (first_slot(shard) < end).then(|| ShardSlots { slots: first_slot(shard)..=end - 1, nodes })
         };
         Ok(shards.iter().zip(ends).filter_map(slots).collect())
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {
-        Some(self.redis.leader(ShardId(self.lane(0, slot).shard?))?.0)
+        Some(self.redis.leader(ShardId(self.queue_id(0, slot).shard?))?.0)
     }
 
     fn databases(&self) -> Vec<u32> {
         (0..DATABASES).filter(|database| self.redis.space(keyspace(*database)).is_ok()).collect()
     }
 
-    fn facts(&self) -> Facts {
+    fn node_info(&self) -> NodeInfo {
         let (shared, view) = (self.redis.shared(), self.redis.shared().view.load());
         let config = live::apply(&shared.config, &view.catalog().settings);
         let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
-        Facts {
+        NodeInfo {
             node: shared.node().0,
             cluster: shared.cluster_id().to_owned(),
             version: VERSION.to_owned(),
             uptime: shared.started.elapsed(),
             listen: config.redis_listen,
             cluster_address: config.redis_cluster_listen.map(|at| format!("{host}:{}", at.port())).unwrap_or_default(),
-            is_closed: view.access().is_required(),
+            is_secure: view.access().is_required(),
             replicas: view
                 .keyspace(&keyspace(0))
                 .map(|keyspace| keyspace.replicas)

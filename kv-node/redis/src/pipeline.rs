@@ -6,7 +6,7 @@
 //!
 //! Not here: classifying commands, and ordering replies (`connection`).
 
-use crate::node::Lane;
+use crate::node::ShardQueueId;
 
 /// The most in-flight commands per connection: enough to fill an execution round.
 const OPEN_MAX: usize = 1024;
@@ -19,11 +19,11 @@ const SWITCHES_MAX: usize = 3;
 
 /// The earlier commands that a command must wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum Dependency {
     /// Waits for nothing, because the command has no effect that other clients can see.
     Free,
     /// Waits for the jobs in other shard queues.
-    Job(Lane),
+    Job(ShardQueueId),
     /// Waits for all jobs, because a subscriber may read their writes on receiving the message. Messages are already
     /// delivered in order.
     Message,
@@ -31,29 +31,29 @@ pub(crate) enum Turn {
     Alone,
 }
 
-impl Turn {
+impl Dependency {
     /// Returns the dependency of a job in this queue.
-    pub(crate) fn of(lane: Lane) -> Self {
-        if lane.shard.is_some() { Self::Job(lane) } else { Self::Alone }
+    pub(crate) fn of(queue_id: ShardQueueId) -> Self {
+        if queue_id.shard.is_some() { Self::Job(queue_id) } else { Self::Alone }
     }
 }
 
 /// Tracks the in-flight commands of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Order {
+pub(crate) struct Pipeline {
     open: usize,
     bytes: usize,
     /// The queue and number of the in-flight jobs.
-    jobs: Option<(Lane, usize)>,
+    jobs: Option<(ShardQueueId, usize)>,
     is_alone: bool,
     /// The queue of the latest job, and the number of queue switches since the pipeline was last empty.
-    switches: Option<(Lane, usize)>,
+    switches: Option<(ShardQueueId, usize)>,
 }
 
-impl Order {
+impl Pipeline {
     /// Returns the queue of the in-flight jobs.
-    pub(crate) fn lane(&self) -> Option<Lane> {
-        self.jobs.map(|(lane, _)| lane)
+    pub(crate) fn queue_id(&self) -> Option<ShardQueueId> {
+        self.jobs.map(|(queue_id, _)| queue_id)
     }
 
     /// Returns whether this pipeline keeps switching between shards.
@@ -67,34 +67,34 @@ impl Order {
     }
 
     /// Returns whether no command of any kind can start.
-    pub(crate) fn is_shut(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         self.is_alone || self.open >= OPEN_MAX
     }
 
-    pub(crate) fn allows(&self, turn: Turn, bytes: usize) -> bool {
-        let is_next = match turn {
-            Turn::Free => true,
-            Turn::Job(lane) => self.lane().is_none_or(|open| open == lane),
-            Turn::Message => self.jobs.is_none(),
-            Turn::Alone => false,
+    pub(crate) fn allows(&self, dependency: Dependency, bytes: usize) -> bool {
+        let is_next = match dependency {
+            Dependency::Free => true,
+            Dependency::Job(queue_id) => self.queue_id().is_none_or(|open| open == queue_id),
+            Dependency::Message => self.jobs.is_none(),
+            Dependency::Alone => false,
         };
-        self.open == 0 || (is_next && !self.is_shut() && self.bytes + bytes <= OPEN_BYTES_MAX)
+        self.open == 0 || (is_next && !self.is_blocked() && self.bytes + bytes <= OPEN_BYTES_MAX)
     }
 
-    pub(crate) fn begin(&mut self, turn: Turn, bytes: usize) {
-        (self.open, self.bytes, self.is_alone) = (self.open + 1, self.bytes + bytes, turn == Turn::Alone);
-        if let Turn::Job(lane) = turn {
-            self.jobs.get_or_insert((lane, 0)).1 += 1;
-            let count = self.switches.map_or(0, |(last, count)| count.saturating_add((last != lane).into()));
-            self.switches = Some((lane, count));
+    pub(crate) fn begin(&mut self, dependency: Dependency, bytes: usize) {
+        (self.open, self.bytes, self.is_alone) = (self.open + 1, self.bytes + bytes, dependency == Dependency::Alone);
+        if let Dependency::Job(queue_id) = dependency {
+            self.jobs.get_or_insert((queue_id, 0)).1 += 1;
+            let count = self.switches.map_or(0, |(last, count)| count.saturating_add((last != queue_id).into()));
+            self.switches = Some((queue_id, count));
         }
     }
 
     /// Records that a command has completed. The arguments must match those of `begin`.
-    pub(crate) fn end(&mut self, turn: Turn, bytes: usize) {
+    pub(crate) fn end(&mut self, dependency: Dependency, bytes: usize) {
         (self.open, self.bytes, self.is_alone) = (self.open - 1, self.bytes - bytes, false);
-        if let Turn::Job(_) = turn {
-            self.jobs = self.jobs.filter(|(_, count)| *count > 1).map(|(lane, count)| (lane, count - 1));
+        if let Dependency::Job(_) = dependency {
+            self.jobs = self.jobs.filter(|(_, count)| *count > 1).map(|(queue_id, count)| (queue_id, count - 1));
         }
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::node::{Lane, Pending};
-use kv_values::round::{Answer, Bundle, may_write};
+use kv_redis::node::{PendingJob, ShardQueueId};
+use kv_values::round::{JobBatch, JobResponse, may_write};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{PATIENCE, ROUND_MIN, Redis};
+use super::{COMMAND_TIMEOUT, ROUND_TIMEOUT_MIN, Redis};
 use crate::admission::Permit;
 use crate::errors::deadline;
 use crate::panics;
@@ -26,14 +26,14 @@ const JOB_BATCH_BYTES_MAX: usize = 1 << 20;
 /// The memory overhead per job, in addition to its arguments.
 const JOB_BYTES: usize = 256;
 
-pub(super) struct Waiting {
+pub(super) struct QueuedJob {
     job: Job,
     bytes: usize,
-    caller: Caller,
+    caller: Submitter,
 }
 
-struct Caller {
-    answer: oneshot::Sender<Result<Answer, ServiceError>>,
+struct Submitter {
+    answer: oneshot::Sender<Result<JobResponse, ServiceError>>,
     deadline: Instant,
     _permit: Permit,
 }
@@ -43,79 +43,79 @@ pub(super) fn bytes(job: &Job) -> usize {
 }
 
 impl Redis {
-    pub(super) fn submit(self: &Arc<Self>, lane: Lane, job: Job) -> Pending {
+    pub(super) fn submit(self: &Arc<Self>, queue_id: ShardQueueId, job: Job) -> PendingJob {
         let ((answer, pending), bytes) = (oneshot::channel(), bytes(&job));
         let caller = match self.budget.admit(bytes as u64) {
-            Ok(_permit) => Caller { answer, deadline: Instant::now() + PATIENCE, _permit },
+            Ok(_permit) => Submitter { answer, deadline: Instant::now() + COMMAND_TIMEOUT, _permit },
             Err(full) => {
                 let _ = answer.send(Err(full));
                 return pending;
             }
         };
-        let waiting = Waiting { job, bytes, caller };
-        if lane.shard.is_none() {
+        let waiting = QueuedJob { job, bytes, caller };
+        if queue_id.shard.is_none() {
             let redis = Arc::clone(self);
-            self.spawn(async move { drop(redis.send(lane, vec![waiting]).await) });
-        } else if self.jobs.push(lane, waiting) {
-            self.spawn_lane(lane, Self::gather);
+            self.spawn(async move { drop(redis.send(queue_id, vec![waiting]).await) });
+        } else if self.jobs.push(queue_id, waiting) {
+            self.spawn_queue_task(queue_id, Self::gather);
         }
         pending
     }
 
-    async fn gather(self: Arc<Self>, lane: Lane) {
+    async fn gather(self: Arc<Self>, queue_id: ShardQueueId) {
         let mut left = Vec::new();
         loop {
             // Yield, so that connections with commands ready join this batch instead of the next.
             tokio::task::yield_now().await;
             let (mut jobs, mut bytes) = (0, 0);
-            let fits = |next: &Waiting| {
+            let fits = |next: &QueuedJob| {
                 (jobs, bytes) = (jobs + 1, bytes + next.bytes);
                 jobs <= JOB_BATCH_JOBS_MAX && bytes <= JOB_BATCH_BYTES_MAX
             };
-            let Some(taken) = self.jobs.next(lane, left, fits) else { return };
-            left = self.send(lane, taken).await;
+            let Some(taken) = self.jobs.next(queue_id, left, fits) else { return };
+            left = self.send(queue_id, taken).await;
         }
     }
 
     /// Sends one batch and passes the responses to the callers. Returns the jobs that were not evaluated.
-    async fn send(self: &Arc<Self>, lane: Lane, taken: Vec<Waiting>) -> Vec<Waiting> {
+    async fn send(self: &Arc<Self>, queue_id: ShardQueueId, taken: Vec<QueuedJob>) -> Vec<QueuedJob> {
         let (now, mut jobs, mut callers) =
             (Instant::now(), Vec::with_capacity(taken.len()), Vec::with_capacity(taken.len()));
-        for Waiting { job, caller, .. } in taken {
-            if caller.deadline <= now + ROUND_MIN {
-                let _ = caller.answer.send(Err(self.unapplied(lane, deadline("queue", Outcome::NotApplied))));
+        for QueuedJob { job, caller, .. } in taken {
+            if caller.deadline <= now + ROUND_TIMEOUT_MIN {
+                let _ = caller.answer.send(Err(self.unapplied(queue_id, deadline("queue", Outcome::NotApplied))));
             } else if !caller.answer.is_closed() {
                 jobs.push(job);
                 callers.push(caller);
             }
         }
         let Some(until) = callers.last().map(|caller| caller.deadline) else { return Vec::new() };
-        let bundle = Arc::new(Bundle { jobs, ..Bundle::default() });
-        let delivered = contain_future(Scope::Redis, self.deliver(lane, Arc::clone(&bundle), until)).await;
+        let job_batch = Arc::new(JobBatch { jobs, ..JobBatch::default() });
+        let delivered = contain_future(Scope::Redis, self.deliver(queue_id, Arc::clone(&job_batch), until)).await;
         let mut answers = match delivered.unwrap_or_else(|panicked| Err(panics::error(panicked))) {
             Ok(answers) => answers.into_iter(),
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
                     // These jobs may still be applied, so drop the later jobs of their connections, which would
                     // overtake them.
-                    let cut: HashSet<_> = bundle.jobs.iter().map(|job| job.connection).collect();
-                    self.jobs.retain(lane, |waiting| !cut.contains(&waiting.job.connection));
+                    let cut: HashSet<_> = job_batch.jobs.iter().map(|job| job.connection).collect();
+                    self.jobs.retain(queue_id, |waiting| !cut.contains(&waiting.job.connection));
                 }
-                let unapplied = self.unapplied(lane, error.clone());
-                for (caller, job) in callers.into_iter().zip(&bundle.jobs) {
+                let unapplied = self.unapplied(queue_id, error.clone());
+                for (caller, job) in callers.into_iter().zip(&job_batch.jobs) {
                     let is_open = error.outcome() == Outcome::Unknown && may_write(job);
                     let _ = caller.answer.send(Err(if is_open { &error } else { &unapplied }.clone()));
                 }
                 return Vec::new();
             }
         };
-        let answer = |(caller, job): (Caller, &Job)| match answers.next().flatten() {
+        let answer = |(caller, job): (Submitter, &Job)| match answers.next().flatten() {
             Some(answer) => {
                 let _ = caller.answer.send(Ok(answer));
                 None
             }
-            None => Some(Waiting { job: job.clone(), bytes: bytes(job), caller }),
+            None => Some(QueuedJob { job: job.clone(), bytes: bytes(job), caller }),
         };
-        callers.into_iter().zip(&bundle.jobs).filter_map(answer).collect()
+        callers.into_iter().zip(&job_batch.jobs).filter_map(answer).collect()
     }
 }

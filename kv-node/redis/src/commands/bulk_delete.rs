@@ -24,8 +24,8 @@ const PART_KEYS: usize = 256;
 
 pub(super) async fn delete(session: &Session, args: Args<'_>) -> Result<Reply> {
     let database = session.client.settings().database;
-    if let Some(rights) = session.client.caller().rights(database)?
-        && let Some(key) = args.rest().iter().find(|key| !allows(&rights.write, key))
+    if let Some(permissions) = session.client.caller().permissions(database)?
+        && let Some(key) = args.rest().iter().find(|key| !allows(&permissions.write, key))
     {
         return Err(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)).into());
     }
@@ -41,7 +41,7 @@ pub(super) async fn flush(session: &Session, mut args: Args<'_>) -> Result<Reply
     let is_all = args.name() == "flushall";
     let databases = if is_all { session.shared.node.databases() } else { vec![session.client.settings().database] };
     for &database in &databases {
-        if session.client.caller().rights(database)?.is_some_and(|rights| !has_all(&rights.write)) {
+        if session.client.caller().permissions(database)?.is_some_and(|permissions| !has_all(&permissions.write)) {
             return Err(error("NOPERM this user has no permissions to write all keys of this database"));
         }
     }

@@ -1,4 +1,4 @@
-//! Runs the scripts in `tests/scripts/order`.
+//! Runs the scripts in `tests/scripts/pipeline`.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -10,9 +10,9 @@ use super::*;
 /// `send TURN.. [bytes=N] [times=N]`, where a turn is `free`, `message`, `alone`, `laneless` or a shard; `answer [N]`.
 #[derive(Default)]
 struct Runner {
-    order: Order,
-    open: VecDeque<(Turn, usize)>,
-    waiting: VecDeque<(String, Turn, usize)>,
+    pipeline: Pipeline,
+    open: VecDeque<(Dependency, usize)>,
+    waiting: VecDeque<(String, Dependency, usize)>,
 }
 
 impl goldenscript::Runner for Runner {
@@ -25,23 +25,23 @@ impl goldenscript::Runner for Runner {
         if command.name == "answer" {
             self.open
                 .drain(..args.next_pos().unwrap_or("1").parse::<usize>()?)
-                .for_each(|(turn, bytes)| self.order.end(turn, bytes));
+                .for_each(|(dependency, bytes)| self.pipeline.end(dependency, bytes));
         }
         while let Some(name) = args.next_pos() {
-            let turn = match name {
-                "free" => Turn::Free,
-                "message" => Turn::Message,
-                "alone" => Turn::Alone,
-                "laneless" => Turn::of(Lane { database: 0, shard: None }),
-                shard => Turn::of(Lane { database: 0, shard: Some(shard.parse()?) }),
+            let dependency = match name {
+                "free" => Dependency::Free,
+                "message" => Dependency::Message,
+                "alone" => Dependency::Alone,
+                "laneless" => Dependency::of(ShardQueueId { database: 0, shard: None }),
+                shard => Dependency::of(ShardQueueId { database: 0, shard: Some(shard.parse()?) }),
             };
-            self.waiting.extend(std::iter::repeat_n((name.to_owned(), turn, bytes), times));
+            self.waiting.extend(std::iter::repeat_n((name.to_owned(), dependency, bytes), times));
         }
-        while let Some((_, turn, bytes)) =
-            self.waiting.pop_front_if(|(_, turn, bytes)| self.order.allows(*turn, *bytes))
+        while let Some((_, dependency, bytes)) =
+            self.waiting.pop_front_if(|(_, dependency, bytes)| self.pipeline.allows(*dependency, *bytes))
         {
-            self.order.begin(turn, bytes);
-            self.open.push_back((turn, bytes));
+            self.pipeline.begin(dependency, bytes);
+            self.open.push_back((dependency, bytes));
         }
         let waiting: Vec<_> = self.waiting.iter().map(|(name, ..)| name.as_str()).collect();
         Ok(format!("open={} waiting=[{}]", self.open.len(), waiting.join(" ")))

@@ -4,16 +4,16 @@
 use kv_resp::Reply;
 use kv_values::args::{Args, integer};
 
-use super::Run::Now;
+use super::Handler::Now;
 use super::describe::named;
 use super::{all, commands, help};
-use crate::counts::Slow;
 use crate::failure::{Result, error};
 use crate::session::Session;
+use crate::stats::SlowLogEntry;
 
 commands! { "server":
     "slowlog|get" -2 Observer => Now(slow), "[count]", "Returns the most recent slow commands on this node.";
-    "slowlog|len" 2 Observer => Now(|session, _| Ok(session.shared.counts.delays.lock().slow.len().into())),
+    "slowlog|len" 2 Observer => Now(|session, _| Ok(session.shared.stats.delays.lock().slow.len().into())),
         "", "Counts the entries in this node's slow log.";
     "slowlog|reset" 2 Operator => Now(forget_slow), "", "Empties this node's slow log.";
     "slowlog|help" 2 User => Now(help), "", "Lists the subcommands of SLOWLOG.";
@@ -33,32 +33,33 @@ fn slow(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let count = args.take().map_or(Some(10), |count| integer(count)).filter(|count| *count >= -1);
     let count = count.ok_or(error("ERR count should be greater than or equal to -1"))?;
     args.end()?;
-    let delays = session.shared.counts.delays.lock();
+    let delays = session.shared.stats.delays.lock();
     let latest = delays.slow.iter().take(usize::try_from(count).unwrap_or(usize::MAX)).cloned();
-    Ok(Reply::array(latest.map(|Slow { id, at, took, words, address, name }| {
+    Ok(Reply::array(latest.map(|SlowLogEntry { id, at, took, words, address, name }| {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         Reply::Array(vec![id.into(), at.into(), micros.into(), Reply::array(words), address.into(), name.into()])
     })))
 }
 
 fn forget_slow(session: &Session, _: Args<'_>) -> Result<Reply> {
-    session.shared.counts.delays.lock().slow.clear();
+    session.shared.stats.delays.lock().slow.clear();
     Ok(Reply::OK)
 }
 
 fn latest(session: &Session, _: Args<'_>) -> Result<Reply> {
-    let delays = session.shared.counts.delays.lock();
-    let told = |&(at, ms): &(u64, u64)| Reply::Array(vec![EVENT.into(), at.into(), ms.into(), delays.worst_ms.into()]);
-    Ok(Reply::array(delays.seconds.back().map(told)))
+    let delays = session.shared.stats.delays.lock();
+    let reported =
+        |&(at, ms): &(u64, u64)| Reply::Array(vec![EVENT.into(), at.into(), ms.into(), delays.worst_ms.into()]);
+    Ok(Reply::array(delays.seconds.back().map(reported)))
 }
 
 fn history(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (is_known, delays) = (args.keyword(EVENT), session.shared.counts.delays.lock());
+    let (is_known, delays) = (args.keyword(EVENT), session.shared.stats.delays.lock());
     Ok(Reply::array(delays.seconds.iter().filter(|_| is_known).map(|&(at, ms)| Reply::array([at, ms]))))
 }
 
 fn forget_delays(session: &Session, args: Args<'_>) -> Result<Reply> {
-    let mut delays = session.shared.counts.delays.lock();
+    let mut delays = session.shared.stats.delays.lock();
     let forgets = (args.is_empty() || args.rest().iter().any(|event| event == EVENT)) && !delays.seconds.is_empty();
     if forgets {
         (delays.seconds, delays.worst_ms) = Default::default();
@@ -68,12 +69,12 @@ fn forget_delays(session: &Session, args: Args<'_>) -> Result<Reply> {
 
 fn histograms(session: &Session, args: Args<'_>) -> Result<Reply> {
     let asked = named(args.rest());
-    let told = session.shared.counts.called().filter_map(|(number, calls)| {
+    let reported = session.shared.stats.called().filter_map(|(number, calls)| {
         let name = all().get(number)?.spec.name;
         let is_asked = args.is_empty() || asked.contains(name) || asked.contains(name.split('|').next()?);
         let buckets = calls.histogram().into_iter().map(|(micros, count)| (micros.into(), count.into()));
         let figures = [("calls", calls.count().into()), ("histogram_usec", Reply::Map(buckets.collect()))];
         (is_asked && calls.count() > 0).then(|| (name, Reply::record(figures)))
     });
-    Ok(Reply::record(told))
+    Ok(Reply::record(reported))
 }

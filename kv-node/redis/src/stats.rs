@@ -27,13 +27,13 @@ const ERROR_KINDS_MAX: usize = 128;
 
 /// A counter that many connections increment concurrently.
 #[derive(Default)]
-pub(crate) struct Sum([Padded; STRIPES]);
+pub(crate) struct StripedCounter([Padded; STRIPES]);
 
 #[derive(Default)]
 #[repr(align(64))]
 struct Padded(AtomicU64);
 
-impl Sum {
+impl StripedCounter {
     pub(crate) fn add(&self, client: u64, amount: u64) {
         if let Some(stripe) = self.0.get(client as usize % STRIPES) {
             stripe.0.fetch_add(amount, Relaxed);
@@ -51,15 +51,15 @@ impl Sum {
 
 /// The statistics of one command.
 #[derive(Default)]
-pub(crate) struct Calls {
-    pub(crate) micros: Sum,
+pub(crate) struct CommandStats {
+    pub(crate) micros: StripedCounter,
     /// Calls that were rejected before execution.
-    pub(crate) rejected: Sum,
-    pub(crate) failed: Sum,
-    buckets: [Sum; BUCKETS],
+    pub(crate) rejected: StripedCounter,
+    pub(crate) failed: StripedCounter,
+    buckets: [StripedCounter; BUCKETS],
 }
 
-impl Calls {
+impl CommandStats {
     pub(crate) fn ran(&self, client: u64, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.micros.add(client, micros);
@@ -68,12 +68,12 @@ impl Calls {
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.buckets.iter().map(Sum::get).sum()
+        self.buckets.iter().map(StripedCounter::get).sum()
     }
 
     /// Returns the cumulative histogram as pairs of an upper bound in microseconds and a call count.
     pub(crate) fn histogram(&self) -> Vec<(u64, u64)> {
-        let filled = self.buckets.iter().map(Sum::get).enumerate().filter(|(_, count)| *count > 0);
+        let filled = self.buckets.iter().map(StripedCounter::get).enumerate().filter(|(_, count)| *count > 0);
         let summed = filled.scan(0, |sum, (power, count)| {
             *sum += count;
             Some((1 << power, *sum))
@@ -82,12 +82,12 @@ impl Calls {
     }
 
     pub(crate) fn reset(&self) {
-        self.buckets.iter().chain([&self.micros, &self.rejected, &self.failed]).for_each(Sum::reset);
+        self.buckets.iter().chain([&self.micros, &self.rejected, &self.failed]).for_each(StripedCounter::reset);
     }
 }
 
 #[derive(Clone)]
-pub(crate) struct Slow {
+pub(crate) struct SlowLogEntry {
     pub(crate) id: u64,
     /// Unix time in seconds.
     pub(crate) at: u64,
@@ -98,24 +98,24 @@ pub(crate) struct Slow {
 }
 
 #[derive(Default)]
-pub(crate) struct Delays {
+pub(crate) struct LatencyLog {
     /// The slow log, newest first.
-    pub(crate) slow: VecDeque<Slow>,
+    pub(crate) slow: VecDeque<SlowLogEntry>,
     next_id: u64,
     /// Pairs of Unix time in seconds and that second's highest latency in milliseconds, oldest first.
     pub(crate) seconds: VecDeque<(u64, u64)>,
     pub(crate) worst_ms: u64,
 }
 
-pub(crate) struct Counts {
+pub(crate) struct Statistics {
     since: Instant,
     /// Indexed by command number.
-    calls: Vec<OnceLock<Box<Calls>>>,
-    pub(crate) connections: Sum,
-    pub(crate) bytes_in: Sum,
-    pub(crate) bytes_out: Sum,
+    calls: Vec<OnceLock<Box<CommandStats>>>,
+    pub(crate) connections: StripedCounter,
+    pub(crate) bytes_in: StripedCounter,
+    pub(crate) bytes_out: StripedCounter,
     pub(crate) errors: Mutex<BTreeMap<String, u64>>,
-    pub(crate) delays: Mutex<Delays>,
+    pub(crate) delays: Mutex<LatencyLog>,
     /// The highest memory usage that INFO has sampled.
     pub(crate) memory_peak: AtomicU64,
     /// The cached slow log threshold in microseconds, and the second of uptime at which it is refreshed.
@@ -124,11 +124,11 @@ pub(crate) struct Counts {
     rate: Mutex<(Instant, u64, u64)>,
 }
 
-pub(crate) fn since_1970() -> Duration {
+pub(crate) fn unix_time() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-impl Counts {
+impl Statistics {
     pub(crate) fn new(commands: usize) -> Self {
         let (since, calls) = (Instant::now(), (0..commands).map(|_| OnceLock::new()).collect());
         let (connections, bytes_in, bytes_out, errors, delays, memory_peak, slow) = Default::default();
@@ -146,12 +146,12 @@ impl Counts {
         }
     }
 
-    pub(crate) fn of(&self, command: usize) -> Option<&Calls> {
+    pub(crate) fn of(&self, command: usize) -> Option<&CommandStats> {
         Some(self.calls.get(command)?.get_or_init(Box::default))
     }
 
     /// Returns the number and statistics of each command that has been called.
-    pub(crate) fn called(&self) -> impl Iterator<Item = (usize, &Calls)> {
+    pub(crate) fn called(&self) -> impl Iterator<Item = (usize, &CommandStats)> {
         let known = self.calls.iter().enumerate().filter_map(|(number, calls)| Some((number, &**calls.get()?)));
         known.filter(|(_, calls)| calls.count() + calls.rejected.get() > 0)
     }
@@ -178,17 +178,17 @@ impl Counts {
     pub(crate) fn is_slow(&self, node: &dyn Node, now: Instant, took: Duration) -> bool {
         let ((micros, until), second) = (&self.slow, now.duration_since(self.since).as_secs());
         if second >= until.load(Relaxed) {
-            micros.store(u64::try_from(node.facts().slow.as_micros()).unwrap_or(u64::MAX), Relaxed);
+            micros.store(u64::try_from(node.node_info().slow.as_micros()).unwrap_or(u64::MAX), Relaxed);
             until.store(second + 1, Relaxed);
         }
         took >= Duration::from_micros(micros.load(Relaxed))
     }
 
     pub(crate) fn note_slow(&self, client: &Client, words: &[Bytes], took: Duration) {
-        let (at, ms) = (since_1970().as_secs(), u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
+        let (at, ms) = (unix_time().as_secs(), u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
         let (words, address, name) = (shortened(words), client.address.to_string(), client.state.lock().name.clone());
         let delays = &mut *self.delays.lock();
-        delays.slow.push_front(Slow { id: delays.next_id, at, took, words, address, name });
+        delays.slow.push_front(SlowLogEntry { id: delays.next_id, at, took, words, address, name });
         delays.slow.truncate(SLOW_MAX);
         (delays.next_id, delays.worst_ms) = (delays.next_id + 1, delays.worst_ms.max(ms));
         match delays.seconds.back_mut() {
@@ -202,7 +202,7 @@ impl Counts {
 
     pub(crate) fn reset(&self) {
         self.called().for_each(|(_, calls)| calls.reset());
-        [&self.connections, &self.bytes_in, &self.bytes_out].into_iter().for_each(Sum::reset);
+        [&self.connections, &self.bytes_in, &self.bytes_out].into_iter().for_each(StripedCounter::reset);
         self.errors.lock().clear();
     }
 }

@@ -10,24 +10,24 @@ use crate::problem::Problem;
 use crate::summary::{Cache, Summary};
 use crate::url;
 
-pub(super) struct Visit {
+pub(super) struct PageContext {
     pub(super) call: Call,
     query: BTreeMap<String, Vec<u8>>,
     caller: Result<GetCallerResponse, Problem>,
     summary: Option<Result<Arc<Summary>, Problem>>,
 }
 
-impl Visit {
+impl PageContext {
     pub(super) async fn new(call: Call, summaries: &Cache) -> Self {
         let (query, caller) = (url::query(&call.head.uri).into_iter().collect(), call.ask(GetCallerRequest {}).await);
-        let mut visit = Self { call, query, caller, summary: None };
+        let mut context = Self { call, query, caller, summary: None };
         // Without this check, every page view by a user who lacks the permission would add a denial to the audit log.
-        if visit.may(Verb::Observe) {
+        if context.may(Verb::Observe) {
             let began = tokio::time::Instant::now();
-            visit.summary = Some(summaries.get(&visit.call).await);
-            visit.call.deadline += began.elapsed();
+            context.summary = Some(summaries.get(&context.call).await);
+            context.call.deadline += began.elapsed();
         }
-        visit
+        context
     }
 
     pub(super) fn caller(&self) -> Result<&GetCallerResponse, Problem> {

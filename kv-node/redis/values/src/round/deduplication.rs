@@ -13,22 +13,22 @@ use kv_proto::pb::redis::v1::EvaluateResponse;
 use kv_proto::slot::Slot;
 use prost::Message as _;
 
-use super::{Answer, Bundle, may_write};
-use crate::fault::{Fault, Result};
+use super::{JobBatch, JobResponse, may_write};
+use crate::errors::{CommandError, Result};
 use crate::rows::{Batch, Edit, Rows, Sort};
 
 /// How long responses are stored: longer than any attempt can be in flight, allowing for clock skew.
-const KEPT_MS: u64 = 5 * TIMEOUT_MS_MAX as u64;
+const RETENTION_MS: u64 = 5 * TIMEOUT_MS_MAX as u64;
 
 /// Returns the idempotency key of a job batch. `id` must be unique, and `slot` is the slot of one of the batch's keys.
 #[must_use]
-pub fn bundle_name(slot: Slot, id: &[&[u8]]) -> Bytes {
+pub fn job_batch_name(slot: Slot, id: &[&[u8]]) -> Bytes {
     Sort::Answers.key(slot, id)
 }
 
 /// Returns whether `name` is a valid idempotency key, which cannot collide with other kinds of rows.
 #[must_use]
-pub fn is_bundle_name(name: &[u8]) -> bool {
+pub fn is_job_batch_name(name: &[u8]) -> bool {
     name.starts_with(&Sort::Answers.prefix()) && name.len() < kv_proto::limits::KEY_BYTES_MAX
 }
 
@@ -37,12 +37,12 @@ fn part(name: &Bytes, number: u8) -> Bytes {
     [name.as_ref(), &[number]].concat().into()
 }
 
-pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<Answer>>>> {
+pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<JobResponse>>>> {
     let mut stored = Vec::new();
     for number in 0..u8::MAX {
         match rows.get(&part(name, number))? {
             None if number == 0 => return Ok(None),
-            None => return Err(Fault::Torn),
+            None => return Err(CommandError::Torn),
             Some(row) => {
                 stored.extend_from_slice(&row.value);
                 if row.value.len() < VALUE_BYTES_MAX {
@@ -51,21 +51,21 @@ pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<An
             }
         }
     }
-    let answers = EvaluateResponse::decode(Bytes::from(stored)).map_err(|_| Fault::Torn)?.answers;
-    Ok(Some(answers.into_iter().map(Answer::from_pb).collect()))
+    let answers = EvaluateResponse::decode(Bytes::from(stored)).map_err(|_| CommandError::Torn)?.answers;
+    Ok(Some(answers.into_iter().map(JobResponse::from_pb).collect()))
 }
 
 /// Adds the responses to the write batch. They cover a prefix of the jobs, each with whether the job wrote.
-pub(super) fn store(bundle: &Bundle, answers: &[(Answer, bool)], now: u64, batch: &mut Batch) {
-    let Some(name) = &bundle.name else { return };
-    if !bundle.is_repeat && !answers.iter().any(|(_, wrote)| *wrote) {
+pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], now: u64, batch: &mut Batch) {
+    let Some(name) = &job_batch.name else { return };
+    if !job_batch.is_repeat && !answers.iter().any(|(_, wrote)| *wrote) {
         return;
     }
-    let (mut kept, mut writers) = (vec![Default::default(); bundle.jobs.len()], HashSet::new());
-    for ((job, (answer, wrote)), entry) in bundle.jobs.iter().zip(answers).zip(&mut kept).rev() {
-        if *wrote || (bundle.is_repeat && may_write(job)) || writers.contains(&job.connection) {
+    let (mut kept, mut writers) = (vec![Default::default(); job_batch.jobs.len()], HashSet::new());
+    for ((job, (answer, wrote)), entry) in job_batch.jobs.iter().zip(answers).zip(&mut kept).rev() {
+        if *wrote || (job_batch.is_repeat && may_write(job)) || writers.contains(&job.connection) {
             writers.insert(job.connection);
-            *entry = Answer::to_pb(Some(answer.clone()));
+            *entry = JobResponse::to_pb(Some(answer.clone()));
         }
     }
     let mut rest = Bytes::from(EvaluateResponse { answers: kept }.encode_to_vec());
@@ -73,7 +73,7 @@ pub(super) fn store(bundle: &Bundle, answers: &[(Answer, bool)], now: u64, batch
     for number in 0..u8::MAX {
         let value = rest.split_to(rest.len().min(VALUE_BYTES_MAX));
         let is_last = value.len() < VALUE_BYTES_MAX;
-        batch.edits.push(Edit { key: part(name, number), value: Some(value), expires: Some(now + KEPT_MS) });
+        batch.edits.push(Edit { key: part(name, number), value: Some(value), expires: Some(now + RETENTION_MS) });
         if is_last {
             return;
         }

@@ -18,7 +18,7 @@ use crate::serve::Use;
 
 impl Redis {
     /// Returns the caller's permitted key ranges in a database, or `None` if it is unrestricted. Fails if it has none.
-    pub fn rights(&self, caller: &Caller, database: u32) -> Result<Option<Rights>, ServiceError> {
+    pub fn permissions(&self, caller: &Caller, database: u32) -> Result<Option<Rights>, ServiceError> {
         let view = self.shared().view.load();
         let standing = self.shared().authenticate(caller, &view)?;
         let Standing::Bound(principal) = &standing else { return Ok(None) };

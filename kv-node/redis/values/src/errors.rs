@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// Why a command failed. The variant determines whether the command, its job or the whole round is affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum CommandError {
     /// The command changed nothing, and this is its error reply.
     Error(Cow<'static, str>),
     /// The whole job fails with this error, and none of its writes are applied.
@@ -18,28 +18,28 @@ pub enum Fault {
 }
 
 /// The result of any operation that may read rows.
-pub type Result<T> = std::result::Result<T, Fault>;
+pub type Result<T> = std::result::Result<T, CommandError>;
 
 /// An argument is unexpected or missing.
-pub const SYNTAX: Fault = error("ERR syntax error");
+pub const SYNTAX: CommandError = error("ERR syntax error");
 /// The key holds a different type.
-pub const WRONG_TYPE: Fault = error("WRONGTYPE Operation against a key holding the wrong kind of value");
+pub const WRONG_TYPE: CommandError = error("WRONGTYPE Operation against a key holding the wrong kind of value");
 /// An argument or stored value is not an integer.
-pub const NOT_INTEGER: Fault = error("ERR value is not an integer or out of range");
+pub const NOT_INTEGER: CommandError = error("ERR value is not an integer or out of range");
 /// An argument or stored value is not a float.
-pub const NOT_FLOAT: Fault = error("ERR value is not a valid float");
+pub const NOT_FLOAT: CommandError = error("ERR value is not a valid float");
 /// The command requires an existing key.
-pub const NO_KEY: Fault = error("ERR no such key");
+pub const NO_KEY: CommandError = error("ERR no such key");
 /// A string does not fit one row.
-pub const TOO_LONG: Fault = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
+pub const TOO_LONG: CommandError = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
 /// Creates an error from static text, which must start with its code.
 #[must_use]
-pub const fn error(text: &'static str) -> Fault {
-    Fault::Error(Cow::Borrowed(text))
+pub const fn error(text: &'static str) -> CommandError {
+    CommandError::Error(Cow::Borrowed(text))
 }
 
-impl From<String> for Fault {
+impl From<String> for CommandError {
     fn from(text: String) -> Self {
         Self::Error(text.into())
     }
@@ -47,6 +47,8 @@ impl From<String> for Fault {
 
 /// Returns the error for a row that was not written by Redis commands and cannot be decoded.
 #[must_use]
-pub fn damaged() -> Fault {
-    Fault::Abort("ERR the value is damaged: its rows were modified outside the Redis API. Use SET to replace it".into())
+pub fn damaged() -> CommandError {
+    CommandError::Abort(
+        "ERR the value is damaged: its rows were modified outside the Redis API. Use SET to replace it".into(),
+    )
 }
