@@ -44,13 +44,13 @@ pub struct Admission {
 #[derive(Debug)]
 pub struct Permit {
     admission: Arc<Admission>,
-    held: Held,
+    held: Charge,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Held {
+enum Charge {
     Request { bytes: u64 },
-    Answer { bytes: u64 },
+    Response { bytes: u64 },
 }
 
 /// The memory and the threads that all compressed requests of a node share.
@@ -98,7 +98,7 @@ impl Admission {
         }
         let bytes = cost.saturating_add(REQUEST_OVERHEAD);
         // Create the permit first, so that dropping it on rejection restores both counters.
-        let permit = Permit { admission: Arc::clone(self), held: Held::Request { bytes } };
+        let permit = Permit { admission: Arc::clone(self), held: Charge::Request { bytes } };
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before.saturating_add(bytes) > self.bytes_max {
             return Err(overloaded("the node's budget of request bytes"));
@@ -126,7 +126,7 @@ impl Admission {
 
     /// Fails if the response budget is exhausted. Applies to requests that may return values.
     pub fn admit_answer(&self) -> Result<(), ServiceError> {
-        if self.held_answers() < self.bytes_max { Ok(()) } else { Err(answers_unread()) }
+        if self.held_answers() < self.bytes_max { Ok(()) } else { Err(response_budget_full()) }
     }
 
     /// Returns whether more than half of the response budget is in use.
@@ -158,13 +158,13 @@ impl Admission {
         self.answer_bytes.load(Ordering::Relaxed)
     }
 
-    fn give_back(&self, held: Held) {
+    fn release(&self, held: Charge) {
         match held {
-            Held::Request { bytes } => {
+            Charge::Request { bytes } => {
                 self.bytes.fetch_sub(bytes, Ordering::Relaxed);
                 self.requests.fetch_sub(1, Ordering::Relaxed);
             }
-            Held::Answer { bytes } => _ = self.answer_bytes.fetch_sub(bytes, Ordering::Relaxed),
+            Charge::Response { bytes } => _ = self.answer_bytes.fetch_sub(bytes, Ordering::Relaxed),
         }
     }
 }
@@ -178,18 +178,18 @@ impl Permit {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(REQUEST_OVERHEAD);
         let admission = &self.admission;
         let before = admission.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
-        admission.give_back(std::mem::replace(&mut self.held, Held::Answer { bytes }));
-        if before.saturating_add(bytes) > admission.bytes_max { Err(answers_unread()) } else { Ok(()) }
+        admission.release(std::mem::replace(&mut self.held, Charge::Response { bytes }));
+        if before.saturating_add(bytes) > admission.bytes_max { Err(response_budget_full()) } else { Ok(()) }
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.admission.give_back(self.held);
+        self.admission.release(self.held);
     }
 }
 
-fn answers_unread() -> ServiceError {
+fn response_budget_full() -> ServiceError {
     overloaded("the node's budget of unread responses")
 }
 

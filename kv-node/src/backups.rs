@@ -7,7 +7,7 @@
 
 mod work;
 pub mod due;
-pub mod place;
+pub mod target_check;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,28 +24,28 @@ use tokio_util::sync::CancellationToken;
 use crate::node::NodeShared;
 
 /// Interval between checks whether this node leads the catalog shard.
-const LOOK: Duration = Duration::from_millis(500);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long shutdown waits for the cancelled backup thread.
-const ENDS: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the backup schedules whenever this node leads the catalog shard, until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     loop {
-        if cancel.run_until_cancelled(sleep(LOOK)).await.is_none() {
+        if cancel.run_until_cancelled(sleep(LEADER_POLL_INTERVAL)).await.is_none() {
             return;
         }
-        if !is_turn(&shared) {
+        if !is_responsible(&shared) {
             continue;
         }
-        let turn = cancel.child_token();
+        let leadership = cancel.child_token();
         let (ended, mut end) = oneshot::channel::<()>();
-        let of_work = Arc::clone(&shared);
-        let until = turn.clone();
+        let worker_shared = Arc::clone(&shared);
+        let until = leadership.clone();
         let node_runtime = Handle::current();
         let begun = background::spawn(move || {
             // After a panic, the next iteration starts a new thread.
-            let _ = contain(Scope::Job, || work::run(of_work, node_runtime, &until));
+            let _ = contain(Scope::Job, || work::run(worker_shared, node_runtime, &until));
             drop(ended);
         });
         if let Err(error) = begun {
@@ -54,16 +54,16 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         }
         let mut late = pin!(async {
             cancel.cancelled().await;
-            sleep(ENDS).await;
+            sleep(SHUTDOWN_TIMEOUT).await;
         });
         loop {
             tokio::select! {
                 _ = &mut end => break,
                 // A network file system may hang forever, and must not block shutdown.
                 () = &mut late => return,
-                () = sleep(LOOK) => {
-                    if !is_turn(&shared) {
-                        turn.cancel();
+                () = sleep(LEADER_POLL_INTERVAL) => {
+                    if !is_responsible(&shared) {
+                        leadership.cancel();
                     }
                 }
             }
@@ -71,7 +71,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-fn is_turn(shared: &NodeShared) -> bool {
+fn is_responsible(shared: &NodeShared) -> bool {
     !shared.view.load().catalog().backup_schedules.is_empty()
         && shared.host.replica(SYSTEM_SHARD).is_some_and(|replica| replica.is_leader())
 }

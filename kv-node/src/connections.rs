@@ -28,16 +28,16 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
 use crate::config::Config;
-use crate::connections::places::{Peer, Place, Places};
+use crate::connections::places::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::port::{Port, Serving};
 use crate::observe::metrics::EdgeMetrics;
 use crate::open_files::OpenFiles;
 
 /// Capacity of the queue of established connections that the server has not taken yet.
-const BEGUN: usize = 64;
+const ACCEPT_QUEUE_CAPACITY: usize = 64;
 
 /// Backoff after a failed accept. Without free file descriptors, a retry helps only after something closes.
-const ACCEPT_FAILED_WAIT: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A plaintext or TLS stream.
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -46,13 +46,13 @@ pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 pub struct Connection {
     stream: Stream,
     peer: Peer,
-    opened: Opened,
-    admitted: Admitted,
+    opened: ConnectionGuard,
+    admitted: TrustCheck,
 }
 
 /// The trust under which a connection was accepted. The connection closes when the TLS configuration no longer allows
 /// it.
-struct Admitted {
+struct TrustCheck {
     tls: Arc<Acceptor>,
     proven: Option<Proven>,
     is_secured: bool,
@@ -61,7 +61,7 @@ struct Admitted {
     goes_on: bool,
 }
 
-impl Admitted {
+impl TrustCheck {
     fn goes_on(&mut self) -> bool {
         let version = self.tls.version();
         if version != self.version {
@@ -73,16 +73,16 @@ impl Admitted {
 }
 
 /// The resources that a connection holds for its lifetime.
-struct Opened {
-    place: Arc<Place>,
+struct ConnectionGuard {
+    place: Arc<ConnectionPermit>,
     /// Completes when an overflow connection is evicted. `None` for connections within the limit.
-    over: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     /// Whether the peer has sent any data.
     began: bool,
     metrics: Arc<EdgeMetrics>,
 }
 
-impl Drop for Opened {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.metrics.connections.dec();
         if !self.began || self.place.is_late() {
@@ -97,57 +97,57 @@ pub fn incoming(
     port: Port,
     config: &Config,
     serving: &Serving,
-) -> (ReceiverStream<io::Result<Connection>>, Arc<Places>) {
+) -> (ReceiverStream<io::Result<Connection>>, Arc<ConnectionLimiter>) {
     let files = OpenFiles::of_process();
-    let places = Arc::new(Places::new(config.connections_max.min(files.clients), files.nodes));
+    let places = Arc::new(ConnectionLimiter::new(config.connections_max.min(files.clients), files.nodes));
     (accept(port, &places, (config.handshake_timeout, config), serving), places)
 }
 
-/// Accepts connections under an existing limiter. A client must send its first bytes within `silence`.
+/// Accepts connections under an existing limiter. A client must send its first bytes within `first_byte_timeout`.
 pub fn accept(
     Port { listener, metrics, tls, .. }: Port,
-    places: &Arc<Places>,
-    (silence, config): (Duration, &Config),
+    places: &Arc<ConnectionLimiter>,
+    (first_byte_timeout, config): (Duration, &Config),
     serving: &Serving,
 ) -> ReceiverStream<io::Result<Connection>> {
-    let (begun, connections) = mpsc::channel(BEGUN);
+    let (begun, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
     let places = Arc::clone(places);
     let handshake_timeout = config.handshake_timeout;
     let owner = serving.tasks().clone();
     let stop = serving.stop_accepting().clone();
     serving.tasks().spawn(async move {
-        let mut said = false;
+        let mut has_warned = false;
         let next = || async {
-            places.await_room().await;
+            places.await_capacity().await;
             listener.accept().await
         };
         while let Some(accepted) = stop.run_until_cancelled(next()).await {
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    if !std::mem::replace(&mut said, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(%error, "cannot accept a connection; retrying");
                     }
-                    tokio::time::sleep(ACCEPT_FAILED_WAIT).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
-            said = false;
+            has_warned = false;
             let place = places.take();
             let begun = begun.clone();
             let stop = stop.clone();
-            let late = place.is_late().then(|| Arc::downgrade(&place));
-            let opened = Opened::new(place, Arc::clone(&metrics));
+            let overflow = place.is_late().then(|| Arc::downgrade(&place));
+            let opened = ConnectionGuard::new(place, Arc::clone(&metrics));
             let tls = Arc::clone(&tls);
             owner.spawn(stop.run_until_cancelled_owned(async move {
-                let handshake = contain_future(Scope::Request, opened.begin(stream, address, &tls, silence));
+                let handshake = contain_future(Scope::Request, opened.begin(stream, address, &tls, first_byte_timeout));
                 if let Ok(Some(connection)) = handshake.await {
                     // The server is gone only when the node stops.
                     let _ = begun.send(Ok(connection)).await;
                 }
-                if let Some(place) = late {
+                if let Some(place) = overflow {
                     tokio::time::sleep(handshake_timeout).await;
-                    place.upgrade().iter().for_each(|place| place.end_if_late());
+                    place.upgrade().iter().for_each(|place| place.evict_if_overflow());
                 }
             }));
         }
@@ -155,11 +155,11 @@ pub fn accept(
     ReceiverStream::new(connections)
 }
 
-impl Opened {
-    fn new(place: Arc<Place>, metrics: Arc<EdgeMetrics>) -> Self {
+impl ConnectionGuard {
+    fn new(place: Arc<ConnectionPermit>, metrics: Arc<EdgeMetrics>) -> Self {
         metrics.connections.inc();
-        let over = place.is_late().then(|| Box::pin(place.over().clone().cancelled_owned()));
-        Self { place, over, began: false, metrics }
+        let evicted = place.is_late().then(|| Box::pin(place.evicted().clone().cancelled_owned()));
+        Self { place, evicted, began: false, metrics }
     }
 
     /// Waits for the peer's first bytes. Returns `None` on a timeout, an eviction or a failed TLS handshake.
@@ -170,16 +170,16 @@ impl Opened {
         tls: &Arc<Acceptor>,
         within: Duration,
     ) -> Option<Connection> {
-        let over = self.place.over().clone();
+        let evicted = self.place.evicted().clone();
         let version = tls.version();
-        let begins = over.run_until_cancelled(tokio::time::timeout(within, begins(stream, tls)));
+        let begins = evicted.run_until_cancelled(tokio::time::timeout(within, begins(stream, tls)));
         let (stream, proven) = begins.await?.ok()??;
         self.began = true;
         let is_secured = matches!(stream, Either::Right(_));
         let holder = proven.as_ref().map(|proven| proven.holder.clone());
         let peer =
             Peer { place: Arc::clone(&self.place), address, is_secured, proven: holder, is_asked: tls.is_closed() };
-        let admitted = Admitted { tls: Arc::clone(tls), proven, is_secured, version, goes_on: true };
+        let admitted = TrustCheck { tls: Arc::clone(tls), proven, is_secured, version, goes_on: true };
         Some(Connection { stream, peer, opened: self, admitted })
     }
 }
@@ -238,7 +238,8 @@ impl Connection {
 
     /// Returns whether the connection was evicted or is no longer trusted.
     fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
-        !self.admitted.goes_on() || self.opened.over.as_mut().is_some_and(|over| over.as_mut().poll(cx).is_ready())
+        !self.admitted.goes_on()
+            || self.opened.evicted.as_mut().is_some_and(|evicted| evicted.as_mut().poll(cx).is_ready())
     }
 }
 
@@ -313,12 +314,12 @@ mod tests {
         let (mut connections, _) = incoming(port, &config, &serving);
         let mut peer = TcpStream::connect(address).await.unwrap();
         peer.write_all(b"P").await.unwrap();
-        let mut late = within(connections.next()).await.unwrap().unwrap();
+        let mut overflow = within(connections.next()).await.unwrap().unwrap();
 
-        late.peer.place.end_if_late();
-        let error = within(tokio::io::copy(&mut tokio::io::repeat(0), &mut late)).await.unwrap_err();
+        overflow.peer.place.evict_if_overflow();
+        let error = within(tokio::io::copy(&mut tokio::io::repeat(0), &mut overflow)).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
-        drop(late);
+        drop(overflow);
         within(serving.close()).await;
     }
 
@@ -345,11 +346,11 @@ mod tests {
         let mut surplus = TcpStream::connect(address).await.unwrap();
         surplus.write_all(b"P").await.unwrap();
         // It may be a node's, and has a moment to say so.
-        let mut late = within(connections.next()).await.unwrap().unwrap();
-        let mut said = String::new();
-        fast_forward(late.read_to_string(&mut said)).await.unwrap();
-        assert_eq!((said.as_str(), metrics.connections.get(), metrics.connections_refused.get()), ("P", 3, 1));
-        drop(late);
+        let mut overflow = within(connections.next()).await.unwrap().unwrap();
+        let mut has_warned = String::new();
+        fast_forward(overflow.read_to_string(&mut has_warned)).await.unwrap();
+        assert_eq!((has_warned.as_str(), metrics.connections.get(), metrics.connections_refused.get()), ("P", 3, 1));
+        drop(overflow);
         assert_eq!(within(surplus.read(&mut [0])).await.unwrap(), 0, "the surplus one is closed");
         assert_eq!((metrics.connections.get(), metrics.connections_refused.get()), (2, 2));
 

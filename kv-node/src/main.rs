@@ -103,7 +103,7 @@ fn recover(config: &Config, shard: ShardId, kept: &[NodeId]) -> ExitCode {
 }
 
 fn start(config: &Config) -> anyhow::Result<()> {
-    let begins_anew = match on_runtime(config, run::run(config.clone())) {
+    let must_restart = match on_runtime(config, run::run(config.clone())) {
         Ok(ended) => ended == Ended::Refused,
         Err(error) => {
             let why = error.to_string();
@@ -113,15 +113,15 @@ fn start(config: &Config) -> anyhow::Result<()> {
             on_runtime(config, full_disk::wait(config, &why))?
         }
     };
-    if begins_anew {
-        anyhow::bail!("cannot restart the program: {}", begin_anew());
+    if must_restart {
+        anyhow::bail!("cannot restart the program: {}", restart());
     }
     Ok(())
 }
 
 /// Re-executes this program with its original arguments, and returns only on failure. The process id stays the same, so
 /// a supervisor sees no exit.
-fn begin_anew() -> io::Error {
+fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next();
     // An upgrade may have removed the executable from its original path.

@@ -57,8 +57,8 @@ use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{Faults, GrpcTimeout};
 use crate::requests::writes::Writes;
-use crate::router::{Need, Situation, Space};
-use crate::security::access::caller::Reach;
+use crate::router::{ReplicaRequirement, Situation, Space};
+use crate::security::access::caller::KeyScope;
 
 /// Behaviour that every kind of request implements.
 trait Kind {
@@ -69,10 +69,10 @@ trait Kind {
     fn bytes(&self) -> usize;
 
     /// Returns the shard that serves the request, and the request's encoded keys.
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s>;
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s>;
 
     /// Reports each key access for authorization. Must cover the keys that [`Kind::route`] encodes.
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError>;
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError>;
 
     /// Returns the user keys to record in the audit log. Scans and coordination requests have none.
     fn audit_keys(&self) -> Vec<&[u8]>;
@@ -107,12 +107,12 @@ trait Kind {
     }
 
     /// Returns whether a write is rejected while the disk is nearly full.
-    fn needs_room(&self) -> bool {
+    fn needs_disk_space(&self) -> bool {
         true
     }
 
     /// Returns how long a write may wait to share a log entry with other writes (group commit).
-    fn patience(&self) -> Duration {
+    fn batch_delay(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -123,7 +123,7 @@ trait Kind {
 }
 
 /// Callback that authorizes one key access of a request.
-type Touch<'t> = &'t dyn Fn(Verb, Reach<'_>) -> Result<(), ServiceError>;
+type AccessCheck<'t> = &'t dyn Fn(Verb, KeyScope<'_>) -> Result<(), ServiceError>;
 
 /// Callback that may change one expiry field of a request.
 type ExpiryVisitor<'v> = &'v mut dyn FnMut(&mut Option<WireExpiry>);
@@ -157,13 +157,13 @@ trait Write {
     }
 
     /// Builds the response for a reply that only transactions get. Returns `None` for other kinds.
-    fn stepped(&self, _header: ResponseHeader, _stepped: Stepped) -> Option<Response> {
+    fn transaction_reply(&self, _header: ResponseHeader, _stepped: TransactionReply) -> Option<Response> {
         None
     }
 }
 
 /// A reply of the state machine that only transactions get.
-enum Stepped {
+enum TransactionReply {
     /// A condition failed, and the `otherwise` branch was applied.
     Otherwise {
         commit: Timestamp,
@@ -281,13 +281,13 @@ impl Keys {
 }
 
 /// The inputs for routing one request.
-struct Way<'s, 'r> {
+struct RouteInput<'s, 'r> {
     situation: &'s Situation<'s>,
     header: &'r RequestHeader,
     space: &'r Space,
 }
 
-impl<'s> Way<'s, '_> {
+impl<'s> RouteInput<'s, '_> {
     fn one(&self, key: &[u8]) -> Routed<'s> {
         let encoded = self.space.encode(key);
         Ok((self.situation.shard_of(self.header, &encoded)?, Keys::One(encoded)))
@@ -385,22 +385,22 @@ pub fn level(request: &Request) -> u32 {
 
 /// Returns whether a write is rejected while the disk is nearly full.
 #[must_use]
-pub fn needs_room(request: &Request) -> bool {
-    kind(request).needs_room()
+pub fn needs_disk_space(request: &Request) -> bool {
+    kind(request).needs_disk_space()
 }
 
 /// Returns how long a write may wait to share a log entry with other writes (group commit).
 #[must_use]
-pub fn patience(request: &Request) -> Duration {
-    kind(request).patience()
+pub fn batch_delay(request: &Request) -> Duration {
+    kind(request).batch_delay()
 }
 
 /// Returns which replicas may serve the request.
 #[must_use]
-pub fn need(request: &Request) -> Need {
+pub fn need(request: &Request) -> ReplicaRequirement {
     let anywhere = [Consistency::Stale, Consistency::Snapshot].map(i32::from);
     let is_anywhere = |read: &ReadOptions| anywhere.contains(&read.consistency);
-    if kind(request).options().is_some_and(is_anywhere) { Need::Any } else { Need::Leader }
+    if kind(request).options().is_some_and(is_anywhere) { ReplicaRequirement::Any } else { ReplicaRequirement::Leader }
 }
 
 /// Returns the request's keyspace, shard and keys. The keys are encoded once here for all later stages.
@@ -410,13 +410,13 @@ pub fn route<'s>(
 ) -> Result<(Space, &'s Arc<ShardInfo>, Keys), ServiceError> {
     let header = header(request);
     let space = situation.space(header)?;
-    let (shard, keys) = kind(request).route(&Way { situation, header, space: &space })?;
+    let (shard, keys) = kind(request).route(&RouteInput { situation, header, space: &space })?;
     Ok((space, shard, keys))
 }
 
 /// Returns the conditions and operations of a write.
 pub fn changes<'k>(request: &'k Request, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-    kind(request).write().ok_or_else(mixed_up)?.changes(keys)
+    kind(request).write().ok_or_else(kind_mismatch)?.changes(keys)
 }
 
 /// Encodes a write as a Raft command.
@@ -443,19 +443,21 @@ pub fn response(
     match reply {
         Reply::Written { commit, deleted } => Ok(write.applied(header, commit, deleted)),
         Reply::Otherwise { commit, deleted } => {
-            write.stepped(header, Stepped::Otherwise { commit, deleted }).ok_or_else(no_step)
+            write.transaction_reply(header, TransactionReply::Otherwise { commit, deleted }).ok_or_else(no_step)
         }
         Reply::Refused { condition, current } => write
             .refused(header, condition, current, clock)
             .ok_or_else(|| internal("a write without conditions was refused", Outcome::Unknown)),
-        Reply::SessionStale => write.stepped(header, Stepped::Forgotten).ok_or_else(|| {
+        Reply::SessionStale => write.transaction_reply(header, TransactionReply::Forgotten).ok_or_else(|| {
             let session = validate::session_tag(self::header(request));
             ServiceError::SessionStale { sequence: session.map_or(0, |session| session.sequence.0) }
         }),
         Reply::SessionsFull => Err(overloaded("the shard's table of sessions")),
         Reply::Locked => Err(errors::locked(shard)),
-        Reply::Prepared(prepared) => write.stepped(header, Stepped::Prepared(prepared)).ok_or_else(no_step),
-        Reply::Aborted => write.stepped(header, Stepped::Aborted).ok_or_else(no_step),
+        Reply::Prepared(prepared) => {
+            write.transaction_reply(header, TransactionReply::Prepared(prepared)).ok_or_else(no_step)
+        }
+        Reply::Aborted => write.transaction_reply(header, TransactionReply::Aborted).ok_or_else(no_step),
         Reply::ClockAhead { .. } => Err(errors::clock_ahead(shard)),
         Reply::Moved => Err(errors::range_changed()),
         Reply::NotOwner { key } => {
@@ -477,7 +479,7 @@ pub async fn read(request: &Request, keys: &Keys, call: &Call<'_>) -> Result<Res
         (Request::Scan(scan), Keys::Scan { bounds, from }) => {
             Box::pin(scan::read(scan, bounds, from, call)).await.map(Response::Scan)
         }
-        (_, Keys::One(_) | Keys::Many(_) | Keys::WithRanges { .. } | Keys::Scan { .. }) => Err(mixed_up()),
+        (_, Keys::One(_) | Keys::Many(_) | Keys::WithRanges { .. } | Keys::Scan { .. }) => Err(kind_mismatch()),
     }?;
     let (keys, found) = if let (Keys::Scan { from, .. }, Response::Scan(page)) = (keys, &response) {
         (slice::from_ref(from), page.entries.len())
@@ -488,7 +490,7 @@ pub async fn read(request: &Request, keys: &Keys, call: &Call<'_>) -> Result<Res
     Ok(response)
 }
 
-fn mixed_up() -> ServiceError {
+fn kind_mismatch() -> ServiceError {
     internal("the encoded keys do not match the request kind", Outcome::NotApplied)
 }
 

@@ -47,7 +47,7 @@ impl Space {
     /// Encodes the range of a batch's condition. `position` is the condition's index, for the error message.
     pub fn range(&self, start: &[u8], before: &[u8], position: impl Display) -> Result<KeyRange, ServiceError> {
         keys::range(self.id, self.layout, start, before).ok_or_else(|| {
-            let why = "spans hash slots: in a hash keyspace both bounds must have the same hash tag, as in \
+            let why = "spans hash slots: in a hash keyspace both bounds must share one hash tag, as in \
                  `{user1}:` and `{user1};`";
             ServiceError::invalid(format!("conditions[{position}].no_others_before"), why)
         })
@@ -62,7 +62,7 @@ impl Space {
 
 /// The local replica's view of its shard's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hosted {
+pub struct LocalLeadership {
     /// Whether the local replica is the leader.
     pub leads: bool,
     /// The leader's node, if known.
@@ -71,7 +71,7 @@ pub struct Hosted {
 
 /// The replicas that may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum ReplicaRequirement {
     /// Only the leader.
     Leader,
     /// Any replica.
@@ -204,11 +204,11 @@ impl Situation<'_> {
         &self,
         header: &RequestHeader,
         shard: &ShardInfo,
-        need: Need,
-        hosted: Option<Hosted>,
+        need: ReplicaRequirement,
+        hosted: Option<LocalLeadership>,
         tried: &[NodeId],
     ) -> RoutePlan {
-        if hosted.is_some_and(|hosted| hosted.leads || need == Need::Any) && !tried.contains(&self.node) {
+        if hosted.is_some_and(|hosted| hosted.leads || need == ReplicaRequirement::Any) && !tried.contains(&self.node) {
             return RoutePlan::Serve;
         }
         let heard = || self.leaders.leader(shard.id()).map(|leader| leader.node);

@@ -108,7 +108,7 @@ pub enum Ended {
 }
 
 /// Delay before a rejected process restarts. It lets peers forget the process, and prevents a tight restart loop.
-const REFUSED: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a node until a stop signal or a fatal error. The future is boxed here, or every binary that calls this would
 /// compile half of the node again.
@@ -122,7 +122,7 @@ async fn run_to_end(config: Config) -> Result<Ended, RunError> {
     let hangups = signal(SignalKind::hangup()).map_err(RunError::Signals)?;
     tracing::info!(version = VERSION, "starting");
     let ended = serve(Arc::new(config), &mut signals, hangups).await?;
-    let is_stopped = ended == Ended::Refused && tokio::time::timeout(REFUSED, signals.next()).await.is_ok();
+    let is_stopped = ended == Ended::Refused && tokio::time::timeout(RESTART_DELAY, signals.next()).await.is_ok();
     Ok(if is_stopped { Ended::Stopped } else { ended })
 }
 
@@ -204,7 +204,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
     watchers.spawn(supervise("activity", Arc::clone(&shared), serving.clone(), |shared, until| async move {
         shared.activity.tick(until).await;
     }));
-    let tell = move |room, why: Option<String>| {
+    let report_disk = move |room, why: Option<String>| {
         shared.host.context().set_room(room);
         shared.host.set_disk(why.clone());
         shared.admission.set_read_only(why);
@@ -217,7 +217,7 @@ async fn serve(config: Arc<Config>, signals: &mut Signals, hangups: Signal) -> R
             keyring.follow(&config, until).await;
         },
     ));
-    watchers.spawn(disk::watch(Arc::clone(&config), Arc::clone(&readiness), cancel.clone(), tell));
+    watchers.spawn(disk::watch(Arc::clone(&config), Arc::clone(&readiness), cancel.clone(), report_disk));
     #[cfg(not(kv_sim))]
     watchers.spawn(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");

@@ -61,7 +61,7 @@ pub struct Server {
 }
 
 /// The local replica that serves a request, with the routing state that selected it.
-struct Here {
+struct LocalTarget {
     view: Arc<CatalogView>,
     space: Space,
     shard: Arc<ShardInfo>,
@@ -71,17 +71,17 @@ struct Here {
 /// Where a call goes next.
 enum RouteStep {
     /// To this node's own replica.
-    Here(Here, Keys),
+    Local(LocalTarget, Keys),
     /// To another node.
-    Onward { shard: Arc<ShardInfo>, node: NodeId, address: String },
+    Forward { shard: Arc<ShardInfo>, node: NodeId, address: String },
     /// To the leaders of several shards.
-    Several,
+    MultiShard,
     /// Wait for a catalog newer than version `known`, then route again.
     CatchUp { known: u64 },
 }
 
 /// An admitted call.
-struct Admitted {
+struct AdmittedRequest {
     /// Boxed, because a write moves this struct about a dozen times.
     request: Box<Request>,
     arrived: Instant,
@@ -104,12 +104,12 @@ pub type Served<H = Permit> = Result<(Response, H), Explained>;
 /// A write that was proposed to the local replica. It keeps only the state needed to respond or to route the write
 /// again.
 pub struct Write {
-    call: Admitted,
-    here: Here,
+    call: AdmittedRequest,
+    target: LocalTarget,
 }
 
 /// A request that has started and not completed.
-pub enum Begun<W, F> {
+pub enum PendingCall<W, F> {
     /// A proposed write, whose result arrives in its numbered slot.
     Proposed(W),
     /// Any other request, driven by a future.
@@ -117,7 +117,7 @@ pub enum Begun<W, F> {
 }
 
 /// The future of a request that is not on the fast path for local writes.
-pub type Running<'a> = BoxFuture<'a, Served>;
+pub type RequestFuture<'a> = BoxFuture<'a, Served>;
 
 impl Server {
     /// Creates the request server of a node.
@@ -142,8 +142,8 @@ impl Server {
     pub async fn call(&self, caller: &Caller, request: Request, grpc: GrpcTimeout) -> Served {
         let answers = ProposeResults::default();
         let next = match self.begin(caller, Box::new(request), grpc, (&answers, 0)) {
-            ControlFlow::Continue(Begun::Proposed(write)) => self.answered(write, answers.only().await),
-            ControlFlow::Continue(Begun::Runs(running)) => ControlFlow::Continue(running),
+            ControlFlow::Continue(PendingCall::Proposed(write)) => self.answered(write, answers.only().await),
+            ControlFlow::Continue(PendingCall::Runs(running)) => ControlFlow::Continue(running),
             ControlFlow::Break(served) => ControlFlow::Break(served),
         };
         match next {
@@ -160,55 +160,61 @@ impl Server {
         mut request: Box<Request>,
         grpc: GrpcTimeout,
         (answers, number): (&ProposeResults, usize),
-    ) -> ControlFlow<Served, Begun<Write, Running<'_>>> {
+    ) -> ControlFlow<Served, PendingCall<Write, RequestFuture<'_>>> {
         let arrived = Instant::now();
         let call = match self.admit(caller, &mut request, grpc, arrived) {
-            Ok(admission) => Admitted { request, arrived, admission },
+            Ok(admission) => AdmittedRequest { request, arrived, admission },
             Err(error) => return ControlFlow::Break(self.ended(&request, arrived, Err(error.into()))),
         };
         panic_failpoint!("request.admitted", call.request);
         if !requests::is_write(&call.request)
             || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::needs_owners)
         {
-            return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
+            return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
         }
-        let (here, keys) = match self.step(&call.request, &[], true) {
-            Ok(RouteStep::Here(here, keys)) if !self.is_blocked(&here, &call.request, &keys) => (here, keys),
-            Ok(RouteStep::Here(..) | RouteStep::Onward { .. } | RouteStep::CatchUp { .. } | RouteStep::Several) => {
-                return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
+        let (target, keys) = match self.step(&call.request, &[], true) {
+            Ok(RouteStep::Local(target, keys)) if !self.is_blocked(&target, &call.request, &keys) => (target, keys),
+            Ok(
+                RouteStep::Local(..) | RouteStep::Forward { .. } | RouteStep::CatchUp { .. } | RouteStep::MultiShard,
+            ) => {
+                return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
             }
-            Err(error) if self.newborn(&error).is_some() => {
-                return ControlFlow::Continue(Begun::Runs(self.place(call, Vec::new())));
+            Err(error) if self.split_child(&error).is_some() => {
+                return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
             }
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
-        match propose(&self.local(&here, call.admission.deadline), &call.request, &keys, (answers, number)) {
-            Ok(()) => ControlFlow::Continue(Begun::Proposed(Write { call, here })),
-            Err(error) => self.refused(call, error).map_continue(Begun::Runs),
+        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, (answers, number)) {
+            Ok(()) => ControlFlow::Continue(PendingCall::Proposed(Write { call, target })),
+            Err(error) => self.refused(call, error).map_continue(PendingCall::Runs),
         }
     }
 
     /// Completes a proposed write with its result, or routes it again.
-    pub fn answered(&self, Write { call, here }: Write, answer: ProposeResult) -> ControlFlow<Served, Running<'_>> {
-        match response(&self.local(&here, call.admission.deadline), &call.request, answer) {
+    pub fn answered(
+        &self,
+        Write { call, target }: Write,
+        answer: ProposeResult,
+    ) -> ControlFlow<Served, RequestFuture<'_>> {
+        match response(&self.local(&target, call.admission.deadline), &call.request, answer) {
             Ok(response) => ControlFlow::Break(self.served(call, response)),
             Err(error) => self.refused(call, error),
         }
     }
 
     /// Retries, forwards or fails a write that the local replica rejected.
-    fn refused(&self, call: Admitted, error: ServiceError) -> ControlFlow<Served, Running<'_>> {
+    fn refused(&self, call: AdmittedRequest, error: ServiceError) -> ControlFlow<Served, RequestFuture<'_>> {
         if matches!(error, ServiceError::Locked { .. } | ServiceError::StaleRoute { .. }) {
-            ControlFlow::Continue(self.place(call, Vec::new()))
+            ControlFlow::Continue(self.dispatch(call, Vec::new()))
         } else if self.may_move(&error, requests::header(&call.request)) {
-            ControlFlow::Continue(self.place(call, vec![self.shared.node()]))
+            ControlFlow::Continue(self.dispatch(call, vec![self.shared.node()]))
         } else {
             ControlFlow::Break(self.failed(&call, error))
         }
     }
 
     /// Completes a request with an error, adding the cause that this node can see.
-    fn failed(&self, call: &Admitted, error: ServiceError) -> Served {
+    fn failed(&self, call: &AdmittedRequest, error: ServiceError) -> Served {
         if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.admission.lease_check, &error) {
             let user = &check.principal;
             let who = self.shared.view.load().access().audit_name(&user.user.name, user.is_external());
@@ -223,9 +229,9 @@ impl Server {
         self.ended(&call.request, call.arrived, Err(explained))
     }
 
-    fn served(&self, Admitted { request, arrived, admission }: Admitted, response: Response) -> Served {
+    fn served(&self, AdmittedRequest { request, arrived, admission }: AdmittedRequest, response: Response) -> Served {
         panic_failpoint!("request.served", request);
-        self.ended(&request, arrived, held(&request, admission.permit, admission.sealer, response))
+        self.ended(&request, arrived, charge_response(&request, admission.permit, admission.sealer, response))
     }
 
     fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
@@ -268,13 +274,13 @@ impl Server {
     }
 
     /// Returns a future that routes an admitted request and completes it.
-    fn place(&self, call: Admitted, tried: Vec<NodeId>) -> Running<'_> {
+    fn dispatch(&self, call: AdmittedRequest, tried: Vec<NodeId>) -> RequestFuture<'_> {
         Box::pin(async move {
             let deadline = call.admission.deadline;
             let answer = match &call.admission.lease_check {
-                None => self.placed(&call.request, deadline, tried).await,
+                None => self.execute(&call.request, deadline, tried).await,
                 // Boxed to keep the future small for all other requests.
-                Some(check) => Box::pin(self.placed_with_check(check, &call.request, deadline, tried)).await,
+                Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, tried)).await,
             };
             match answer {
                 Ok(response) => self.served(call, response),
@@ -290,7 +296,7 @@ impl Server {
         let header = requests::header(request);
         let (space, shard, keys) = match requests::route(&situation, request) {
             Err(_) if is_first && knows_more(header, &view) => return Ok(RouteStep::CatchUp { known: view.version() }),
-            Err(ServiceError::CrossShard { .. }) if self.may_span_shards(request) => return Ok(RouteStep::Several),
+            Err(ServiceError::CrossShard { .. }) if self.may_span_shards(request) => return Ok(RouteStep::MultiShard),
             routed => routed?,
         };
         let shard = Arc::clone(shard);
@@ -298,20 +304,22 @@ impl Server {
         let hosted = replica.as_deref().map(forward::hosted);
         match (situation.plan(header, &shard, requests::need(request), hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
-            (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Onward { shard, node, address }),
-            (RoutePlan::Serve, Some(replica)) => Ok(RouteStep::Here(Here { view, space, shard, replica }, keys)),
+            (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address }),
+            (RoutePlan::Serve, Some(replica)) => {
+                Ok(RouteStep::Local(LocalTarget { view, space, shard, replica }, keys))
+            }
             // The replica went away between the plan and now.
             (RoutePlan::Serve, None) => Err(crate::router::no_leader(&shard)),
         }
     }
 
-    fn local<'h>(&'h self, here: &'h Here, deadline: Instant) -> local::Call<'h> {
-        let Here { view, space, shard, replica } = here;
+    fn local<'h>(&'h self, target: &'h LocalTarget, deadline: Instant) -> local::Call<'h> {
+        let LocalTarget { view, space, shard, replica } = target;
         local::Call { shared: &self.shared, catalog: view, space: *space, shard, replica, deadline }
     }
 
     /// Routes and executes a request until it has a result or no attempts remain.
-    async fn placed(
+    async fn execute(
         &self,
         request: &Request,
         deadline: Instant,
@@ -320,7 +328,7 @@ impl Server {
         for attempt in tried.len() + 1.. {
             let last = attempt >= ATTEMPTS;
             let step = match self.step(request, &tried, attempt == 1) {
-                Err(error) if !last && self.await_newborn(&error, deadline).await => continue,
+                Err(error) if !last && self.await_split_child(&error, deadline).await => continue,
                 step => step?,
             };
             match step {
@@ -332,15 +340,15 @@ impl Server {
                         return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
                     }
                 }
-                RouteStep::Several => return self.span_shards(request, deadline).await,
-                RouteStep::Here(here, keys) => match self.run(&here, request, &keys, deadline).await {
+                RouteStep::MultiShard => return self.span_shards(request, deadline).await,
+                RouteStep::Local(target, keys) => match self.run(&target, request, &keys, deadline).await {
                     // A follower may not have applied a range change that the catalog already shows.
-                    Err(ServiceError::StaleRoute { .. }) if !last && !here.replica.is_leader() => {
+                    Err(ServiceError::StaleRoute { .. }) if !last && !target.replica.is_leader() => {
                         tried.push(self.shared.node());
                     }
                     Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
-                        if !self.await_range(&here.shard, deadline).await && here.replica.is_frozen() {
-                            let why = format!("shard {} is being merged with another one", here.shard.id());
+                        if !self.await_range(&target.shard, deadline).await && target.replica.is_frozen() {
+                            let why = format!("shard {} is being merged with another one", target.shard.id());
                             return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
                         }
                     }
@@ -349,7 +357,7 @@ impl Server {
                     }
                     answer => return answer,
                 },
-                RouteStep::Onward { shard, node, address } => {
+                RouteStep::Forward { shard, node, address } => {
                     let began = Instant::now();
                     let connection = self.shared.pool.get(&address);
                     // The call is boxed to keep the future small, since forwarding is rare.
@@ -375,25 +383,25 @@ impl Server {
     /// Executes a request on the local replica, once no transaction blocks it.
     async fn run(
         &self,
-        here: &Here,
+        target: &LocalTarget,
         request: &Request,
         keys: &Keys,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
-        let call = self.local(here, deadline);
+        let call = self.local(target, deadline);
         if !requests::is_write(request) {
             return requests::read(request, keys, &call).await;
         }
         let mut waiter = Waiter::default();
         loop {
-            self.wait(here, request, keys, deadline, &mut waiter).await?;
+            self.wait(target, request, keys, deadline, &mut waiter).await?;
             let answers = ProposeResults::default();
             propose(&call, request, keys, (&answers, 0))?;
             match response(&call, request, answers.only().await) {
                 // Another transaction locked a key after the wait.
                 Err(ServiceError::Locked { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
                 answer => {
-                    self.end_turn(request, keys);
+                    self.release_reservations(request, keys);
                     return answer;
                 }
             }
@@ -433,15 +441,15 @@ fn propose(
     call: &local::Call<'_>,
     request: &Request,
     keys: &Keys,
-    place: (&ProposeResults, usize),
+    slot: (&ProposeResults, usize),
 ) -> Result<(), ServiceError> {
-    if requests::needs_room(request) {
-        call.check_room()?;
+    if requests::needs_disk_space(request) {
+        call.check_disk_space()?;
     }
     call.check_level(requests::level(request))?;
     call.check_link(request)?;
     call.follow(requests::header(request));
-    call.propose(requests::command(request, keys, call.space.layout)?, place, requests::patience(request))
+    call.propose(requests::command(request, keys, call.space.layout)?, slot, requests::batch_delay(request))
 }
 
 fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) -> Result<Response, ServiceError> {
@@ -464,7 +472,12 @@ fn response(call: &local::Call<'_>, request: &Request, answer: ProposeResult) ->
 }
 
 /// Decrypts a response, and moves the permit's charge from the request to the response.
-fn held(request: &Request, mut permit: Permit, sealer: Option<Arc<Sealer>>, mut response: Response) -> Served {
+fn charge_response(
+    request: &Request,
+    mut permit: Permit,
+    sealer: Option<Arc<Sealer>>,
+    mut response: Response,
+) -> Served {
     if let Some(sealer) = sealer {
         requests::encryption::decrypt(&mut response, &sealer)?;
     }

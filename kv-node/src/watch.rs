@@ -13,8 +13,8 @@
 
 pub mod stream;
 
-mod telling;
-mod watching;
+mod delivery;
+mod watcher;
 mod part;
 mod feed;
 mod index;

@@ -5,14 +5,14 @@ use std::time::Duration;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
 /// Delay before a failed backup is retried, unless the next one is due earlier.
-const AGAIN_MS: u64 = 60_000;
+const RETRY_DELAY_MS: u64 = 60_000;
 
 /// A backup that is dated further in the future than this was made under a wrong clock.
 const FUTURE_MAX_MS: u64 = 60_000;
 
 /// The next action of a backup schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum BackupDue {
     /// Take a full backup.
     Full,
     /// Take an incremental backup.
@@ -37,24 +37,24 @@ pub fn latest_state<'s>(states: impl IntoIterator<Item = &'s BackupState>, now_m
 /// Returns the schedule's next action. If the last backup began before `gap_ms`, a gap in the change archive, another
 /// is due at once.
 #[must_use]
-pub fn due(schedule: &BackupSchedule, gap_ms: u64, now_ms: u64) -> Due {
+pub fn due(schedule: &BackupSchedule, gap_ms: u64, now_ms: u64) -> BackupDue {
     let state = schedule.state.clone().unwrap_or_default();
-    let Some(turn) = last(schedule.first_ms, schedule.every_seconds, now_ms) else {
-        return Due::Later(Duration::from_millis(schedule.first_ms - now_ms));
+    let Some(scheduled_ms) = last(schedule.first_ms, schedule.every_seconds, now_ms) else {
+        return BackupDue::Later(Duration::from_millis(schedule.first_ms - now_ms));
     };
-    let next = turn.saturating_add(schedule.every_seconds.saturating_mul(1000));
+    let next = scheduled_ms.saturating_add(schedule.every_seconds.saturating_mul(1000));
     let is_enough = state.done_ms >= gap_ms || state.done_ms == 0;
-    if state.done_ms >= turn && is_enough {
-        return Due::Later(Duration::from_millis(next - now_ms));
+    if state.done_ms >= scheduled_ms && is_enough {
+        return BackupDue::Later(Duration::from_millis(next - now_ms));
     }
-    let again = state.tried_ms.saturating_add(AGAIN_MS).min(next);
-    if !state.failure.is_empty() && state.tried_ms >= turn && again > now_ms {
-        return Due::Later(Duration::from_millis(again - now_ms));
+    let again = state.tried_ms.saturating_add(RETRY_DELAY_MS).min(next);
+    if !state.failure.is_empty() && state.tried_ms >= scheduled_ms && again > now_ms {
+        return BackupDue::Later(Duration::from_millis(again - now_ms));
     }
-    let has_full = |turn| state.full_ms > 0 && state.full_ms >= turn;
+    let has_full = |scheduled_ms| state.full_ms > 0 && state.full_ms >= scheduled_ms;
     let is_incremental = schedule.full_every_seconds > 0
         && last(schedule.first_ms, schedule.full_every_seconds, now_ms).is_some_and(has_full);
-    if is_incremental { Due::Incremental } else { Due::Full }
+    if is_incremental { BackupDue::Incremental } else { BackupDue::Full }
 }
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     /// Every hundred seconds from the thousandth on, all of it every three hundred.
-    fn at(now: u64, [done, full, failed]: [u64; 3]) -> Due {
+    fn at(now: u64, [done, full, failed]: [u64; 3]) -> BackupDue {
         let state = BackupState {
             done_ms: done * 1000,
             full_ms: full * 1000,
@@ -82,14 +82,14 @@ mod tests {
 
     #[test]
     fn a_backup_is_due_at_its_moment_and_soon_after_one_that_was_missed() {
-        let later = |seconds| Due::Later(Duration::from_secs(seconds));
+        let later = |seconds| BackupDue::Later(Duration::from_secs(seconds));
         assert_eq!(at(990, [0, 0, 0]), later(10));
-        assert_eq!(at(1000, [0, 0, 0]), Due::Full);
+        assert_eq!(at(1000, [0, 0, 0]), BackupDue::Full);
         assert_eq!(at(1050, [1001, 1001, 0]), later(50));
-        assert_eq!(at(1100, [1001, 1001, 0]), Due::Incremental);
-        assert_eq!(at(1290, [1001, 1001, 0]), Due::Incremental, "several were missed: one is made");
-        assert_eq!(at(1300, [1201, 1001, 0]), Due::Full);
-        assert_eq!(at(1400, [1301, 1001, 0]), Due::Full, "as long as there was none");
+        assert_eq!(at(1100, [1001, 1001, 0]), BackupDue::Incremental);
+        assert_eq!(at(1290, [1001, 1001, 0]), BackupDue::Incremental, "several were missed: one is made");
+        assert_eq!(at(1300, [1201, 1001, 0]), BackupDue::Full);
+        assert_eq!(at(1400, [1301, 1001, 0]), BackupDue::Full, "as long as there was none");
     }
 
     #[test]
@@ -106,16 +106,16 @@ mod tests {
         let state = BackupState { done_ms: 10_000, full_ms: 10_000, ..BackupState::default() };
         let schedule =
             BackupSchedule { first_ms: 1000, every_seconds: 100, state: Some(state), ..BackupSchedule::default() };
-        assert_eq!(due(&schedule, 9_000, 20_000), Due::Later(Duration::from_secs(81)));
-        assert_eq!(due(&schedule, 15_000, 20_000), Due::Full);
+        assert_eq!(due(&schedule, 9_000, 20_000), BackupDue::Later(Duration::from_secs(81)));
+        assert_eq!(due(&schedule, 15_000, 20_000), BackupDue::Full);
     }
 
     #[test]
     fn what_failed_is_tried_again_a_minute_later_or_when_the_next_is_due() {
-        let later = |seconds| Due::Later(Duration::from_secs(seconds));
+        let later = |seconds| BackupDue::Later(Duration::from_secs(seconds));
         assert_eq!(at(1110, [1001, 1001, 1105]), later(55));
-        assert_eq!(at(1165, [1001, 1001, 1105]), Due::Incremental);
+        assert_eq!(at(1165, [1001, 1001, 1105]), BackupDue::Incremental);
         assert_eq!(at(1198, [1001, 1001, 1190]), later(2));
-        assert_eq!(at(1200, [1001, 1001, 1190]), Due::Incremental);
+        assert_eq!(at(1200, [1001, 1001, 1190]), BackupDue::Incremental);
     }
 }

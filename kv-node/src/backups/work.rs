@@ -33,8 +33,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::due::{Due, due, latest_state};
-use super::place;
+use super::due::{BackupDue, due, latest_state};
+use super::target_check;
 use crate::catalog::Records;
 use crate::catalog::edits::backups::note;
 use crate::cluster::editor::Limits;
@@ -43,18 +43,18 @@ use crate::panics::supervise;
 use crate::time::now_ms;
 
 /// Interval between reads of the schedules from the catalog.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between writes to the change archive.
-const ARCHIVE: Duration = Duration::from_secs(5);
+const ARCHIVE_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between updates of the archive's progress in the catalog.
-const ARCHIVED_MS: u64 = 60_000;
+const PROGRESS_INTERVAL_MS: u64 = 60_000;
 
 /// Delay before archiving restarts after a failure.
-const PAUSE: Duration = Duration::from_secs(10);
+const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Timeout for saving a schedule's state in the catalog.
-const NOTE: Duration = Duration::from_secs(10);
+const SAVE_STATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the worker on the calling thread until cancelled.
 pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &CancellationToken) {
@@ -69,7 +69,7 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
         builder = builder.cluster_id(shared.cluster_id()).tls(shared.keyring.connector().clone());
         match builder.build_lazy() {
             Ok(client) => {
-                let worker = Worker { shared, node_runtime, client, turn: Mutex::default() };
+                let worker = Worker { shared, node_runtime, client, backup_lock: Mutex::default() };
                 _ = until.run_until_cancelled(worker.follow()).await;
                 worker.client.close().await;
             }
@@ -94,12 +94,12 @@ struct Worker {
     node_runtime: Handle,
     client: Client,
     /// Allows one backup at a time.
-    turn: Mutex<()>,
+    backup_lock: Mutex<()>,
 }
 
 /// The state of a schedule's change archive that its backups depend on.
 #[derive(Default)]
-struct Archived {
+struct ArchiveState {
     /// Whether archiving has started, or has tried to and failed.
     has_begun: Cell<bool>,
     /// When a baseline last failed. A backup that begins later takes its place.
@@ -121,7 +121,7 @@ impl Worker {
             // Reap the futures of deleted schedules.
             tokio::select! {
                 Some(()) = working.next() => {}
-                () = sleep(LOOK) => {}
+                () = sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -134,7 +134,7 @@ impl Worker {
     /// Runs one schedule until it is deleted.
     async fn work_on(&self, schedule: BackupSchedule) {
         let id = schedule.schedule_id;
-        let archived = Archived::default();
+        let archived = ArchiveState::default();
         let archiving = async {
             if schedule.archive {
                 self.archive(&schedule, &archived).await;
@@ -143,7 +143,7 @@ impl Worker {
         };
         let gone = async {
             while self.now(id).is_some() {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -153,24 +153,24 @@ impl Worker {
         }
     }
 
-    async fn back_up_when_due(&self, schedule: &BackupSchedule, archived: &Archived) {
+    async fn back_up_when_due(&self, schedule: &BackupSchedule, archived: &ArchiveState) {
         // Point-in-time recovery needs a backup that was taken after archiving began.
         while schedule.archive && !archived.has_begun.get() {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         // Keep a local copy of the state, because the catalog view may lag.
         let mut own = BackupState::default();
         while let Some(mut schedule) = self.now(schedule.schedule_id) {
             let Some(now_ms) = self.shared.clock.millis() else {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             };
             // If both were tried at the same time, the later one in this order counts.
             schedule.state = latest_state(std::iter::once(&own).chain(&schedule.state), now_ms);
             match due(&schedule, archived.gap_ms.get(), now_ms) {
-                Due::Later(wait) => sleep(wait.min(LOOK)).await,
-                Due::Full => own = self.back_up(schedule, false).await,
-                Due::Incremental => own = self.back_up(schedule, true).await,
+                BackupDue::Later(wait) => sleep(wait.min(POLL_INTERVAL)).await,
+                BackupDue::Full => own = self.back_up(schedule, false).await,
+                BackupDue::Incremental => own = self.back_up(schedule, true).await,
             }
         }
     }
@@ -180,7 +180,7 @@ impl Worker {
         // A schedule whose store is down waits for it without holding up the other schedules.
         let available = contained(wait_for_store(&schedule.target)).await;
         // Backups run one at a time, because no budget of the node accounts for their memory.
-        let _turn = self.turn.lock().await;
+        let _guard = self.backup_lock.lock().await;
         let begun_ms = now_ms();
         tracing::info!(schedule = schedule.name, is_incremental, "a backup started");
         let made = match available {
@@ -245,8 +245,9 @@ impl Worker {
     /// Opens the target, and checks that it is the same storage that received the schedule's earlier backups.
     async fn open(&self, schedule: &BackupSchedule) -> Result<Target> {
         panic_failpoint!("backup.open", schedule.name);
-        place::check(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
-        place::check_mounted(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
+        target_check::check(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
+        target_check::check_mounted(&schedule.target, &self.shared.config.backup_folder)
+            .map_err(BackupError::Target)?;
         let target = Target::open(&schedule.target, true)?;
         let last = schedule.state.as_ref().map(|state| state.done_id.as_str()).filter(|id| !id.is_empty());
         if let Some(last) = last {
@@ -273,7 +274,7 @@ impl Worker {
     }
 
     /// Archives changes forever, retrying after failures.
-    async fn archive(&self, schedule: &BackupSchedule, archived: &Archived) {
+    async fn archive(&self, schedule: &BackupSchedule, archived: &ArchiveState) {
         let reached_ms = Cell::new(0);
         let report = |made: Result<Manifest>| match made {
             Ok(baseline) => tracing::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done"),
@@ -282,7 +283,7 @@ impl Worker {
                 archived.gap_ms.set(now_ms());
             }
         };
-        let handle = |told: Told<'_>, baselines: &Baselines<'_>| match told {
+        let handle = |event: Told<'_>, baselines: &Baselines<'_>| match event {
             Told::Reached(at) => {
                 reached_ms.set(at.millis());
                 archived.has_begun.set(true);
@@ -305,10 +306,10 @@ impl Worker {
                 let ended = contained(async {
                     let target = self.open(schedule).await?;
                     // Each run requests the baselines that it needs. An earlier request may name a keyspace that was deleted since.
-                    let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.turn);
-                    let told = |told: Told<'_>| handle(told, &baselines);
+                    let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.backup_lock);
+                    let event = |event: Told<'_>| handle(event, &baselines);
                     tokio::select! {
-                        ended = archive(&self.client, &target, &schedule.keyspaces, ARCHIVE, &told) => ended,
+                        ended = archive(&self.client, &target, &schedule.keyspaces, ARCHIVE_FLUSH_INTERVAL, &event) => ended,
                         never = baselines.run(&self.client, &target, &report) => match never {},
                     }
                 })
@@ -320,15 +321,15 @@ impl Worker {
                     let failure = error.to_string();
                     self.note(schedule, |state| state.archive_failure.clone_from(&failure)).await;
                 }
-                sleep(PAUSE).await;
+                sleep(ARCHIVE_BACKOFF).await;
             }
         };
         let noting = async {
             loop {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 let state = self.now(schedule.schedule_id).and_then(|schedule| schedule.state).unwrap_or_default();
                 let at = reached_ms.get();
-                if at >= state.archived_ms + ARCHIVED_MS || (at > 0 && !state.archive_failure.is_empty()) {
+                if at >= state.archived_ms + PROGRESS_INTERVAL_MS || (at > 0 && !state.archive_failure.is_empty()) {
                     self.note(schedule, |state| (state.archived_ms, state.archive_failure) = (at, String::new())).await;
                 }
             }
@@ -338,7 +339,7 @@ impl Worker {
 
     /// Saves the schedule's state in the catalog. If that fails, the next worker only repeats some work.
     async fn note(&self, schedule: &BackupSchedule, edit: impl Fn(&mut BackupState)) {
-        let limits = Limits { may_go_on: false, until: Instant::now() + NOTE, is_dry: false };
+        let limits = Limits { may_go_on: false, until: Instant::now() + SAVE_STATE_TIMEOUT, is_dry: false };
         let decide = |records: &Records| Ok((note(records, schedule.schedule_id, &edit), ()));
         // Never forward the edit: if another node leads the catalog shard, that node runs the schedules.
         let mut edit = pin!(self.shared.editor.run_at_leader(&self.shared.view, limits, decide, |_| pending().boxed()));

@@ -26,35 +26,35 @@ use tonic::Status;
 use crate::errors;
 
 /// Maximum number of overflow connections. It exceeds the number of nodes that connect at the same time.
-const LATE_MAX: usize = 64;
+const OVERFLOW_MAX: usize = 64;
 
 /// Maximum number of evicted connections that are still open. A burst of new connections could outrun the tasks that
 /// close them.
 const CLOSING_MAX: usize = 8;
 
-const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Path prefix of the RPCs that only nodes call.
-const NODES_ASK: &str = "/kv.raft.v1.";
+const NODE_RPC_PREFIX: &str = "/kv.raft.v1.";
 
 /// The `User-Agent` by which a node identifies itself in RPCs that clients also call.
 pub const NODE_AGENT: &str = concat!("kv-node/", env!("CARGO_PKG_VERSION"));
 const NODE_AGENTS: &[u8] = b"kv-node/";
 
 /// The connection permits of a node.
-pub struct Places {
+pub struct ConnectionLimiter {
     clients: Arc<Semaphore>,
     nodes: Arc<Semaphore>,
-    late: Mutex<VecDeque<Weak<Place>>>,
+    overflow: Mutex<VecDeque<Weak<ConnectionPermit>>>,
     /// File descriptors for overflow connections.
-    late_files: Arc<Semaphore>,
+    overflow_files: Arc<Semaphore>,
 }
 
 /// The remote end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The connection's permit.
-    pub place: Arc<Place>,
+    pub place: Arc<ConnectionPermit>,
     /// The remote address.
     pub address: SocketAddr,
     /// Whether the connection uses TLS.
@@ -81,52 +81,52 @@ impl Peer {
 
 /// One connection's share of the limits, held for its lifetime.
 #[derive(Debug)]
-pub struct Place {
-    held: Mutex<Held>,
+pub struct ConnectionPermit {
+    held: Mutex<PermitKind>,
     /// Whether the connection's requests are served. Its first request decides.
     is_served: OnceLock<bool>,
     nodes: Arc<Semaphore>,
-    over: CancellationToken,
+    evicted: CancellationToken,
 }
 
 #[derive(Debug)]
-enum Held {
+enum PermitKind {
     /// A permit from the client pool or the node pool.
-    Own { _permit: OwnedSemaphorePermit },
+    Regular { _permit: OwnedSemaphorePermit },
     /// An overflow connection: the client pool was exhausted.
-    Late { _file: Option<OwnedSemaphorePermit> },
+    Overflow { _file: Option<OwnedSemaphorePermit> },
 }
 
-impl Places {
+impl ConnectionLimiter {
     /// Creates a limiter with the given numbers of client and node connections.
     #[must_use]
     pub fn new(clients: u32, nodes: u32) -> Self {
         let places =
             |count| Arc::new(Semaphore::new(usize::try_from(count).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)));
-        let late_files = Arc::new(Semaphore::new(LATE_MAX + CLOSING_MAX));
-        Self { clients: places(clients), nodes: places(nodes), late: Mutex::default(), late_files }
+        let overflow_files = Arc::new(Semaphore::new(OVERFLOW_MAX + CLOSING_MAX));
+        Self { clients: places(clients), nodes: places(nodes), overflow: Mutex::default(), overflow_files }
     }
 
     /// Waits until another connection can be accepted without using the file descriptors that the log and the tables need.
-    pub async fn await_room(&self) {
-        while self.clients.available_permits() == 0 && self.late_files.available_permits() == 0 {
-            tokio::time::sleep(ROOM_POLL_INTERVAL).await;
+    pub async fn await_capacity(&self) {
+        while self.clients.available_permits() == 0 && self.overflow_files.available_permits() == 0 {
+            tokio::time::sleep(CAPACITY_POLL_INTERVAL).await;
         }
     }
 
     /// Returns a permit for a newly accepted connection, which is an overflow permit if the client pool is exhausted.
     #[must_use]
-    pub fn take(&self) -> Arc<Place> {
+    pub fn take(&self) -> Arc<ConnectionPermit> {
         let held = match Arc::clone(&self.clients).try_acquire_owned() {
-            Ok(_permit) => Held::Own { _permit },
-            Err(_) => Held::Late { _file: Arc::clone(&self.late_files).try_acquire_owned().ok() },
+            Ok(_permit) => PermitKind::Regular { _permit },
+            Err(_) => PermitKind::Overflow { _file: Arc::clone(&self.overflow_files).try_acquire_owned().ok() },
         };
-        let is_late = matches!(held, Held::Late { .. });
-        let place = Place {
+        let is_late = matches!(held, PermitKind::Overflow { .. });
+        let place = ConnectionPermit {
             held: Mutex::new(held),
             is_served: OnceLock::new(),
             nodes: Arc::clone(&self.nodes),
-            over: CancellationToken::new(),
+            evicted: CancellationToken::new(),
         };
         let place = Arc::new(place);
         if is_late {
@@ -135,35 +135,39 @@ impl Places {
         place
     }
 
-    fn wait(&self, place: &Arc<Place>) {
-        let mut late = self.late.lock();
-        late.retain(|other| other.upgrade().is_some_and(|other| other.is_late()));
-        late.push_back(Arc::downgrade(place));
-        if late.len() > LATE_MAX {
-            late.pop_front().and_then(|longest| longest.upgrade()).iter().for_each(|longest| longest.end_if_late());
+    fn wait(&self, place: &Arc<ConnectionPermit>) {
+        let mut overflow = self.overflow.lock();
+        overflow.retain(|other| other.upgrade().is_some_and(|other| other.is_late()));
+        overflow.push_back(Arc::downgrade(place));
+        if overflow.len() > OVERFLOW_MAX {
+            overflow
+                .pop_front()
+                .and_then(|longest| longest.upgrade())
+                .iter()
+                .for_each(|longest| longest.evict_if_overflow());
         }
     }
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Returns whether the connection exceeds the client limit and has not been identified as a node's.
     #[must_use]
     pub fn is_late(&self) -> bool {
-        matches!(*self.held.lock(), Held::Late { .. })
+        matches!(*self.held.lock(), PermitKind::Overflow { .. })
     }
 
     /// Evicts the connection if it is still an overflow connection.
-    pub fn end_if_late(&self) {
+    pub fn evict_if_overflow(&self) {
         let held = self.held.lock();
-        if matches!(*held, Held::Late { .. }) {
-            self.over.cancel();
+        if matches!(*held, PermitKind::Overflow { .. }) {
+            self.evicted.cancel();
         }
     }
 
     /// Returns the token that is cancelled on eviction.
     #[must_use]
-    pub fn over(&self) -> &CancellationToken {
-        &self.over
+    pub fn evicted(&self) -> &CancellationToken {
+        &self.evicted
     }
 
     /// Returns whether the connection is served. On the first request, a node's connection moves to the node pool.
@@ -171,10 +175,10 @@ impl Place {
         *self.is_served.get_or_init(|| {
             let place = is_of_node().then(|| Arc::clone(&self.nodes).try_acquire_owned().ok()).flatten();
             let mut held = self.held.lock();
-            if let Some(_permit) = place.filter(|_| !self.over.is_cancelled()) {
-                *held = Held::Own { _permit };
+            if let Some(_permit) = place.filter(|_| !self.evicted.is_cancelled()) {
+                *held = PermitKind::Regular { _permit };
             }
-            matches!(*held, Held::Own { .. })
+            matches!(*held, PermitKind::Regular { .. })
         })
     }
 }
@@ -190,7 +194,8 @@ pub async fn admit(request: Request, next: Next) -> Response {
 
 fn is_of_node(request: &Request) -> bool {
     let agent = request.headers().get(USER_AGENT);
-    request.uri().path().starts_with(NODES_ASK) || agent.is_some_and(|agent| agent.as_bytes().starts_with(NODE_AGENTS))
+    request.uri().path().starts_with(NODE_RPC_PREFIX)
+        || agent.is_some_and(|agent| agent.as_bytes().starts_with(NODE_AGENTS))
 }
 
 #[cfg(test)]
@@ -199,7 +204,7 @@ mod tests {
 
     #[test]
     fn nodes_take_no_places_of_clients_and_clients_none_of_nodes() {
-        let places = Places::new(1, 2);
+        let places = ConnectionLimiter::new(1, 2);
         let node = places.take();
         assert!(node.serves(|| true));
         let client = places.take();
@@ -215,22 +220,23 @@ mod tests {
 
     #[test]
     fn clients_that_come_again_and_again_push_each_other_out_and_no_node_that_spoke() {
-        let places = Places::new(0, 1);
+        let places = ConnectionLimiter::new(0, 1);
         let node = places.take();
         assert!(node.serves(|| true));
-        let clients: Vec<_> = (0..LATE_MAX * 2).map(|_| places.take()).collect();
-        let over = |clients: &[Arc<Place>]| clients.iter().filter(|place| place.over().is_cancelled()).count();
-        assert_eq!((over(&clients[..LATE_MAX]), over(&clients[LATE_MAX..])), (LATE_MAX, 0));
-        assert!(!node.over().is_cancelled());
+        let clients: Vec<_> = (0..OVERFLOW_MAX * 2).map(|_| places.take()).collect();
+        let evicted =
+            |clients: &[Arc<ConnectionPermit>]| clients.iter().filter(|place| place.evicted().is_cancelled()).count();
+        assert_eq!((evicted(&clients[..OVERFLOW_MAX]), evicted(&clients[OVERFLOW_MAX..])), (OVERFLOW_MAX, 0));
+        assert!(!node.evicted().is_cancelled());
     }
 
     #[tokio::test]
     async fn there_is_no_room_until_a_connection_that_was_pushed_out_has_closed() {
-        let places = Places::new(0, 1);
-        let mut clients: Vec<_> = (0..LATE_MAX + CLOSING_MAX).map(|_| places.take()).collect();
-        let mut room = std::pin::pin!(places.await_room());
+        let places = ConnectionLimiter::new(0, 1);
+        let mut clients: Vec<_> = (0..OVERFLOW_MAX + CLOSING_MAX).map(|_| places.take()).collect();
+        let mut room = std::pin::pin!(places.await_capacity());
         assert!(futures::poll!(&mut room).is_pending());
-        assert!(clients.remove(0).over().is_cancelled());
+        assert!(clients.remove(0).evicted().is_cancelled());
         room.await;
     }
 

@@ -59,24 +59,24 @@ impl Serving {
         &self.stop_accepting
     }
 
-    /// Spawns a server, called `name` in the log. After the stop signal, its connections have `patience` to close.
+    /// Spawns a server, called `name` in the log. After the stop signal, its connections have `grace_period` to close.
     pub fn run<E: Display>(
         &self,
         name: &'static str,
-        patience: Duration,
+        grace_period: Duration,
         server: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            let over = async {
+            let grace_expired = async {
                 stop.cancelled().await;
-                tokio::time::sleep(patience).await;
+                tokio::time::sleep(grace_period).await;
             };
             tokio::select! {
                 served = server => if let Err(error) = served {
                     tracing::error!(%error, "{name} ended");
                 },
-                () = over => tracing::info!("abandoning connections of {name} that did not close in time"),
+                () = grace_expired => tracing::info!("abandoning connections of {name} that did not close in time"),
             }
         });
     }

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 /// A transaction's priority: the timestamp of its first attempt, then its id. Lower is older.
-pub type Age = (u64, Option<TransactionId>);
+pub type TransactionAge = (u64, Option<TransactionId>);
 
 /// The transactions that wait for locks on this node, by key and age.
 #[derive(Default)]
@@ -25,31 +25,31 @@ pub struct LockQueue {
     /// Number of tickets.
     count: AtomicUsize,
     /// The transactions that wait to change each key, with their ticket counts. A resent request adds a ticket.
-    by_key: Mutex<HashMap<Bytes, BTreeMap<Age, usize>>>,
+    by_key: Mutex<HashMap<Bytes, BTreeMap<TransactionAge, usize>>>,
     left: Notify,
 }
 
 /// A transaction's entry in the [`LockQueue`].
-pub struct Place<'q> {
+pub struct LockTicket<'q> {
     queue: &'q LockQueue,
-    age: Age,
+    age: TransactionAge,
     keys: Vec<Bytes>,
 }
 
 impl LockQueue {
     /// Queues a transaction for the keys that it will change.
-    pub fn enter<'k>(&self, age: Age, keys: impl Iterator<Item = &'k [u8]>) -> Place<'_> {
+    pub fn enter<'k>(&self, age: TransactionAge, keys: impl Iterator<Item = &'k [u8]>) -> LockTicket<'_> {
         let keys: Vec<_> = keys.map(Bytes::copy_from_slice).collect();
         let mut by_key = self.by_key.lock();
         for key in &keys {
             *by_key.entry(key.clone()).or_default().entry(age).or_default() += 1;
         }
         self.count.fetch_add(1, Ordering::AcqRel);
-        Place { queue: self, age, keys }
+        LockTicket { queue: self, age, keys }
     }
 
     /// Returns the oldest transaction queued for any of `keys`, if it is older than `age`.
-    pub fn older<'k>(&self, age: Age, keys: impl Iterator<Item = &'k [u8]>) -> Option<Age> {
+    pub fn older<'k>(&self, age: TransactionAge, keys: impl Iterator<Item = &'k [u8]>) -> Option<TransactionAge> {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
         }
@@ -59,14 +59,14 @@ impl LockQueue {
     }
 }
 
-impl Place<'_> {
+impl LockTicket<'_> {
     /// Returns a future that completes when any ticket is dropped after this call.
     pub fn left(&self) -> Notified<'_> {
         self.queue.left.notified()
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for LockTicket<'_> {
     fn drop(&mut self) {
         let mut by_key = self.queue.by_key.lock();
         for key in &self.keys {

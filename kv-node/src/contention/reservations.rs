@@ -3,7 +3,7 @@
 //!
 //! Reservations are advisory and in one node's memory: correctness does not depend on them.
 //!
-//! Invariants: a key is reserved until its owner writes, and for at most [`HELD`].
+//! Invariants: a key is reserved until its owner writes, and for at most [`RESERVATION_TTL`].
 //!
 //! Not here: which transaction retries next (`retry_queue`); locks, on which isolation depends (kv-raft).
 
@@ -19,17 +19,17 @@ use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
 /// Lifetime of a reservation: enough for a retrying transaction to read all its keys in parallel and then write.
-pub const HELD: Duration = Duration::from_millis(50);
+pub const RESERVATION_TTL: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
-struct Held {
+struct ReservationTable {
     /// The owner and expiry time of each reserved key.
     by_key: HashMap<Bytes, (u64, Instant)>,
     /// Each reserved range with its owner and expiry time.
     ranges: Vec<(KeyRange, u64, Instant)>,
 }
 
-impl Held {
+impl ReservationTable {
     fn len(&self) -> usize {
         self.by_key.len() + self.ranges.len()
     }
@@ -44,7 +44,7 @@ impl Held {
 #[derive(Default)]
 pub struct Reservations {
     count: AtomicUsize,
-    held: Mutex<Held>,
+    held: Mutex<ReservationTable>,
     released: Notify,
 }
 
@@ -64,7 +64,7 @@ impl Reservations {
         }
         // The latest reservation wins, or two transactions could wait for each other.
         held.ranges.retain(|(range, holder, _)| *holder == owner || !range.contains(key));
-        held.by_key.insert(key.clone(), (owner, now + HELD));
+        held.by_key.insert(key.clone(), (owner, now + RESERVATION_TTL));
         self.count.store(held.len(), Ordering::Release);
     }
 
@@ -75,7 +75,7 @@ impl Reservations {
         held.expire(now);
         held.by_key.retain(|key, (holder, _)| *holder == owner || !range.contains(key));
         held.ranges.retain(|(other, holder, _)| *holder == owner || other.intersection(range).is_none());
-        held.ranges.push((range.clone(), owner, now + HELD));
+        held.ranges.push((range.clone(), owner, now + RESERVATION_TTL));
         self.count.store(held.len(), Ordering::Release);
     }
 
@@ -94,7 +94,7 @@ impl Reservations {
     }
 
     /// Returns whether a transaction other than `owner` has reserved any of `keys`.
-    pub fn keep_out<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>, owner: u64) -> bool {
+    pub fn conflicts<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>, owner: u64) -> bool {
         if self.is_empty() {
             return false;
         }
@@ -122,18 +122,18 @@ mod tests {
         let (held, key) = (Reservations::default(), Bytes::from_static(b"k"));
         let keys = || [b"k".as_slice()].into_iter();
         held.hold(&key, 1);
-        assert!(held.keep_out(keys(), 2) && !held.keep_out(keys(), 1));
+        assert!(held.conflicts(keys(), 2) && !held.conflicts(keys(), 1));
         held.release(keys(), 2);
-        assert!(held.keep_out(keys(), 2), "it is not that one's");
+        assert!(held.conflicts(keys(), 2), "it is not that one's");
         held.release(keys(), 1);
         assert!(held.is_empty());
         held.hold_range(&KeyRange::new("a", "l").unwrap(), 1);
-        assert!(held.keep_out(keys(), 2) && !held.keep_out(keys(), 1));
-        assert!(!held.keep_out([b"l".as_slice()].into_iter(), 2), "it is not in the range");
+        assert!(held.conflicts(keys(), 2) && !held.conflicts(keys(), 1));
+        assert!(!held.conflicts([b"l".as_slice()].into_iter(), 2), "it is not in the range");
         held.release(keys(), 1);
         assert!(held.is_empty());
         held.hold(&key, 1);
-        tokio::time::sleep(HELD * 2).await;
-        assert!(!held.keep_out(keys(), 2) && held.is_empty());
+        tokio::time::sleep(RESERVATION_TTL * 2).await;
+        assert!(!held.conflicts(keys(), 2) && held.is_empty());
     }
 }

@@ -4,7 +4,7 @@
 //! keyspace. The queue is advisory: losing it costs only time.
 //!
 //! Invariants: transactions that share a key never have a turn at the same time, and never overtake each other; a turn
-//! lasts at most [`LONGEST`].
+//! lasts at most [`TURN_DURATION_MAX`].
 //!
 //! Not here: reserving keys against other writers (`reservations`).
 
@@ -18,12 +18,12 @@ use tokio::time::{Instant, timeout_at};
 
 /// Maximum length of a turn: ample for a few reads and a cross-shard commit. It bounds the delay that a dead client
 /// causes.
-const LONGEST: Duration = Duration::from_millis(200);
+const TURN_DURATION_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum queue length. Further transactions retry without queueing.
 const WAITING_MAX: usize = 4096;
 
-struct Waiting {
+struct QueuedRetry {
     owner: u64,
     keys: Vec<Bytes>,
     granted: oneshot::Sender<()>,
@@ -33,7 +33,7 @@ struct Waiting {
 struct State {
     /// The keys and expiry time of each active turn, by owner.
     turns: HashMap<u64, (Vec<Bytes>, Instant)>,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedRetry>,
 }
 
 /// Grants turns to retrying transactions in arrival order.
@@ -53,7 +53,7 @@ impl State {
             if !is_free {
                 left.push_back(waiting);
             } else if waiting.granted.send(()).is_ok() {
-                self.turns.insert(waiting.owner, (waiting.keys, now + LONGEST));
+                self.turns.insert(waiting.owner, (waiting.keys, now + TURN_DURATION_MAX));
             }
         }
         self.waiting = left;
@@ -75,7 +75,7 @@ impl Turns {
             if state.waiting.len() >= WAITING_MAX {
                 return true;
             }
-            state.waiting.push_back(Waiting { owner, keys, granted });
+            state.waiting.push_back(QueuedRetry { owner, keys, granted });
             state.grant(now);
             state.next_end(now)
         };
@@ -133,8 +133,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_has_gone_holds_up_nobody_for_long() {
         let turns = Turns::default();
-        assert!(turns.take(1, keys(&["a"]), Instant::now() + LONGEST).await);
-        assert!(!turns.take(2, keys(&["a"]), Instant::now() + LONGEST / 4).await);
-        assert!(turns.take(3, keys(&["a"]), Instant::now() + LONGEST * 4).await);
+        assert!(turns.take(1, keys(&["a"]), Instant::now() + TURN_DURATION_MAX).await);
+        assert!(!turns.take(2, keys(&["a"]), Instant::now() + TURN_DURATION_MAX / 4).await);
+        assert!(turns.take(3, keys(&["a"]), Instant::now() + TURN_DURATION_MAX * 4).await);
     }
 }

@@ -18,8 +18,8 @@ pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> boo
         return format!("{name} has no leader yet: it is being created");
     }
     no_quorum(shard, own, &answers).unwrap_or_else(|| {
-        let (there, silent): (Vec<_>, Vec<_>) = voters(shard).into_iter().partition(|node| answers(*node));
-        let missed = if silent.is_empty() { String::new() } else { format!("{}, ", missed(&silent, own)) };
+        let (there, unreachable): (Vec<_>, Vec<_>) = voters(shard).into_iter().partition(|node| answers(*node));
+        let missed = if unreachable.is_empty() { String::new() } else { format!("{}, ", missed(&unreachable, own)) };
         format!("{name} has no leader now: {missed}{} may elect one at any moment", nodes(&there))
     })
 }
@@ -28,18 +28,18 @@ pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> boo
 #[must_use]
 pub fn no_quorum(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> bool) -> Option<String> {
     let voters = voters(shard);
-    let silent: Vec<NodeId> = voters.iter().copied().filter(|node| !answers(*node)).collect();
-    let is_lost = !silent.is_empty() && silent.len() * 2 >= voters.len();
-    is_lost.then(|| format!("{} has no quorum: {}", name(shard.id()), missed(&silent, own)))
+    let unreachable: Vec<NodeId> = voters.iter().copied().filter(|node| !answers(*node)).collect();
+    let is_lost = !unreachable.is_empty() && unreachable.len() * 2 >= voters.len();
+    is_lost.then(|| format!("{} has no quorum: {}", name(shard.id()), missed(&unreachable, own)))
 }
 
 fn name(shard: ShardId) -> String {
     if shard == SYSTEM_SHARD { format!("shard {shard} (the catalog)") } else { format!("shard {shard}") }
 }
 
-fn missed(silent: &[NodeId], own: NodeId) -> String {
-    let verb = if silent.len() == 1 { "does" } else { "do" };
-    format!("{} {verb} not answer node {own}", nodes(silent))
+fn missed(unreachable: &[NodeId], own: NodeId) -> String {
+    let verb = if unreachable.len() == 1 { "does" } else { "do" };
+    format!("{} {verb} not answer node {own}", nodes(unreachable))
 }
 
 fn voters(shard: &ShardInfo) -> Vec<NodeId> {

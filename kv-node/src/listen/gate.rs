@@ -23,18 +23,18 @@ use crate::node::NodeShared;
 use crate::security::access::caller::{Caller, Standing, unknown};
 use crate::security::access::credentials::{self, Shown};
 use crate::security::access::jwt::is_jwt;
-use crate::security::access::methods::{Need, need, word};
-use crate::security::access::warrant::Warrant;
+use crate::security::access::methods::{AccessRule, access_rule, word};
+use crate::security::access::permission_guard::PermissionGuard;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
 /// Passes an authorized request on with its caller attached. Audits and rejects any other request.
 pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {
-    match look(&shared, &request) {
-        Ok((caller, warrant)) => {
+    match authorize(&shared, &request) {
+        Ok((caller, guard)) => {
             request.extensions_mut().insert(caller);
-            if let Some(warrant) = warrant {
-                request.extensions_mut().insert(warrant);
+            if let Some(guard) = guard {
+                request.extensions_mut().insert(guard);
             }
             next.run(request).await
         }
@@ -45,7 +45,7 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
                 who: who.name(shared.view.load().access()),
                 from: Peer::origin(request.extensions().get()),
                 // Omit unknown method names, so that a client cannot fill the log with invented ones.
-                does: need(request.uri().path())
+                does: access_rule(request.uri().path())
                     .map_or_else(|| "an unknown call".to_owned(), |_| call(request.uri().path()).to_owned()),
                 outcome: error.to_string(),
                 ..Event::default()
@@ -58,41 +58,44 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
 /// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is false: health
 /// checks, logins, and streams whose messages are refused one by one.
 pub(super) fn is_authenticated(shared: &NodeShared, request: &Request) -> bool {
-    look(shared, request).is_ok_and(|(caller, _)| caller.standing(shared.view.load().access(), now_ms).is_ok())
+    authorize(shared, request).is_ok_and(|(caller, _)| caller.standing(shared.view.load().access(), now_ms).is_ok())
 }
 
-fn look(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<Warrant>), ServiceError> {
+fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<PermissionGuard>), ServiceError> {
     let peer = request.extensions().get::<Peer>();
     let path = request.uri().path();
-    let need = need(path);
-    if need == Some(Need::Nothing) {
-        return Ok((Caller::Anyone, None));
+    let access_rule = access_rule(path);
+    if access_rule == Some(AccessRule::Public) {
+        return Ok((Caller::Anonymous, None));
     }
     let caller = match caller(shared, peer, request) {
-        Err(ServiceError::Unauthenticated { why }) if need == Some(Need::Each) => Caller::Nobody(why),
+        Err(ServiceError::Unauthenticated { why }) if access_rule == Some(AccessRule::PerMessage) => {
+            Caller::Nobody(why)
+        }
         caller => caller?,
     };
     let view = shared.view.load();
     let access = view.access();
     let standing = match shared.authenticate(&caller, &view) {
-        Err(_) if need == Some(Need::Each) => return Ok((caller, None)),
+        Err(_) if access_rule == Some(AccessRule::PerMessage) => return Ok((caller, None)),
         standing => standing?,
     };
-    if caller == Caller::Anyone
+    if caller == Caller::Anonymous
         && access.mode == SecurityMode::Started
         && let Some(peer) = peer
     {
         shared.strangers.note(peer.address.ip());
     }
     let denied = |what: &str| ServiceError::PermissionDenied { who: standing.name(), what: what.to_owned() };
-    match (need, &standing) {
-        (Some(Need::Node), _) if access.is_required() && caller != Caller::Node => Err(denied("act as a node")),
-        (Some(Need::Nothing | Need::Known | Need::Each | Need::Node), _) | (_, Standing::Free) => Ok((caller, None)),
-        (Some(Need::Cluster(verb)), Standing::Bound(principal)) => {
+    match (access_rule, &standing) {
+        (Some(AccessRule::Node), _) if access.is_required() && caller != Caller::Node => Err(denied("act as a node")),
+        (Some(AccessRule::Public | AccessRule::Authenticated | AccessRule::PerMessage | AccessRule::Node), _)
+        | (_, Standing::Free) => Ok((caller, None)),
+        (Some(AccessRule::Cluster(verb)), Standing::Bound(principal)) => {
             standing.may(verb, &format!("{}: it requires the permission to {}", call(path), word(verb)))?;
             // An external identity stays valid for as long as its issuer says, whatever the catalog holds by then.
             let user_id = principal.user.user_id;
-            Ok((caller, access.user(user_id).map(|_| Warrant { user_id, verb })))
+            Ok((caller, access.user(user_id).map(|_| PermissionGuard { user_id, verb })))
         }
         (None, Standing::Bound(_)) => Err(denied("make this call")),
     }
@@ -112,8 +115,8 @@ pub(super) fn proven(peer: &Peer) -> Option<Caller> {
 }
 
 /// Returns the caller that the `Authorization` header identifies.
-pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_read_by_others: bool) -> Result<Caller, ServiceError> {
-    let Some(shown) = headers.get(AUTHORIZATION) else { return Ok(Caller::Anyone) };
+pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Result<Caller, ServiceError> {
+    let Some(shown) = headers.get(AUTHORIZATION) else { return Ok(Caller::Anonymous) };
     let text = shown.to_str().ok().and_then(bearer_token).unwrap_or_default();
     let provider = shared.keyring.provider().filter(|_| is_jwt(text));
     let mode = shared.view.load().access().mode;
@@ -122,9 +125,9 @@ pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_read_by_others:
         && !credentials::is_one(text)
     {
         // This cluster does not authenticate, so the header is meant for a proxy.
-        return Ok(Caller::Anyone);
+        return Ok(Caller::Anonymous);
     }
-    if is_read_by_others {
+    if is_plaintext {
         return Err(unknown("credentials were sent without TLS: connect with TLS and rotate them"));
     }
     if let Some(provider) = provider {

@@ -26,7 +26,7 @@ use super::{Listener, decompress, gate, overdue};
 use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, places};
-use crate::listen::unsent::Unsent;
+use crate::listen::unsent::UnsentResponses;
 use crate::node::NodeShared;
 use crate::observe::readiness::Readiness;
 use crate::panics::{self, supervise};
@@ -57,7 +57,7 @@ const PENDING_RESETS_MAX: usize = 64;
 const HEALTH_OF: [&str; 3] = ["", "kv.v1.KvService", "kv.admin.v1.AdminService"];
 
 /// How long streams, and then connections, may take to end once the node stops.
-const END: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The running gRPC listener.
 pub struct Grpc {
@@ -68,7 +68,7 @@ pub struct Grpc {
     /// All services behind the authentication middleware, for in-process calls from other protocols.
     pub routes: axum::Router,
     /// The connection limiter that all protocols share.
-    pub places: Arc<places::Places>,
+    pub places: Arc<places::ConnectionLimiter>,
     /// The change feeds that all watches share.
     pub feeds: Arc<Feeds>,
 }
@@ -98,13 +98,18 @@ impl Grpc {
         let admission = Arc::clone(&shared.admission);
         let tasks = grpc.serving.tasks();
         let stop = grpc.serving.stop();
-        tasks.spawn(supervise("transaction recovery", services.server.clone(), stop.clone(), Server::end_transactions));
+        tasks.spawn(supervise(
+            "transaction recovery",
+            services.server.clone(),
+            stop.clone(),
+            Server::resolve_transactions,
+        ));
         tasks.spawn(supervise("lease cleanup", services.server, stop.clone(), Server::end_leases));
         let api = KvServiceServer::new(api)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let routes = with_reflection(services.others.add_service(api).add_service(health_service));
-        let unsent = Unsent::default();
+        let unsent = UnsentResponses::default();
         grpc.serving.tasks().spawn(unsent.clone().run(admission, grpc.serving.stop().clone()));
         let watch = move |response| {
             let watched = unsent.watch(response);
@@ -129,7 +134,7 @@ impl Grpc {
             .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
             .add_routes(Routes::from(routes))
             .serve_with_incoming_shutdown(connections, stop.cancelled_owned());
-        grpc.serving.run("the gRPC listener", END, server);
+        grpc.serving.run("the gRPC listener", SHUTDOWN_TIMEOUT, server);
         grpc.follow(readiness).await;
         grpc
     }
@@ -163,7 +168,7 @@ impl Listener for Grpc {
     async fn drain(&self) {
         self.stop_streams.cancel();
         self.streams.close();
-        if tokio::time::timeout(END, self.streams.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.streams.wait()).await.is_err() {
             tracing::info!(streams = self.streams.len(), "aborting streams that did not finish in time");
         }
     }

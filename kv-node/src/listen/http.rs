@@ -32,12 +32,12 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use self::bridge::Bridge;
-use self::connections::{Limited, Remote};
+use self::connections::{ConnectionHandle, LimitedListener};
 use self::exposition::Format;
 use super::grpc::Grpc;
 use super::{Listener, gate};
 use crate::config::Config;
-use crate::connections::places::Places;
+use crate::connections::places::ConnectionLimiter;
 use crate::connections::port::Serving;
 use crate::errors::overloaded;
 use crate::node::NodeShared;
@@ -46,7 +46,7 @@ use crate::observe::readiness::{Check, Readiness};
 use crate::time::now_ms;
 
 /// How long shutdown waits for requests in flight. A scrape takes milliseconds.
-const END: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum lifetime of a connection that does not use REST or the console. Scrapers reconnect, and idle connections
 /// release their permits.
@@ -58,7 +58,7 @@ pub struct Status {
     readiness: Arc<Readiness>,
     node: OnceLock<Arc<NodeShared>>,
     /// Set only while the node serves requests.
-    web: ArcSwapOption<(Web, Arc<Places>)>,
+    web: ArcSwapOption<(Web, Arc<ConnectionLimiter>)>,
 }
 
 impl Status {
@@ -100,10 +100,11 @@ impl Http {
             .fallback(web)
             .layer(axum::middleware::from_fn(contain::respond))
             .with_state(Arc::clone(&status));
-        let listener = Limited { listener, tls, places: Arc::new(Semaphore::new(connections_max as usize)), life };
-        let routes = routes.into_make_service_with_connect_info::<Remote>();
+        let listener =
+            LimitedListener { listener, tls, places: Arc::new(Semaphore::new(connections_max as usize)), life };
+        let routes = routes.into_make_service_with_connect_info::<ConnectionHandle>();
         let server = axum::serve(listener, routes).with_graceful_shutdown(serving.stop().clone().cancelled_owned());
-        serving.run("the HTTP listener", END, server.into_future());
+        serving.run("the HTTP listener", SHUTDOWN_TIMEOUT, server.into_future());
         Self(serving, status)
     }
 }
@@ -116,10 +117,10 @@ impl Listener for Http {
         // Every request in flight holds a reference.
         let answered = async {
             while Arc::strong_count(&serving) > 1 {
-                tokio::time::sleep(END / 100).await;
+                tokio::time::sleep(SHUTDOWN_TIMEOUT / 100).await;
             }
         };
-        let _ = tokio::time::timeout(END, answered).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, answered).await;
     }
 
     async fn close(&self) {
@@ -129,7 +130,7 @@ impl Listener for Http {
 
 async fn web(
     State(status): State<Arc<Status>>,
-    ConnectInfo(from): ConnectInfo<Remote>,
+    ConnectInfo(from): ConnectInfo<ConnectionHandle>,
     mut request: Request,
 ) -> Response {
     // A gRPC client on the wrong port would parse a body as a message and report a confusing error.
@@ -142,7 +143,7 @@ async fn web(
     let Some(serving) = status.web.load_full() else {
         return refuse(ServiceError::NotReady {
             why: "it is starting or stopping; see /readyz for details".to_owned(),
-            retry_after: END,
+            retry_after: SHUTDOWN_TIMEOUT,
         });
     };
     if status
@@ -164,15 +165,15 @@ async fn web(
 
 /// Returns whether a remote client of an insecure cluster must be rejected. The HTTP port may be exposed more widely
 /// than gRPC just for metrics, and operators do not expect an unauthenticated Redis port on the network.
-pub(super) fn is_kept_out(caller: IpAddr, is_closed: bool, config: &Config) -> bool {
-    !(is_closed || config.open_to_the_network || caller.to_canonical().is_loopback())
+pub(super) fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
+    !(is_secure || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 
 /// Serves `/metrics`. Metrics reveal keyspace names and load, so in a secure cluster a remote caller needs the observe
 /// permission.
 async fn metrics(
     State(status): State<Arc<Status>>,
-    ConnectInfo(from): ConnectInfo<Remote>,
+    ConnectInfo(from): ConnectInfo<ConnectionHandle>,
     headers: HeaderMap,
 ) -> Response {
     if let Some(node) = status.node.get()
@@ -195,8 +196,8 @@ async fn metrics(
     ([(CONTENT_TYPE, format.content_type()), (VARY, "Accept")], text).into_response()
 }
 
-fn may_observe(node: &NodeShared, headers: &HeaderMap, is_read_by_others: bool) -> Result<(), ServiceError> {
-    let caller = gate::shown(node, headers, is_read_by_others)?;
+fn may_observe(node: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Result<(), ServiceError> {
+    let caller = gate::shown(node, headers, is_plaintext)?;
     caller.standing(node.view.load().access(), now_ms)?.may(Verb::Observe, "read metrics")
 }
 

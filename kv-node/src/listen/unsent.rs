@@ -3,10 +3,10 @@
 //!
 //! Invariants:
 //! - a response keeps its admission permit until the transport has taken all of it;
-//! - the transport gets a response in independent chunks of [`PIECE`], and the next chunk only when flow control
+//! - the transport gets a response in independent chunks of [`CHUNK_BYTES`], and the next chunk only when flow control
 //!   allows. It thus buffers one chunk of an unread response. If the client opened its window but does not read the
 //!   socket, it buffers at most its send buffer (400 KiB) until keepalive closes the connection;
-//! - while the budget is low, a response that makes no progress between two checks ([`LOOK`]) is dropped with all its
+//! - while the budget is low, a response that makes no progress between two checks ([`STALL_POLL_INTERVAL`]) is dropped with all its
 //!   resources. A stream that waits for its next message is never dropped.
 //!
 //! Not here: the budget (`admission`); disconnected clients, whose responses the transport drops.
@@ -31,23 +31,23 @@ use crate::admission::{Admission, Permit};
 use crate::panics;
 
 /// Size of the chunks passed to the transport: one HTTP/2 frame.
-const PIECE: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// Interval between checks for stalled responses.
-const LOOK: Duration = Duration::from_secs(30);
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Registry of all responses that are being sent. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Unsent(Arc<Mutex<Answers>>);
+pub(super) struct UnsentResponses(Arc<Mutex<ResponseRegistry>>);
 
 #[derive(Default)]
-struct Answers {
+struct ResponseRegistry {
     next: u64,
-    on_their_way: BTreeMap<u64, Arc<Mutex<Answer>>>,
+    pending: BTreeMap<u64, Arc<Mutex<PendingResponse>>>,
 }
 
 /// One response, shared between the transport and the check for stalled clients.
-struct Answer {
+struct PendingResponse {
     /// `None` once the response has ended or was dropped.
     content: Option<Content>,
     state: State,
@@ -58,7 +58,7 @@ struct Content {
     /// Data that the body has produced and the transport has not taken.
     rest: Bytes,
     /// Whether `rest` is the remainder of a larger buffer.
-    cut: bool,
+    is_remainder: bool,
     _permit: Option<Arc<Permit>>,
 }
 
@@ -74,10 +74,10 @@ enum State {
 
 /// The error that aborts a stalled response.
 #[derive(Debug, thiserror::Error)]
-#[error("the response was not read for {LOOK:?}, and the node needed its memory")]
+#[error("the response was not read for {STALL_POLL_INTERVAL:?}, and the node needed its memory")]
 struct NotRead;
 
-impl Unsent {
+impl UnsentResponses {
     /// Registers a response and wraps its body to track progress.
     pub(super) fn watch(&self, response: Response) -> Response {
         let (mut parts, body) = response.into_parts();
@@ -85,20 +85,20 @@ impl Unsent {
         if body.is_end_stream() {
             return Response::from_parts(parts, body);
         }
-        let content = Some(Content { body, rest: Bytes::new(), cut: false, _permit: permit });
-        let answer = Arc::new(Mutex::new(Answer { content, state: State::Read }));
+        let content = Some(Content { body, rest: Bytes::new(), is_remainder: false, _permit: permit });
+        let answer = Arc::new(Mutex::new(PendingResponse { content, state: State::Read }));
         let mut answers = self.0.lock();
         let number = answers.next;
         answers.next += 1;
-        answers.on_their_way.insert(number, Arc::clone(&answer));
+        answers.pending.insert(number, Arc::clone(&answer));
         drop(answers);
-        Response::from_parts(parts, Body::new(Watched { unsent: self.clone(), number, answer }))
+        Response::from_parts(parts, Body::new(TrackedBody { unsent: self.clone(), number, answer }))
     }
 
     /// Drops stalled responses whenever the response budget is low, until `stop` is cancelled.
     pub(super) async fn run(self, admission: Arc<Admission>, stop: CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
-            let dropped = self.look(admission.answers_need_room());
+        while stop.run_until_cancelled(tokio::time::sleep(STALL_POLL_INTERVAL)).await.is_some() {
+            let dropped = self.drop_stalled(admission.answers_need_room());
             if dropped > 0 {
                 tracing::warn!(answers = dropped, "dropped unread responses to free memory");
             }
@@ -107,22 +107,22 @@ impl Unsent {
 
     /// Checks every response. If the budget is low, drops those without progress since the last check. Returns how many
     /// were dropped.
-    fn look(&self, room_is_short: bool) -> usize {
-        let answers: Vec<_> = self.0.lock().on_their_way.values().cloned().collect();
-        answers.iter().filter_map(|answer| answer.lock().look(room_is_short)).count()
+    fn drop_stalled(&self, is_budget_low: bool) -> usize {
+        let answers: Vec<_> = self.0.lock().pending.values().cloned().collect();
+        answers.iter().filter_map(|answer| answer.lock().drop_stalled(is_budget_low)).count()
     }
 }
 
-impl Answer {
+impl PendingResponse {
     /// Checks this response, and returns its content if it must be dropped.
-    fn look(&mut self, room_is_short: bool) -> Option<Content> {
+    fn drop_stalled(&mut self, is_budget_low: bool) -> Option<Content> {
         match self.state {
             State::AwaitsMessage => None,
             State::Read => {
                 self.state = State::Unread;
                 None
             }
-            State::Unread if room_is_short => self.content.take(),
+            State::Unread if is_budget_low => self.content.take(),
             State::Unread => None,
         }
     }
@@ -140,21 +140,21 @@ impl Content {
 
     /// Returns the next chunk. A part of a larger buffer is copied, because a slice would keep the whole buffer alive.
     fn piece(&mut self) -> Frame<Bytes> {
-        let piece = self.rest.split_to(self.rest.len().min(PIECE));
-        let is_slice = !self.rest.is_empty() || self.cut;
-        self.cut = !self.rest.is_empty();
+        let piece = self.rest.split_to(self.rest.len().min(CHUNK_BYTES));
+        let is_slice = !self.rest.is_empty() || self.is_remainder;
+        self.is_remainder = !self.rest.is_empty();
         Frame::data(if is_slice { Bytes::copy_from_slice(&piece) } else { piece })
     }
 }
 
 /// The response body that the transport polls for chunks.
-struct Watched {
-    unsent: Unsent,
+struct TrackedBody {
+    unsent: UnsentResponses,
     number: u64,
-    answer: Arc<Mutex<Answer>>,
+    answer: Arc<Mutex<PendingResponse>>,
 }
 
-impl HttpBody for Watched {
+impl HttpBody for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -196,9 +196,9 @@ impl HttpBody for Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for TrackedBody {
     fn drop(&mut self) {
-        self.unsent.0.lock().on_their_way.remove(&self.number);
+        self.unsent.0.lock().pending.remove(&self.number);
     }
 }
 
@@ -209,7 +209,7 @@ mod tests {
 
     use super::*;
 
-    const LONG: usize = 3 * PIECE + 1;
+    const LONG: usize = 3 * CHUNK_BYTES + 1;
 
     fn admission() -> Arc<Admission> {
         Arc::new(Admission::new(10, 10 << 20))
@@ -230,27 +230,27 @@ mod tests {
 
     #[test]
     fn an_answer_goes_out_in_pieces_and_holds_its_permit_until_the_last() {
-        let (unsent, admission) = (Unsent::default(), admission());
+        let (unsent, admission) = (UnsentResponses::default(), admission());
         let mut body = unsent.watch(answer(&admission, vec![7; LONG])).into_body();
-        for bytes in [PIECE, PIECE, PIECE, 1] {
+        for bytes in [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, 1] {
             assert_ne!(admission.held_answers(), 0);
             assert_eq!(next(&mut body), Some(Some(Ok(bytes))));
         }
         drop(body);
-        assert_eq!((admission.held_answers(), unsent.0.lock().on_their_way.len()), (0, 0));
+        assert_eq!((admission.held_answers(), unsent.0.lock().pending.len()), (0, 0));
     }
 
     #[tokio::test]
     async fn what_is_sent_is_what_was_given() {
         let given: Vec<u8> = (0..LONG).map(|n| u8::try_from(n % 251).unwrap()).collect();
-        let sent = Unsent::default().watch(answer(&admission(), given.clone())).into_body();
+        let sent = UnsentResponses::default().watch(answer(&admission(), given.clone())).into_body();
         assert_eq!(to_bytes(sent, usize::MAX).await.unwrap(), given);
     }
 
     #[test]
     fn a_piece_keeps_nothing_else_in_memory() {
         let whole = Bytes::from(vec![7; LONG]);
-        let mut body = Unsent::default().watch(answer(&admission(), whole.clone())).into_body();
+        let mut body = UnsentResponses::default().watch(answer(&admission(), whole.clone())).into_body();
         for _ in 0..4 {
             let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).now_or_never();
             let piece = frame.unwrap().unwrap().unwrap().into_data().unwrap();
@@ -262,17 +262,17 @@ mod tests {
 
     #[test]
     fn an_answer_that_nobody_takes_is_dropped_at_the_second_look_if_room_is_short() {
-        let (unsent, admission) = (Unsent::default(), admission());
+        let (unsent, admission) = (UnsentResponses::default(), admission());
         let mut never = unsent.watch(answer(&admission, "small")).into_body();
         let mut begun = unsent.watch(answer(&admission, vec![7; LONG])).into_body();
-        for room_is_short in [true, false, false] {
-            assert_eq!(unsent.look(room_is_short), 0);
+        for is_budget_low in [true, false, false] {
+            assert_eq!(unsent.drop_stalled(is_budget_low), 0);
         }
-        assert_eq!(next(&mut begun), Some(Some(Ok(PIECE))));
-        assert_eq!(unsent.look(true), 1, "the one of which a piece was taken is left alone");
+        assert_eq!(next(&mut begun), Some(Some(Ok(CHUNK_BYTES))));
+        assert_eq!(unsent.drop_stalled(true), 1, "the one of which a piece was taken is left alone");
         assert_ne!(admission.held_answers(), 0);
-        assert_eq!(unsent.look(true), 1);
-        assert_eq!((unsent.look(true), admission.held_answers()), (0, 0));
+        assert_eq!(unsent.drop_stalled(true), 1);
+        assert_eq!((unsent.drop_stalled(true), admission.held_answers()), (0, 0));
         for body in [&mut never, &mut begun] {
             assert!(next(body).flatten().unwrap().unwrap_err().contains("was not read"));
         }
@@ -280,22 +280,22 @@ mod tests {
 
     #[test]
     fn a_stream_between_two_messages_waits_for_no_reader() {
-        let (unsent, admission) = (Unsent::default(), admission());
+        let (unsent, admission) = (UnsentResponses::default(), admission());
         let messages = futures::stream::iter([Ok::<_, std::io::Error>("message")]).chain(futures::stream::pending());
         let mut body = unsent.watch(answer(&admission, Body::from_stream(messages))).into_body();
         assert_eq!(next(&mut body), Some(Some(Ok("message".len()))));
         assert_eq!(next(&mut body), None);
         for _ in 0..3 {
-            assert_eq!(unsent.look(true), 0);
+            assert_eq!(unsent.drop_stalled(true), 0);
         }
         assert_ne!(admission.held_answers(), 0);
     }
 
     #[test]
     fn an_answer_without_a_body_is_not_watched() {
-        let (unsent, admission) = (Unsent::default(), admission());
+        let (unsent, admission) = (UnsentResponses::default(), admission());
         let response = unsent.watch(answer(&admission, Body::empty()));
-        assert_eq!((unsent.0.lock().on_their_way.len(), admission.held_answers()), (0, 0));
+        assert_eq!((unsent.0.lock().pending.len(), admission.held_answers()), (0, 0));
         drop(response);
     }
 }

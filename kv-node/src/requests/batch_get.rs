@@ -8,7 +8,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Versioned;
 use kv_raft::data_engine::{Among, DataError};
 
-use super::{ExpiryVisitor, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
+use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
 use crate::requests::local::Call;
 use crate::requests::validate::Faults;
 
@@ -31,12 +31,12 @@ impl Kind for BatchGetRequest {
         self.keys.iter().map(|key| key.len()).sum()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        way.many(self.keys.iter())
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.many(self.keys.iter())
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        self.keys.iter().try_for_each(|key| touch(Verb::Read, Reach::Key(key)))
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        self.keys.iter().try_for_each(|key| touch(Verb::Read, KeyScope::Key(key)))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

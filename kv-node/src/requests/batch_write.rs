@@ -9,7 +9,8 @@ use kv_raft::command::Versioned;
 
 use super::writes::{Writes, for_each_expiry};
 use super::{
-    Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Routed, Touch, Way, Write, entry_bytes, key_value,
+    AccessCheck, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Write, entry_bytes,
+    key_value,
 };
 use crate::requests::validate::Faults;
 
@@ -31,12 +32,12 @@ impl Kind for BatchWriteRequest {
         writes(self).bytes()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        writes(self).route(way)
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        writes(self).route(input)
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        writes(self).reaches(touch)
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        writes(self).check_access(touch)
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

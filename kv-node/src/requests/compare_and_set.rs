@@ -9,8 +9,8 @@ use kv_raft::clock::Clock;
 use kv_raft::command::{Operation, Versioned};
 
 use super::{
-    Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, condition,
-    condition_bytes, entry_bytes, key_value, level_of, level_of_condition, mixed_up, put,
+    AccessCheck, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
+    Write, condition, condition_bytes, entry_bytes, key_value, kind_mismatch, level_of, level_of_condition, put,
 };
 use crate::requests::validate::Faults;
 
@@ -33,14 +33,14 @@ impl Kind for CompareAndSetRequest {
         self.condition.as_ref().map_or(0, condition_bytes) + self.new_value.as_ref().map_or(0, |value| value.len())
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        way.one(self.condition.as_ref().map_or(&[][..], |condition| &condition.key))
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.one(self.condition.as_ref().map_or(&[][..], |condition| &condition.key))
     }
 
     /// Also requires read permission, because a failed comparison returns the current value.
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
         let key: &[u8] = self.condition.as_ref().map_or(&[], |condition| &condition.key);
-        touch(Verb::Read, Reach::Key(key)).and_then(|()| touch(Verb::Write, Reach::Key(key)))
+        touch(Verb::Read, KeyScope::Key(key)).and_then(|()| touch(Verb::Write, KeyScope::Key(key)))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -77,7 +77,7 @@ impl Write for CompareAndSetRequest {
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-        let Keys::One(key) = keys else { return Err(mixed_up()) };
+        let Keys::One(key) = keys else { return Err(kind_mismatch()) };
         let condition = self.condition.as_ref().and_then(|wire| condition(wire, key));
         let condition = condition.ok_or_else(|| ServiceError::invalid("condition.expected", "is required"))?;
         let operation = match &self.new_value {

@@ -7,7 +7,10 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
-use super::{Changes, ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, mixed_up};
+use super::{
+    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write,
+    kind_mismatch,
+};
 use crate::requests::validate::Faults;
 
 impl Kind for DeleteRequest {
@@ -19,12 +22,12 @@ impl Kind for DeleteRequest {
         self.key.len()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        way.one(&self.key)
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.one(&self.key)
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        touch(Verb::Write, Reach::Key(&self.key))
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        touch(Verb::Write, KeyScope::Key(&self.key))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -56,7 +59,7 @@ impl Write for DeleteRequest {
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-        let Keys::One(key) = keys else { return Err(mixed_up()) };
+        let Keys::One(key) = keys else { return Err(kind_mismatch()) };
         Ok((vec![], vec![Operation::Delete { key }]))
     }
 

@@ -12,23 +12,23 @@ use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{Condition, KeyValue, WriteOperation};
 
 use crate::errors::internal;
-use crate::security::tenants::sealer::{SEAL_BYTES, Sealer};
+use crate::security::tenants::sealer::{ENCRYPTION_OVERHEAD_BYTES, Sealer};
 
 /// Encrypts all values in a request.
 pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceError> {
     match request {
-        Request::Put(put) => put.value = sealed(sealer, &put.key, &put.value)?,
+        Request::Put(put) => put.value = encrypt_value(sealer, &put.key, &put.value)?,
         Request::CompareAndSet(cas) => {
             let key = cas.condition.as_ref().map(|condition| condition.key.clone()).unwrap_or_default();
-            cas.condition.iter_mut().try_for_each(|condition| seal_condition(condition, sealer))?;
+            cas.condition.iter_mut().try_for_each(|condition| encrypt_condition(condition, sealer))?;
             if let Some(value) = &mut cas.new_value {
-                *value = sealed(sealer, &key, value)?;
+                *value = encrypt_value(sealer, &key, value)?;
             }
         }
-        Request::BatchWrite(batch) => seal_writes(&mut batch.conditions, &mut batch.operations, sealer)?,
+        Request::BatchWrite(batch) => encrypt_writes(&mut batch.conditions, &mut batch.operations, sealer)?,
         Request::Transact(either) => {
-            seal_writes(&mut either.conditions, &mut either.operations, sealer)?;
-            seal_writes(&mut [], &mut either.otherwise, sealer)?;
+            encrypt_writes(&mut either.conditions, &mut either.operations, sealer)?;
+            encrypt_writes(&mut [], &mut either.otherwise, sealer)?;
         }
         Request::Get(_)
         | Request::Delete(_)
@@ -42,15 +42,15 @@ pub fn encrypt(request: &mut Request, sealer: &Sealer) -> Result<(), ServiceErro
     Ok(())
 }
 
-fn seal_writes(
+fn encrypt_writes(
     conditions: &mut [Condition],
     operations: &mut [WriteOperation],
     sealer: &Sealer,
 ) -> Result<(), ServiceError> {
-    conditions.iter_mut().try_for_each(|condition| seal_condition(condition, sealer))?;
+    conditions.iter_mut().try_for_each(|condition| encrypt_condition(condition, sealer))?;
     for operation in operations {
         if let Some(Operation::Put(put)) = &mut operation.operation {
-            put.value = sealed(sealer, &put.key, &put.value)?;
+            put.value = encrypt_value(sealer, &put.key, &put.value)?;
         }
     }
     Ok(())
@@ -58,24 +58,24 @@ fn seal_writes(
 
 /// Rewrites a value comparison to match under each of the tenant's keys, since any of them may have encrypted the
 /// stored value.
-fn seal_condition(condition: &mut Condition, sealer: &Sealer) -> Result<(), ServiceError> {
+fn encrypt_condition(condition: &mut Condition, sealer: &Sealer) -> Result<(), ServiceError> {
     if let Some(Expected::Value(value)) = &condition.expected {
-        let marks = sealer.marks(&condition.key, value).ok_or_else(not_sealed)?;
+        let marks = sealer.marks(&condition.key, value).ok_or_else(encryption_failed)?;
         condition.expected = Some(Expected::SealedAs(marks));
     }
     Ok(())
 }
 
-fn sealed(sealer: &Sealer, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
-    let most = VALUE_BYTES_MAX - SEAL_BYTES;
+fn encrypt_value(sealer: &Sealer, key: &[u8], value: &Bytes) -> Result<Bytes, ServiceError> {
+    let most = VALUE_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES;
     if value.len() > most {
         let why = format!("is {} bytes; at most {most} in an encrypted keyspace", value.len());
         return Err(ServiceError::invalid("value", why));
     }
-    sealer.seal(key, value).ok_or_else(not_sealed)
+    sealer.encrypt(key, value).ok_or_else(encryption_failed)
 }
 
-fn not_sealed() -> ServiceError {
+fn encryption_failed() -> ServiceError {
     internal("cannot encrypt a value", Outcome::NotApplied)
 }
 
@@ -98,7 +98,7 @@ pub fn decrypt(response: &mut Response, sealer: &Sealer) -> Result<(), ServiceEr
     // A keys-only scan returns empty values.
     for entry in entries.iter_mut().filter(|entry| !entry.value.is_empty()) {
         let lost = || internal("cannot decrypt a value with its tenant's keys", Outcome::Unknown);
-        entry.value = sealer.open(&entry.key, &entry.value).ok_or_else(lost)?;
+        entry.value = sealer.decrypt(&entry.key, &entry.value).ok_or_else(lost)?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, GetResponse, ReadOptions};
 use kv_raft::data_engine::Among;
 
-use super::{ExpiryVisitor, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
+use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Faults};
 
@@ -19,12 +19,12 @@ impl Kind for GetRequest {
         self.key.len()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        way.one(&self.key)
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.one(&self.key)
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        touch(Verb::Read, Reach::Key(&self.key))
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        touch(Verb::Read, KeyScope::Key(&self.key))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

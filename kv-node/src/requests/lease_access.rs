@@ -34,7 +34,7 @@ use super::key_writes::KeyWrite;
 use super::scan::ranges::below;
 use super::{Changes, header_mut, is_write, key_writes, kind};
 use crate::catalog::access::{Access, Principal};
-use crate::security::access::caller::{Reach, Standing};
+use crate::security::access::caller::{KeyScope, Standing};
 
 /// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit set.
 const OPERATOR: u64 = 1 << 62;
@@ -103,7 +103,7 @@ impl LeaseCheck {
     #[must_use]
     pub fn shows(&self, entry: &KeyValue) -> bool {
         entry.lease_owner == Some(self.principal.user.user_id)
-            || Reach::Key(&entry.key).is_granted(&self.principal.rights, Verb::Read, self.keyspace_id)
+            || KeyScope::Key(&entry.key).is_granted(&self.principal.rights, Verb::Read, self.keyspace_id)
     }
 
     /// Refuses a read that found a lease of another user.
@@ -155,13 +155,13 @@ pub fn permit_user(
     let Standing::Bound(principal) = standing else { return Ok(None) };
     header_mut(request).lease_caller = None;
     let grants = Grants { standing, principal, keyspace, check_level, is_scan: matches!(request, Request::Scan(_)) };
-    let needs = RefCell::new(Needs::default());
-    kind(request).reaches(&|verb, reach| grants.permit(verb, &reach, &mut needs.borrow_mut()))?;
+    let needs = RefCell::new(OwnershipChecks::default());
+    kind(request).check_access(&|verb, reach| grants.permit(verb, &reach, &mut needs.borrow_mut()))?;
     let mut needs = needs.into_inner();
     for write in key_writes(request) {
         grants.permit_content(&write, &mut needs)?;
     }
-    let Needs { own, mut own_or_unowned, is_listing, attachments } = needs;
+    let OwnershipChecks { own, mut own_or_unowned, is_listing, attachments } = needs;
     let needs_owner = !own.is_empty() || !own_or_unowned.is_empty();
     if only_renews(request) {
         // The state machine does not let one user shorten the lease of another, so a renewal deletes no key.
@@ -197,9 +197,9 @@ pub fn permit_user(
     }))
 }
 
-/// What a request needs beyond its caller's grants. The sets are those of [`LeaseCaller`], the rest as in [`LeaseCheck`].
+/// The ownership checks that grants leave open. The sets are those of [`LeaseCaller`], the rest as in [`LeaseCheck`].
 #[derive(Default)]
-struct Needs {
+struct OwnershipChecks {
     own: BTreeSet<u64>,
     own_or_unowned: BTreeSet<u64>,
     is_listing: bool,
@@ -224,18 +224,18 @@ impl Grants<'_> {
         self.principal.rights.allow_some(verb, self.keyspace.0)
     }
 
-    fn permit(&self, verb: Verb, reach: &Reach<'_>, needs: &mut Needs) -> Result<(), ServiceError> {
+    fn permit(&self, verb: Verb, reach: &KeyScope<'_>, needs: &mut OwnershipChecks) -> Result<(), ServiceError> {
         let granted = self.standing.may_touch(verb, self.keyspace, reach);
         match reach {
-            Reach::Key(key) => match LeaseId::of_key(key) {
+            KeyScope::Key(key) => match LeaseId::of_key(key) {
                 Some(lease) => self.permit_lease(verb, lease, granted, needs),
                 None => granted,
             },
-            Reach::Range(range) if granted.is_err() && self.is_scan && self.may_list(range) => {
+            KeyScope::Range(range) if granted.is_err() && self.is_scan && self.may_list(range) => {
                 needs.is_listing = true;
                 Ok(())
             }
-            Reach::Range(_) | Reach::Some | Reach::OfNodes => granted,
+            KeyScope::Range(_) | KeyScope::Some | KeyScope::NodesOnly => granted,
         }
     }
 
@@ -244,7 +244,7 @@ impl Grants<'_> {
         verb: Verb,
         lease: LeaseId,
         granted: Result<(), ServiceError>,
-        needs: &mut Needs,
+        needs: &mut OwnershipChecks,
     ) -> Result<(), ServiceError> {
         if granted.is_ok() {
             let writes_all = || self.principal.rights.allow_range(Verb::Write, self.keyspace.0, &KeyRange::all());
@@ -268,7 +268,7 @@ impl Grants<'_> {
     }
 
     /// Checks what is written to a key that [`Grants::permit`] has allowed.
-    fn permit_content(&self, write: &KeyWrite<'_>, needs: &mut Needs) -> Result<(), ServiceError> {
+    fn permit_content(&self, write: &KeyWrite<'_>, needs: &mut OwnershipChecks) -> Result<(), ServiceError> {
         if let Some(lease) = LeaseId::of_key(write.key).filter(|_| !self.allow_key(Verb::Write, write.key)) {
             if !write.is_lease() {
                 let what = format!("write the key of lease {lease} without lease_ms");

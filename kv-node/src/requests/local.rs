@@ -26,7 +26,7 @@ use crate::node::NodeShared;
 use crate::router::{Situation, Space};
 
 /// Retry delay while the node activates a new feature level from the catalog.
-const TAKES_UP: Duration = Duration::from_millis(20);
+const LEVEL_ACTIVATION_RETRY: Duration = Duration::from_millis(20);
 
 /// The context in which the local replica serves one request.
 pub struct Call<'a> {
@@ -72,7 +72,7 @@ impl Call<'_> {
 
     /// Fails if the disk is too full for a write. A leader that is transferring leadership because of its disk still
     /// accepts writes: half of the disk reserve is kept for that.
-    pub fn check_room(&self) -> Result<(), ServiceError> {
+    pub fn check_disk_space(&self) -> Result<(), ServiceError> {
         let hands_over = || !self.replica.may_lead() && !self.shared.host.context().refuses_entries();
         self.shared.admission.admit_write().or_else(|refused| if hands_over() { Ok(()) } else { Err(refused) })
     }
@@ -101,10 +101,10 @@ impl Call<'_> {
     pub fn propose(
         &self,
         command: EncodedCommand,
-        place: (&ProposeResults, usize),
-        patience: Duration,
+        slot: (&ProposeResults, usize),
+        batch_delay: Duration,
     ) -> Result<(), ServiceError> {
-        let proposed = self.replica.propose_patiently(command, Some(self.deadline), place, patience);
+        let proposed = self.replica.propose_patiently(command, Some(self.deadline), slot, batch_delay);
         proposed.map_err(|error| errors::propose(error, &self.situation(), self.shard))
     }
 
@@ -210,12 +210,12 @@ impl Call<'_> {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        let places = Arc::clone(&self.shared.disk_reads);
+        let permits = Arc::clone(&self.shared.disk_reads);
         let done = async move {
             // The thread keeps the permit until it finishes, even if the request has timed out.
-            let place = places.acquire_owned().await;
+            let slot = permits.acquire_owned().await;
             kv_raft::blocking::spawn_blocking(move || {
-                let _place = place;
+                let _slot = slot;
                 work()
             })
             .await
@@ -238,7 +238,7 @@ pub fn check_level(shared: &NodeShared, catalog: &CatalogView, needed: u32) -> R
     // A pending level may already be active, because this node's copy of the catalog can lag.
     if needed <= catalog.feature_levels().1 {
         let why = "it is activating a new feature level (see `kvctl upgrade status` for progress)".to_owned();
-        return Err(ServiceError::NotReady { why, retry_after: TAKES_UP });
+        return Err(ServiceError::NotReady { why, retry_after: LEVEL_ACTIVATION_RETRY });
     }
     let why = format!(
         "the cluster is at feature level {level}, and this needs {needed}: once every node runs the new build, \

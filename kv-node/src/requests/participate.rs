@@ -14,20 +14,20 @@ use kv_raft::command::{Operation, Versioned};
 use kv_raft::transaction::{Commit, Prepared, Step};
 
 use super::key_writes::KeyWrites;
-use super::take_snapshot::cut;
+use super::take_snapshot::pin_operations;
 use super::writes::Writes;
 use super::{
-    Changes, ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Stepped, Touch, Verb, Way, Write, entry_bytes,
-    key_value,
+    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, TransactionReply,
+    Verb, Write, entry_bytes, key_value,
 };
 use crate::requests::validate::Faults;
 use crate::router::creating;
 
 /// How long a finish step may wait to share a log entry, unless a request is blocked on the transaction.
-const FINISH: Duration = Duration::from_millis(1);
+const FINISH_BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// How long a forget step, which only frees memory, may wait to share a log entry.
-const FORGET: Duration = Duration::from_millis(100);
+const FORGET_BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// Size of one shard id in the encoded participant list.
 const SHARD_BYTES: usize = 8;
@@ -72,16 +72,16 @@ impl Kind for ParticipateRequest {
         writes(self).bytes()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
         if writes(self).keys().next().is_some() {
-            return writes(self).route(way);
+            return writes(self).route(input);
         }
-        let shard = way.situation.shard_by_id(way.header)?;
+        let shard = input.situation.shard_by_id(input.header)?;
         Ok((shard.ok_or_else(|| creating("the shard is being created"))?, Keys::Many(Vec::new())))
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        touch(Verb::Write, Reach::OfNodes)
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        touch(Verb::Write, KeyScope::NodesOnly)
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -100,16 +100,16 @@ impl Kind for ParticipateRequest {
 
     /// Only prepares need disk space. Resolution releases locks and needs no more space than the prepared transaction
     /// has.
-    fn needs_room(&self) -> bool {
+    fn needs_disk_space(&self) -> bool {
         self.step() == TransactionStep::Prepare
     }
 
     /// The client already has its response. Without a delay, its next write would queue behind a log entry that holds
     /// only this step.
-    fn patience(&self) -> Duration {
+    fn batch_delay(&self) -> Duration {
         match self.step() {
-            TransactionStep::Finish => FINISH,
-            TransactionStep::Forget => FORGET,
+            TransactionStep::Finish => FINISH_BATCH_DELAY,
+            TransactionStep::Forget => FORGET_BATCH_DELAY,
             TransactionStep::Prepare | TransactionStep::Inquire | TransactionStep::Unspecified => Duration::ZERO,
         }
     }
@@ -150,7 +150,7 @@ impl Write for ParticipateRequest {
         };
         let mut operations = Vec::with_capacity(4 + self.operations.len() + self.otherwise.len());
         operations.push(Operation::Step(step));
-        operations.extend(cut(self.keep_ms, self.since));
+        operations.extend(pin_operations(self.keep_ms, self.since));
         writes(self).changes(keys, operations, self.has_otherwise)
     }
 
@@ -174,12 +174,12 @@ impl Write for ParticipateRequest {
         }))
     }
 
-    fn stepped(&self, header: ResponseHeader, stepped: Stepped) -> Option<Response> {
+    fn transaction_reply(&self, header: ResponseHeader, transaction_reply: TransactionReply) -> Option<Response> {
         let ended = |header, state: TransactionState| {
             Response::Participate(ParticipateResponse { header, state: state.into(), ..Default::default() })
         };
-        Some(match stepped {
-            Stepped::Prepared(Prepared { commit, otherwise, deleted, deleted_otherwise }) => {
+        Some(match transaction_reply {
+            TransactionReply::Prepared(Prepared { commit, otherwise, deleted, deleted_otherwise }) => {
                 Response::Participate(ParticipateResponse {
                     header: Some(header),
                     state: TransactionState::Prepared.into(),
@@ -190,11 +190,11 @@ impl Write for ParticipateRequest {
                     ..Default::default()
                 })
             }
-            Stepped::Otherwise { commit, deleted } => {
+            TransactionReply::Otherwise { commit, deleted } => {
                 committed(header, Commit { at: commit, otherwise: true }, deleted)
             }
-            Stepped::Aborted => ended(Some(header), TransactionState::Aborted),
-            Stepped::Forgotten => ended(Some(header), TransactionState::Forgotten),
+            TransactionReply::Aborted => ended(Some(header), TransactionState::Aborted),
+            TransactionReply::Forgotten => ended(Some(header), TransactionState::Forgotten),
         })
     }
 }

@@ -32,7 +32,7 @@ use crate::router::{Situation, Space, creating};
 
 /// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Part {
+pub struct TransactionPart {
     /// The conditions on this shard, each with its index in the batch.
     pub conditions: Vec<(u32, Condition)>,
     /// The operations on this shard, in batch order.
@@ -53,7 +53,7 @@ pub fn parts(
     request: &Request,
     situation: &Situation<'_>,
     space: &Space,
-) -> Result<Vec<(ShardId, Part)>, ServiceError> {
+) -> Result<Vec<(ShardId, TransactionPart)>, ServiceError> {
     let Some(Writes { conditions, operations, otherwise }) = kind(request).batch() else {
         return Err(internal("only writes span shards", Outcome::NotApplied));
     };
@@ -62,7 +62,7 @@ pub fn parts(
         let shard = situation.view.shard_of_key(&space.encode(key)).map(|shard| shard.id());
         shard.ok_or_else(no_shard)
     };
-    let mut parts: BTreeMap<ShardId, Part> = BTreeMap::new();
+    let mut parts: BTreeMap<ShardId, TransactionPart> = BTreeMap::new();
     for (condition, position) in conditions.iter().zip(0..) {
         let Some(before) = end_of_range(condition) else {
             parts.entry(shard_of(&condition.key)?).or_default().conditions.push((position, condition.clone()));
@@ -77,26 +77,26 @@ pub fn parts(
             check_count(&parts)?;
         }
     }
-    let mut home = None;
+    let mut primary = None;
     for operation in operations {
         let shard = shard_of(operation.key())?;
-        home.get_or_insert(shard);
+        primary.get_or_insert(shard);
         parts.entry(shard).or_default().operations.push(operation.clone());
     }
     for operation in otherwise {
         let shard = shard_of(operation.key())?;
-        home.get_or_insert(shard);
+        primary.get_or_insert(shard);
         parts.entry(shard).or_default().otherwise.get_or_insert_default().push(operation.clone());
     }
     check_count(&parts)?;
     if !otherwise.is_empty() {
         parts.values_mut().for_each(|part| _ = part.otherwise.get_or_insert_default());
     }
-    let home = home.and_then(|home| parts.remove_entry(&home));
-    Ok(home.into_iter().chain(parts).collect())
+    let primary = primary.and_then(|primary| parts.remove_entry(&primary));
+    Ok(primary.into_iter().chain(parts).collect())
 }
 
-fn check_count(parts: &BTreeMap<ShardId, Part>) -> Result<(), ServiceError> {
+fn check_count(parts: &BTreeMap<ShardId, TransactionPart>) -> Result<(), ServiceError> {
     if parts.len() <= TRANSACTION_SHARDS_MAX {
         return Ok(());
     }
@@ -123,10 +123,10 @@ pub fn parts_of_snapshot(
     &TakeSnapshotRequest { keep_ms, since, .. }: &TakeSnapshotRequest,
     situation: &Situation<'_>,
     space: &Space,
-) -> Vec<(ShardId, Part)> {
+) -> Vec<(ShardId, TransactionPart)> {
     let shards = situation.view.shards_of(space.id);
     let kept = |range: &KeyRange| Some(KeptRange { start: range.start().clone(), end: range.end().clone() });
-    let part = |range: &KeyRange| Part { keep_ms, since, kept: kept(range), ..Part::default() };
+    let part = |range: &KeyRange| TransactionPart { keep_ms, since, kept: kept(range), ..TransactionPart::default() };
     shards.iter().map(|shard| (shard.id(), part(&shard.range))).collect()
 }
 
@@ -152,7 +152,7 @@ pub enum Verdict {
     /// A participant will not prepare the transaction, and no longer remembers its outcome.
     Forgotten,
     /// Undecided, because a participant did not respond or returned an error.
-    Open {
+    Undecided {
         /// That participant's error.
         error: ServiceError,
         /// Whether another participant has prepared.
@@ -168,14 +168,14 @@ impl Verdict {
             Self::Committed { .. } => "committed",
             Self::Refused { .. } => "refused",
             Self::Aborted => "yielded",
-            Self::Forgotten | Self::Open { .. } => "failed",
+            Self::Forgotten | Self::Undecided { .. } => "failed",
         }
     }
 }
 
 /// Combines the responses of all participants into a verdict.
 #[must_use]
-pub fn judge(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict {
+pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict {
     let mut at = Timestamp(0);
     let mut otherwise = false;
     let mut deleted = 0;
@@ -226,12 +226,12 @@ pub fn judge(answers: Vec<Result<ParticipateResponse, ServiceError>>) -> Verdict
     };
     match (committed, refused, open) {
         // The response needs the delete counts of all participants.
-        (Some(_), _, Some(error)) => Verdict::Open { error, prepared: true },
+        (Some(_), _, Some(error)) => Verdict::Undecided { error, prepared: true },
         (Some(commit), _, None) => all_of(commit),
         (None, Some((condition, current)), _) => Verdict::Refused { condition, current },
         (None, None, _) if aborted => Verdict::Aborted,
         (None, None, _) if forgotten => Verdict::Forgotten,
-        (None, None, Some(error)) => Verdict::Open { error, prepared },
+        (None, None, Some(error)) => Verdict::Undecided { error, prepared },
         (None, None, None) => all_of(Commit { at, otherwise }),
     }
 }
@@ -252,6 +252,6 @@ pub fn response(
         }
         Verdict::Aborted => Err(yielded(began)),
         Verdict::Forgotten => Err(ServiceError::SessionStale { sequence }),
-        Verdict::Open { error, .. } => Err(error),
+        Verdict::Undecided { error, .. } => Err(error),
     }
 }

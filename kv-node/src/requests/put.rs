@@ -6,8 +6,8 @@ use kv_proto::pb::v1::{PutRequest, PutResponse, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 
 use super::{
-    Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write, level_of,
-    mixed_up, put,
+    AccessCheck, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
+    Write, kind_mismatch, level_of, put,
 };
 use crate::requests::validate::Faults;
 
@@ -22,12 +22,12 @@ impl Kind for PutRequest {
         self.key.len() + self.value.len()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        way.one(&self.key)
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.one(&self.key)
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        touch(Verb::Write, Reach::Key(&self.key))
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        touch(Verb::Write, KeyScope::Key(&self.key))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -65,7 +65,7 @@ impl Write for PutRequest {
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-        let Keys::One(key) = keys else { return Err(mixed_up()) };
+        let Keys::One(key) = keys else { return Err(kind_mismatch()) };
         Ok((vec![], vec![put(key, &self.value, self.expiry.as_ref())]))
     }
 

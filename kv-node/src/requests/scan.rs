@@ -13,7 +13,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{Among, DataError};
 use tokio::time::Instant;
 
-use super::{ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, entry_bytes};
+use super::{AccessCheck, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
 use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
@@ -32,19 +32,19 @@ impl Kind for ScanRequest {
     }
 
     /// Routes to the shard that owns the cursor's position, or the scan's start if there is no cursor.
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        let bounds = Bounds::new(way.space.id, way.space.layout, self);
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        let bounds = Bounds::new(input.space.id, input.space.layout, self);
         let from = bounds.resume(&self.cursor)?;
-        let shard = match way.situation.shard_by_id(way.header)? {
+        let shard = match input.situation.shard_by_id(input.header)? {
             Some(shard) => shard,
-            None => way.situation.shard_of(way.header, &from)?,
+            None => input.situation.shard_of(input.header, &from)?,
         };
         Ok((shard, Keys::Scan { bounds, from }))
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
         let (start, end) = ranges::user_keys(self);
-        touch(Verb::Read, KeyRange::new(start, end).map_or(Reach::Some, Reach::Range))
+        touch(Verb::Read, KeyRange::new(start, end).map_or(KeyScope::Some, KeyScope::Range))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

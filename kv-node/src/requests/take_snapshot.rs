@@ -11,7 +11,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
-use super::{Changes, ExpiryVisitor, Keys, Kind, KindResponse, Reach, Routed, Touch, Verb, Way, Write};
+use super::{AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write};
 use crate::requests::validate::Faults;
 use crate::router::creating;
 
@@ -27,18 +27,18 @@ impl Kind for TakeSnapshotRequest {
     }
 
     /// Routes to the keyspace's only shard. Fails with `CrossShard` if there are several.
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        let first = way.situation.view.shard_of_key(keys::keyspace_range(way.space.id).start());
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        let first = input.situation.view.shard_of_key(keys::keyspace_range(input.space.id).start());
         let first = first.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
-        if way.situation.holds_more(way.space, first.range.end()) {
-            let second = way.situation.view.shard_of_key(first.range.end()).map_or(ShardId(0), |second| second.id());
+        if input.situation.holds_more(input.space, first.range.end()) {
+            let second = input.situation.view.shard_of_key(first.range.end()).map_or(ShardId(0), |second| second.id());
             return Err(ServiceError::CrossShard { first: first.id(), second });
         }
         Ok((first, Keys::Many(Vec::new())))
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        touch(Verb::Read, Reach::Some)
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        touch(Verb::Read, KeyScope::Some)
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -66,7 +66,7 @@ impl Kind for TakeSnapshotRequest {
 
 /// Returns the operations that pin a snapshot, plus the history from `since` if that is nonzero. Returns none if
 /// `keep_ms` is 0.
-pub(super) fn cut<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operation<'k>> {
+pub(super) fn pin_operations<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operation<'k>> {
     let since = (keep_ms > 0 && since > 0).then_some(Operation::Since { at: Timestamp(since) });
     (keep_ms > 0).then_some(Operation::Cut { keep_ms }).into_iter().chain(since)
 }
@@ -85,7 +85,7 @@ impl Write for TakeSnapshotRequest {
     }
 
     fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-        Ok((Vec::new(), cut(self.keep_ms, self.since).collect()))
+        Ok((Vec::new(), pin_operations(self.keep_ms, self.since).collect()))
     }
 
     fn applied(&self, header: ResponseHeader, commit: Timestamp, _deleted: u32) -> Response {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{TakeTurnRequest, TakeTurnResponse};
 
-use super::{ExpiryVisitor, Kind, KindResponse, Reach, Routed, Touch, Verb, Way};
+use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Faults};
 
@@ -25,12 +25,12 @@ impl Kind for TakeTurnRequest {
     }
 
     /// A keyspace's retry queue is on the leader of the shard that owns the empty key.
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        way.one(b"")
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        input.one(b"")
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        self.keys.iter().try_for_each(|key| touch(Verb::Read, Reach::Key(key)))
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        self.keys.iter().try_for_each(|key| touch(Verb::Read, KeyScope::Key(key)))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

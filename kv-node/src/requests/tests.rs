@@ -90,7 +90,7 @@ fn each_bad_field_is_named_with_its_limit() {
                 new_value: Some(too_big.clone()),
                 ..Default::default()
             }),
-            &["condition: is needed: it names the key", "new_value: is 1048577 bytes; at most 1048576"],
+            &["condition: is required: it names the key", "new_value: is 1048577 bytes; at most 1048576"],
         ),
         (
             Request::CompareAndSet(CompareAndSetRequest {
@@ -99,11 +99,11 @@ fn each_bad_field_is_named_with_its_limit() {
                 new_value: None,
                 ..Default::default()
             }),
-            &["condition.key: is empty", "condition.expected: is needed: value, commit_timestamp or exists"],
+            &["condition.key: is empty", "condition.expected: is required: value, commit_timestamp or exists"],
         ),
         (get(b"k", read(9, 0, 0)), &["read.consistency: 9 is not known"]),
         (get(b"k", read(1, 5, 0)), &["read.max_staleness_ms: is only for CONSISTENCY_STALE"]),
-        (get(b"k", read(4, 0, 0)), &["read.snapshot_timestamp: is needed for CONSISTENCY_SNAPSHOT"]),
+        (get(b"k", read(4, 0, 0)), &["read.snapshot_timestamp: is required for CONSISTENCY_SNAPSHOT"]),
         (get(b"k", read(0, 0, 5)), &["read.snapshot_timestamp: is only for CONSISTENCY_SNAPSHOT"]),
         (header(|h| h.keyspace = "x".repeat(65)), &["header.keyspace: is 65 bytes; at most 64"]),
         (header(|h| h.wrong_node = 3), &["header.wrong_node: 3 is not known"]),
@@ -113,7 +113,7 @@ fn each_bad_field_is_named_with_its_limit() {
         (session(16, 0, 0), &["header.session.sequence: is 0; the first is 1"]),
         (session(16, 2, 3), &["header.session.lowest_unfinished: is 3, above the sequence 2"]),
         (batch(vec![], vec![]), &["operations: is empty"]),
-        (expiring(None), &["expiry: says neither after_ms nor at_ms nor lease_ms nor lease_id"]),
+        (expiring(None), &["expiry: must set one of after_ms, at_ms, lease_ms and lease_id"]),
         (expiring(Some(When::AfterMs(0))), &["expiry.after_ms: is 0; between 1 and 3162240000000"]),
         (
             expiring(Some(When::AfterMs(u64::MAX))),
@@ -127,7 +127,7 @@ fn each_bad_field_is_named_with_its_limit() {
         (
             batch(vec![condition(b"k", None)], vec![put(b"", 0), put(b"k", VALUE_BYTES_MAX + 1)]),
             &[
-                "conditions[0].expected: is needed: value, commit_timestamp or exists",
+                "conditions[0].expected: is required: value, commit_timestamp or exists",
                 "operations[0].put.key: is empty",
                 "operations[1].put.value: is 1048577 bytes; at most 1048576",
             ],
@@ -146,12 +146,12 @@ fn each_bad_field_is_named_with_its_limit() {
         (scan(|s| s.page_size = 0), &["page_size: is 0; between 1 and 10000"]),
         (scan(|s| s.page_size = -1), &["page_size: is -1; between 1 and 10000"]),
         (scan(|s| s.page_size = 10_001), &["page_size: is 10001; between 1 and 10000"]),
-        (scan(|s| (s.prefix, s.start) = ("p".into(), "a".into())), &["prefix: cannot be together with start or end"]),
+        (scan(|s| (s.prefix, s.start) = ("p".into(), "a".into())), &["prefix: cannot be combined with start or end"]),
         (scan(|s| (s.start, s.end) = ("b".into(), "a".into())), &["end: must come after start"]),
         (batch(vec![no_others("b", "b")], vec![]), &["conditions[0].no_others_before: must come after the key"]),
         (
             batch(vec![no_others("c", "e"), no_others("a", "c"), no_others("d", "")], vec![]),
-            &["conditions[2].no_others_before: overlaps another range: make them one"],
+            &["conditions[2].no_others_before: overlaps another range: merge the two"],
         ),
         (
             Request::Transact(TransactRequest {
@@ -160,7 +160,7 @@ fn each_bad_field_is_named_with_its_limit() {
                 otherwise: vec![WriteOperation { operation: put(b"k", 0) }],
                 ..Default::default()
             }),
-            &["conditions[0].no_others_before: is not for a request with otherwise"],
+            &["conditions[0].no_others_before: cannot be combined with otherwise"],
         ),
     ];
     for (request, expected) in table {
@@ -192,7 +192,7 @@ fn all_faults_of_a_request_are_told_together() {
         "header.wrong_node: 9 is not known",
         "header.session.client_id: is 0 bytes; 16 are needed",
         "header.session.sequence: is 0; the first is 1",
-        "header.timeout_ms: is needed, or grpc-timeout",
+        "header.timeout_ms: is required unless grpc-timeout is set",
     ];
     assert_eq!(violations(&request), expected);
 }
@@ -201,7 +201,7 @@ fn all_faults_of_a_request_are_told_together() {
 fn the_list_of_faults_is_bounded() {
     let faults = violations(&batch(vec![], vec![None; 4096]));
     assert_eq!(faults.len(), VIOLATIONS_MAX);
-    assert!(faults.last().unwrap().ends_with(&format!("(and {} more faults)", 4096 - VIOLATIONS_MAX)));
+    assert!(faults.last().unwrap().ends_with(&format!("(and {} more errors)", 4096 - VIOLATIONS_MAX)));
 }
 
 #[test]

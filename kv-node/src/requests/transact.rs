@@ -9,7 +9,10 @@ use kv_raft::clock::Clock;
 use kv_raft::command::Versioned;
 
 use super::writes::{Writes, for_each_expiry};
-use super::{Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, Routed, Stepped, Touch, Way, Write};
+use super::{
+    AccessCheck, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, TransactionReply,
+    Write,
+};
 use crate::requests::validate::Faults;
 
 fn writes(request: &TransactRequest) -> Writes<'_> {
@@ -30,12 +33,12 @@ impl Kind for TransactRequest {
         writes(self).bytes()
     }
 
-    fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        writes(self).route(way)
+    fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        writes(self).route(input)
     }
 
-    fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
-        writes(self).reaches(touch)
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+        writes(self).check_access(touch)
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -95,8 +98,8 @@ impl Write for TransactRequest {
         Some(answer(header, false, Timestamp(0), 0))
     }
 
-    fn stepped(&self, header: ResponseHeader, stepped: Stepped) -> Option<Response> {
-        let Stepped::Otherwise { commit, deleted } = stepped else { return None };
+    fn transaction_reply(&self, header: ResponseHeader, transaction_reply: TransactionReply) -> Option<Response> {
+        let TransactionReply::Otherwise { commit, deleted } = transaction_reply else { return None };
         Some(answer(header, false, commit, deleted))
     }
 }

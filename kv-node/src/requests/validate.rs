@@ -32,7 +32,7 @@ pub const VIOLATIONS_MAX: usize = 24;
 
 /// Bounds of the margin by which a response precedes the client's timeout. The margin is a tenth of the timeout. The
 /// lower bound lets timers fire in order.
-const ANSWER_ON_ITS_WAY: RangeInclusive<Duration> = Duration::from_millis(2)..=Duration::from_millis(50);
+const RESPONSE_MARGIN: RangeInclusive<Duration> = Duration::from_millis(2)..=Duration::from_millis(50);
 
 /// The header of a request that came without one.
 static NO_HEADER: RequestHeader = RequestHeader {
@@ -112,7 +112,7 @@ fn timeout(header: &RequestHeader, grpc: GrpcTimeout, faults: &mut Faults) -> Op
 /// reason and an outcome instead of the transport's bare `CANCELLED`.
 #[must_use]
 pub fn due(given: Duration) -> Duration {
-    given.saturating_sub((given / 10).clamp(*ANSWER_ON_ITS_WAY.start(), *ANSWER_ON_ITS_WAY.end()))
+    given.saturating_sub((given / 10).clamp(*RESPONSE_MARGIN.start(), *RESPONSE_MARGIN.end()))
 }
 
 /// Collects the validation errors of one request.

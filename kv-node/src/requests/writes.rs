@@ -14,8 +14,8 @@ use kv_proto::redis_rows::{Sort, ValueId, database};
 use kv_raft::command::{Condition, Expected, Operation};
 
 use super::{
-    Changes, ExpiryVisitor, Keys, Reach, Routed, Touch, Verb, Way, condition, condition_bytes, expiry, level_of,
-    level_of_condition, mixed_up, put,
+    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, RouteInput, Routed, Verb, condition, condition_bytes, expiry,
+    kind_mismatch, level_of, level_of_condition, put,
 };
 use crate::requests::validate::Faults;
 
@@ -87,15 +87,15 @@ impl<'a> Writes<'a> {
     }
 
     /// Returns the shard that owns all keys, and the encoded keys.
-    pub(super) fn route<'s>(&self, way: &Way<'s, '_>) -> Routed<'s> {
-        let keys = way.space.encode_all(self.keys());
-        let shard = way.situation.shard_of_all(way.header, &keys)?;
+    pub(super) fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
+        let keys = input.space.encode_all(self.keys());
+        let shard = input.situation.shard_of_all(input.header, &keys)?;
         let mut ends = Vec::new();
         for (position, condition) in self.conditions.iter().enumerate() {
             let Some(before) = end_of_range(condition) else { continue };
-            let range = way.space.range(&condition.key, before, position)?;
+            let range = input.space.range(&condition.key, before, position)?;
             if !shard.range.covers(&range) {
-                let second = way.situation.view.shard_of_key(shard.range.end()).map_or(ShardId(0), |next| next.id());
+                let second = input.situation.view.shard_of_key(shard.range.end()).map_or(ShardId(0), |next| next.id());
                 return Err(ServiceError::CrossShard { first: shard.id(), second });
             }
             ends.push(range.end().clone());
@@ -104,20 +104,20 @@ impl<'a> Writes<'a> {
     }
 
     /// Reports each key access. A condition counts as a read, because its failure returns the current value.
-    pub(super) fn reaches(&self, touch: Touch<'_>) -> Result<(), ServiceError> {
+    pub(super) fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
         for condition in self.conditions {
             touch(
                 Verb::Read,
                 match end_of_range(condition) {
                     Some(before) => {
-                        KeyRange::new(condition.key.clone(), before.clone()).map_or(Reach::Some, Reach::Range)
+                        KeyRange::new(condition.key.clone(), before.clone()).map_or(KeyScope::Some, KeyScope::Range)
                     }
-                    None => Reach::Key(&condition.key),
+                    None => KeyScope::Key(&condition.key),
                 },
             )?;
         }
         let mut operations = self.operations.iter().chain(self.otherwise);
-        operations.try_for_each(|operation| touch(Verb::Write, Reach::Key(operation.key())))
+        operations.try_for_each(|operation| touch(Verb::Write, KeyScope::Key(operation.key())))
     }
 
     /// Returns the minimum feature level for the whole batch.
@@ -149,7 +149,7 @@ impl<'a> Writes<'a> {
         let (keys, ends) = match keys {
             Keys::Many(keys) => (keys, &[][..]),
             Keys::WithRanges { keys, ends } => (keys, ends.as_slice()),
-            Keys::One(_) | Keys::Scan { .. } => return Err(mixed_up()),
+            Keys::One(_) | Keys::Scan { .. } => return Err(kind_mismatch()),
         };
         let missing = || ServiceError::invalid("operations", "is not complete");
         let mut keys = keys.iter();
@@ -157,7 +157,7 @@ impl<'a> Writes<'a> {
         let mut conditions = Vec::with_capacity(self.conditions.len());
         for (wire, key) in self.conditions.iter().zip(&mut keys) {
             conditions.push(match end_of_range(wire) {
-                Some(_) => Condition { key, expected: Expected::NoOthers(ends.next().ok_or_else(mixed_up)?) },
+                Some(_) => Condition { key, expected: Expected::NoOthers(ends.next().ok_or_else(kind_mismatch)?) },
                 None => condition(wire, key).ok_or_else(missing)?,
             });
         }

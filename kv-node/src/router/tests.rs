@@ -95,11 +95,15 @@ impl goldenscript::Runner for Runner {
                     ..Default::default()
                 };
                 let keys = list(args.take_key("keys"));
-                let need = if args.take_key("need") == Some("any") { Need::Any } else { Need::Leader };
+                let need = if args.take_key("need") == Some("any") {
+                    ReplicaRequirement::Any
+                } else {
+                    ReplicaRequirement::Leader
+                };
                 let hosted = match args.take_key("here") {
-                    Some("leads") => Some(Hosted { leads: true, leader: Some(NodeId(1)) }),
-                    Some("lost") => Some(Hosted { leads: false, leader: None }),
-                    Some(leader) => Some(Hosted { leads: false, leader: Some(NodeId(leader.parse()?)) }),
+                    Some("leads") => Some(LocalLeadership { leads: true, leader: Some(NodeId(1)) }),
+                    Some("lost") => Some(LocalLeadership { leads: false, leader: None }),
+                    Some(leader) => Some(LocalLeadership { leads: false, leader: Some(NodeId(leader.parse()?)) }),
                     None => None,
                 };
                 let tried = list(args.take_key("tried"));
@@ -118,7 +122,7 @@ fn route(
     situation: &Situation<'_>,
     header: &RequestHeader,
     keys: &[String],
-    (need, hosted, tried): (Need, Option<Hosted>, &[NodeId]),
+    (need, hosted, tried): (ReplicaRequirement, Option<LocalLeadership>, &[NodeId]),
 ) -> Result<String, ServiceError> {
     let space = situation.space(header)?;
     let encoded: Vec<Bytes> = keys.iter().map(|key| space.encode(key.as_bytes())).collect();

@@ -26,17 +26,17 @@ use crate::open_files::OpenFiles;
 use crate::run::{RunError, Signals};
 
 /// Free space needed for a restart, which writes files of its own and then replays the log.
-const ROOM: u64 = 64 << 20;
+const RESTART_FREE_BYTES: u64 = 64 << 20;
 
 /// Delay before a restart even without enough space. Startup deletes half-written files, which may free enough.
-const TRY: Duration = Duration::from_secs(30);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Delay before a restart if space never appeared to be short. It may be insufficient or unavailable to this user, and
 /// every failed start reads the whole log.
-const HAD_ROOM: Duration = Duration::from_secs(10);
+const RESTART_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Interval between checks of the free space.
-const LOOK: Duration = Duration::from_secs(1);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The temporary file that tests whether the disk accepts writes.
 const PROBE: &str = "room.probe";
@@ -55,45 +55,45 @@ pub fn is_cause(why: &str) -> bool {
 
 /// Serves the health endpoints until a restart is worth trying. Returns false if a stop signal arrives first.
 pub async fn wait(config: &Config, why: &str) -> Result<bool, RunError> {
-    let folder = config.data_dir.display();
+    let directory = config.data_dir.display();
     tracing::error!(
         why,
         "the disk is full: the node restarts once space is available. Free space or grow the disk; delete \
-         nothing in {folder}"
+         nothing in {directory}"
     );
     let mut signals = Signals::new()?;
     let readiness = Arc::new(Readiness::default());
-    let full = format!("the disk is full: free space, but delete nothing in {folder}");
+    let full = format!("the disk is full: free space, but delete nothing in {directory}");
     readiness.set("disk", Check::Failed(full));
     let status = Arc::new(Status::new(Arc::default(), readiness));
     let http = Http::start(bind(config.http_listen).await?, status, Arc::default(), OpenFiles::of_process().probes);
     let began = Instant::now();
-    let room = async {
+    let free_space = async {
         let mut was_short = false;
         loop {
-            tokio::time::sleep(LOOK).await;
-            let folder = config.data_dir.clone();
-            let free = kv_raft::blocking::spawn_blocking(move || room(&folder)).await.ok().flatten();
-            let has_room = free.is_some_and(|free| free >= ROOM);
+            tokio::time::sleep(SPACE_POLL_INTERVAL).await;
+            let directory = config.data_dir.clone();
+            let free = kv_raft::blocking::spawn_blocking(move || free_space(&directory)).await.ok().flatten();
+            let has_space = free.is_some_and(|free| free >= RESTART_FREE_BYTES);
             let waited = began.elapsed();
-            if has_room && (was_short || waited >= HAD_ROOM) || waited >= TRY {
+            if has_space && (was_short || waited >= RESTART_BACKOFF) || waited >= RESTART_DELAY_MAX {
                 break;
             }
-            was_short |= !has_room;
+            was_short |= !has_space;
         }
     };
-    let has_room = tokio::select! {
-        () = room => true,
+    let has_space = tokio::select! {
+        () = free_space => true,
         () = signals.next() => false,
     };
     http.close().await;
-    Ok(has_room)
+    Ok(has_space)
 }
 
 /// Returns the free bytes, or `None` if a test write runs out of space. The next start reports any other disk error.
-fn room(folder: &Path) -> Option<u64> {
-    let probe = folder.join(PROBE);
-    let written = std::fs::create_dir_all(folder).and_then(|()| File::create(&probe)).and_then(|mut file| {
+fn free_space(directory: &Path) -> Option<u64> {
+    let probe = directory.join(PROBE);
+    let written = std::fs::create_dir_all(directory).and_then(|()| File::create(&probe)).and_then(|mut file| {
         file.write_all(&vec![1; PROBE_BYTES])?;
         file.sync_all()
     });
@@ -101,7 +101,7 @@ fn room(folder: &Path) -> Option<u64> {
     let _ = std::fs::remove_file(&probe);
     match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => None,
-        Ok(()) | Err(_) => Some(disk::space(folder).map_or(u64::MAX, |space| space.free)),
+        Ok(()) | Err(_) => Some(disk::space(directory).map_or(u64::MAX, |space| space.free)),
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn a_disk_that_takes_a_write_has_room_and_keeps_nothing_of_the_probe() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(room(dir.path()).is_some_and(|free| free > 0));
+        assert!(free_space(dir.path()).is_some_and(|free| free > 0));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -50,7 +50,7 @@ pub enum RecoverError {
     Unfinished(#[source] RecoveryError),
     /// The shard's other nodes have not been fenced yet.
     #[error("cannot fence the shard's other nodes: {0}; fix the cause and run it again")]
-    NotNoted(IdentityError),
+    NotFenced(IdentityError),
 }
 
 /// The result of a shard recovery.
@@ -96,21 +96,22 @@ pub fn recover<'a>(
 
 async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Result<Recovered, RecoverError> {
     let no_member = || RecoverError::NotAMember(config.data_dir.display().to_string());
-    let folder = DataFolder::open_existing(&config.data_dir)?.ok_or_else(no_member)?;
-    let identity = folder.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
-    let engines = open_engines(&folder, config, LogMetrics::unregistered()).await?;
+    let directory = DataFolder::open_existing(&config.data_dir)?.ok_or_else(no_member)?;
+    let identity =
+        directory.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
+    let engines = open_engines(&directory, config, LogMetrics::unregistered()).await?;
     let report = force_sole_voter(&engines.log, &engines.data, identity.node(), shard).await;
     engines.data.close().await;
     engines.log.close().await;
     let report = report?;
     // Combine the log's last membership with the catalog, which may be stale or lost.
-    let view = CurrentCatalog::open(folder.catalog_file(), false)?.load();
+    let view = CurrentCatalog::open(directory.catalog_file(), false)?.load();
     let placed = view.shard(shard).into_iter().flat_map(|shard| &shard.descriptor.replicas);
     let members = report.former.iter().flat_map(|former| former.nodes().map(|(_, member)| NodeId(member.node)));
     let holders: BTreeSet<NodeId> = placed.map(|replica| NodeId(replica.node_id)).chain(members).collect();
     let is_gone = |node: &NodeId| *node != identity.node() && !kept.contains(node);
     let given_up: Vec<NodeId> = holders.into_iter().filter(is_gone).collect();
-    starts::give_up(&folder.starts_file(), &given_up, kept).map_err(RecoverError::NotNoted)?;
+    starts::give_up(&directory.starts_file(), &given_up, kept).map_err(RecoverError::NotFenced)?;
     Ok(Recovered { report, given_up })
 }
 

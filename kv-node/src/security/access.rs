@@ -7,7 +7,7 @@
 //!
 //! Not here: the permissions of roles (`catalog`); certificates (`keyring`, kv-net); the middleware (`listen::gate`).
 
-pub mod warrant;
+pub mod permission_guard;
 pub mod caller;
 pub mod jwt;
 pub mod credentials;

@@ -12,7 +12,7 @@
 //! Not here: the line format (`chain`); the files (`files`); queries (`services::admin::audit`).
 
 pub mod chain;
-pub mod folder;
+pub mod files;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,22 +28,22 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::chain::Event;
-use self::folder::Folder;
+use self::files::AuditFiles;
 
 /// Capacity of the queue to the writer thread. Further events are dropped and counted.
-const WAITING: usize = 8192;
+const QUEUE_CAPACITY: usize = 8192;
 
 /// Maximum number of queued events that join one write.
-const AT_ONCE: usize = 1024;
+const BATCH_EVENTS_MAX: usize = 1024;
 
 /// Repeated denials are summarized in one line with a count per window of this length.
-const REPEATED: Duration = Duration::from_secs(60);
+const DENIAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// Maximum number of distinct denials that are counted separately.
-const TOLD_APART: usize = 1024;
+const DISTINCT_DENIALS_MAX: usize = 1024;
 
 /// Interval between records of each peer's latest line.
-const NOTED: Duration = Duration::from_secs(60);
+const PEER_MARK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A handle to the node's audit log. Clones share the files. The default handle records nothing.
 #[derive(Clone, Default)]
@@ -51,17 +51,17 @@ pub struct Audit(Option<Arc<Shared>>);
 
 struct Shared {
     events: SyncSender<(Event, Option<oneshot::Sender<()>>)>,
-    folder: Arc<Mutex<Folder>>,
+    directory: Arc<Mutex<AuditFiles>>,
     lost: Arc<AtomicU64>,
     mark: Arc<Mutex<AuditMark>>,
-    refused: Mutex<BTreeMap<[String; 3], Refused>>,
+    refused: Mutex<BTreeMap<[String; 3], RepeatedDenial>>,
     noted: Mutex<BTreeMap<u64, Instant>>,
 }
 
 /// A denial, and how often it has recurred since it was last logged.
-struct Refused {
+struct RepeatedDenial {
     last: Event,
-    told: Instant,
+    logged: Instant,
     again: u64,
 }
 
@@ -71,25 +71,26 @@ impl Audit {
     /// # Errors
     /// Fails if the files cannot be read or written.
     pub fn open(path: &Path, node: u64) -> std::io::Result<Self> {
-        let folder = Folder::open(path, node)?;
-        let mark = Arc::new(Mutex::new(folder.mark()));
-        let folder = Arc::new(Mutex::new(folder));
-        let (events, waiting) = sync_channel(WAITING);
+        let directory = AuditFiles::open(path, node)?;
+        let mark = Arc::new(Mutex::new(directory.mark()));
+        let directory = Arc::new(Mutex::new(directory));
+        let (events, waiting) = sync_channel(QUEUE_CAPACITY);
         let lost = Arc::<AtomicU64>::default();
-        let writes = Arc::clone(&folder);
+        let writes = Arc::clone(&directory);
         let marks = Arc::clone(&mark);
         let counts = Arc::clone(&lost);
         let writer = std::thread::Builder::new().name("audit".to_owned());
         writer.spawn(move || write(&waiting, (&writes, &marks), &counts))?;
         let refused = Mutex::default();
         let noted = Mutex::default();
-        Ok(Self(Some(Arc::new(Shared { events, folder, lost, mark, refused, noted }))))
+        Ok(Self(Some(Arc::new(Shared { events, directory, lost, mark, refused, noted }))))
     }
 
     /// Queues an event without waiting for the disk.
     pub fn record(&self, event: Event) {
         let Some(shared) = &self.0 else { return };
-        if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) = shared.events.try_send((event.cut(), None))
+        if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) =
+            shared.events.try_send((event.truncated(), None))
         {
             shared.lost.fetch_add(1, Ordering::Relaxed);
         }
@@ -99,7 +100,7 @@ impl Audit {
     pub async fn record_durably(&self, event: Event) {
         let Some(shared) = &self.0 else { return };
         let (done, written) = oneshot::channel();
-        if shared.events.try_send((event.cut(), Some(done))).is_err() {
+        if shared.events.try_send((event.truncated(), Some(done))).is_err() {
             shared.lost.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -111,18 +112,18 @@ impl Audit {
     /// out of the log.
     pub fn refused(&self, event: Event) {
         let Some(shared) = &self.0 else { return };
-        let event = event.cut();
-        let mut told = Vec::new();
+        let event = event.truncated();
+        let mut logged = Vec::new();
         let mut refused = shared.refused.lock();
         refused.retain(|_, refused| {
-            let is_over = refused.told.elapsed() >= REPEATED;
+            let is_over = refused.logged.elapsed() >= DENIAL_WINDOW;
             if is_over && refused.again > 0 {
-                told.push(Event { again: refused.again, ..refused.last.clone() });
+                logged.push(Event { again: refused.again, ..refused.last.clone() });
             }
             !is_over
         });
         let mut same = [event.who.clone(), event.from.clone(), event.does.clone()];
-        if refused.len() >= TOLD_APART && !refused.contains_key(&same) {
+        if refused.len() >= DISTINCT_DENIALS_MAX && !refused.contains_key(&same) {
             // A client may be inventing names, so group further denials by method alone.
             same = [String::new(), String::new(), event.does.clone()];
         }
@@ -130,11 +131,11 @@ impl Audit {
             refused.again += 1;
             refused.last = event;
         } else {
-            refused.insert(same, Refused { last: event.clone(), told: Instant::now(), again: 0 });
-            told.push(event);
+            refused.insert(same, RepeatedDenial { last: event.clone(), logged: Instant::now(), again: 0 });
+            logged.push(event);
         }
         drop(refused);
-        told.into_iter().for_each(|event| self.record(event));
+        logged.into_iter().for_each(|event| self.record(event));
     }
 
     /// Returns the number and hash of the latest line.
@@ -147,7 +148,7 @@ impl Audit {
     pub fn saw(&self, node: u64, mark: &AuditMark) {
         let Some(shared) = &self.0 else { return };
         let mut noted = shared.noted.lock();
-        if noted.get(&node).is_some_and(|at| at.elapsed() < NOTED) || mark.number == 0 {
+        if noted.get(&node).is_some_and(|at| at.elapsed() < PEER_MARK_INTERVAL) || mark.number == 0 {
             return;
         }
         noted.insert(node, Instant::now());
@@ -157,8 +158,8 @@ impl Audit {
 
     /// Returns a reader for the files, or `None` if auditing is disabled. Blocks on disk I/O.
     #[must_use]
-    pub fn folder(&self) -> Option<folder::Reader> {
-        self.0.as_ref().map(|shared| shared.folder.lock().reader())
+    pub fn reader(&self) -> Option<files::Reader> {
+        self.0.as_ref().map(|shared| shared.directory.lock().reader())
     }
 }
 
@@ -170,25 +171,29 @@ pub fn keyed(secret: Option<&ClusterSecret>, key: &[u8]) -> String {
     tag.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
-type Waiting = (Event, Option<oneshot::Sender<()>>);
+type QueuedEvent = (Event, Option<oneshot::Sender<()>>);
 
-fn write(waiting: &Receiver<Waiting>, (folder, mark): (&Mutex<Folder>, &Mutex<AuditMark>), lost: &AtomicU64) {
-    let mut said = false;
+fn write(
+    waiting: &Receiver<QueuedEvent>,
+    (directory, mark): (&Mutex<AuditFiles>, &Mutex<AuditMark>),
+    lost: &AtomicU64,
+) {
+    let mut has_warned = false;
     while let Ok(first) = waiting.recv() {
         let (events, done): (Vec<Event>, Vec<_>) =
-            std::iter::once(first).chain(waiting.try_iter().take(AT_ONCE)).unzip();
+            std::iter::once(first).chain(waiting.try_iter().take(BATCH_EVENTS_MAX)).unzip();
         let before = lost.swap(0, Ordering::Relaxed);
         let appended = {
-            let mut folder = folder.lock();
-            folder.append(events, before).map(|()| folder.mark())
+            let mut directory = directory.lock();
+            directory.append(events, before).map(|()| directory.mark())
         };
         if let Err(error) = appended.map(|newest| *mark.lock() = newest) {
             lost.fetch_add(before + done.len() as u64, Ordering::Relaxed);
-            if !std::mem::replace(&mut said, true) {
+            if !std::mem::replace(&mut has_warned, true) {
                 tracing::error!(%error, "the audit log cannot be written: events are dropped and counted");
             }
         } else {
-            said = false;
+            has_warned = false;
         }
         done.into_iter().flatten().for_each(|done| _ = done.send(()));
     }

@@ -27,21 +27,21 @@ use tokio_util::sync::CancellationToken;
 use crate::atomic_file;
 use crate::catalog::CatalogView;
 use crate::config::Config;
-use crate::security::access::credentials::Invitation;
+use crate::security::access::credentials::JoinToken;
 use crate::security::access::jwt::Provider;
 
 /// Validity period of the node's own certificate, and the age at which it is renewed.
-const VALID: Duration = Duration::from_secs(90 * 24 * 3600);
-const RENEWED: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
+const RENEWAL_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// A larger jump of the wall clock triggers a renewal, because the certificate's dates would be wrong.
-const CLOCK_SET: Duration = Duration::from_secs(600);
+const CLOCK_JUMP_MAX: Duration = Duration::from_secs(600);
 
 /// Interval between reloads of the files.
-const LOOK: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The file in the data directory that stores the cluster secret received when joining.
-const TOLD: &str = "cluster-secret";
+const RECEIVED_SECRET_FILE: &str = "cluster-secret";
 
 /// Loopback names to include in the node's certificate.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -104,19 +104,19 @@ struct Files {
 }
 
 /// The file contents in use, and when they were loaded.
-struct InForce {
+struct LoadedFiles {
     files: Files,
     since: Instant,
     /// The load time by the wall clock, which certificates use and which may have jumped since.
     date: SystemTime,
 }
 
-impl InForce {
+impl LoadedFiles {
     /// Returns whether the node's own certificate is due for renewal.
     fn is_old(&self) -> bool {
         let lasted = self.since.elapsed();
         let dated = self.date.elapsed();
-        lasted > RENEWED || dated.is_err() || dated.is_ok_and(|dated| dated.abs_diff(lasted) > CLOCK_SET)
+        lasted > RENEWAL_AGE || dated.is_err() || dated.is_ok_and(|dated| dated.abs_diff(lasted) > CLOCK_JUMP_MAX)
     }
 }
 
@@ -125,7 +125,7 @@ impl InForce {
 pub struct Keyring {
     acceptor: Arc<Acceptor>,
     connector: Connector,
-    in_force: Mutex<Option<InForce>>,
+    loaded: Mutex<Option<LoadedFiles>>,
     secrets: ArcSwap<Vec<ClusterSecret>>,
     invitation: Mutex<String>,
     provider: ArcSwapOption<Provider>,
@@ -146,7 +146,7 @@ impl Keyring {
 
     /// Stores the cluster secret that this node received when it joined, and starts using it.
     pub fn adopt(&self, config: &Config, secrets: &str) -> Result<(), KeyringError> {
-        let path = config.data_dir.join(TOLD);
+        let path = config.data_dir.join(RECEIVED_SECRET_FILE);
         let unwritable = |error| KeyringError::Unreadable { setting: "data_dir", path: path.clone(), error };
         atomic_file::replace(&path, secrets.as_bytes(), atomic_file::PRIVATE_MODE)
             .map_err(|error| unwritable(error.source))?;
@@ -198,22 +198,22 @@ impl Keyring {
 
     /// Reloads the files periodically until cancelled.
     pub async fn follow(&self, config: &Config, cancel: CancellationToken) {
-        let mut said = String::new();
-        while cancel.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+        let mut last_warning = String::new();
+        while cancel.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL)).await.is_some() {
             let why = self.reload(config).map_or_else(|error| error.to_string(), |()| String::new());
-            if why != said && !why.is_empty() {
+            if why != last_warning && !why.is_empty() {
                 tracing::warn!(why, "cannot reload the key files; the previous keys stay in use");
             }
-            said = why;
+            last_warning = why;
         }
     }
 
     /// Reads the files, and puts them in force if they have changed or the node's own certificate is due for renewal.
     pub(crate) fn reload(&self, config: &Config) -> Result<(), KeyringError> {
         // Locked first, so that a concurrent reload cannot put older contents in force.
-        let mut in_force = self.in_force.lock();
+        let mut loaded = self.loaded.lock();
         let files = Files::read(config)?;
-        if in_force.as_ref().is_some_and(|held| held.files == files && !held.is_old()) {
+        if loaded.as_ref().is_some_and(|held| held.files == files && !held.is_old()) {
             return Ok(());
         }
         if let Some(secrets) = &files.secrets {
@@ -227,16 +227,16 @@ impl Keyring {
             self.provider.store(provider.map(Arc::new));
             self.invitation.lock().clear();
         } else if let Some(text) = read("join_token_file", &config.join_token_file)? {
-            self.take_invitation(config, &String::from_utf8_lossy(&text))?;
+            self.trust_join_token(config, &String::from_utf8_lossy(&text))?;
         }
-        *in_force = Some(InForce { files, since: Instant::now(), date: SystemTime::now() });
+        *loaded = Some(LoadedFiles { files, since: Instant::now(), date: SystemTime::now() });
         Ok(())
     }
 
     /// Trusts only the CA that the join token names.
-    fn take_invitation(&self, config: &Config, text: &str) -> Result<(), KeyringError> {
+    fn trust_join_token(&self, config: &Config, text: &str) -> Result<(), KeyringError> {
         let text = text.trim_start_matches('\u{feff}').trim();
-        let authority = Invitation::read(text).and_then(|invitation| invitation.authority.parse().ok());
+        let authority = JoinToken::read(text).and_then(|invitation| invitation.authority.parse().ok());
         let authority = authority.ok_or_else(|| KeyringError::Token(config.join_token_file.clone()))?;
         self.connector.renew(Trust::Peers(vec![authority]), None)?;
         text.clone_into(&mut self.invitation.lock());
@@ -246,15 +246,15 @@ impl Keyring {
     fn take(&self, config: &Config, secrets: &[ClusterSecret], files: &Files) -> Result<(), KeyringError> {
         let authorities = secrets.iter().map(Authority::of).collect::<Result<Vec<_>, _>>()?;
         let Some(authority) = authorities.first() else { return Ok(()) };
-        let own = authority.issue(Holder::Node, &names(config), VALID)?;
+        let own = authority.issue(Holder::Node, &names(config), CERTIFICATE_VALIDITY)?;
         let for_clients = files.certificate.as_ref().map(|(chain, key)| Certified::from_pem(chain, key)).transpose()?;
         let client_ca = files.client_ca.as_deref().map(authorities_of).transpose();
         let client_ca =
             client_ca.map_err(|error| KeyringError::ClientCa { path: config.tls_client_ca.clone(), error })?;
         let expires_ms = for_clients.as_ref().and_then(Certified::expires_ms).unwrap_or(0);
-        let believed: Vec<Fingerprint> = authorities.iter().map(Authority::fingerprint).collect();
-        self.acceptor.renew(own.clone(), for_clients, (believed.clone(), client_ca))?;
-        self.connector.renew(Trust::Peers(believed), Some(own))?;
+        let trusted: Vec<Fingerprint> = authorities.iter().map(Authority::fingerprint).collect();
+        self.acceptor.renew(own.clone(), for_clients, (trusted.clone(), client_ca))?;
+        self.connector.renew(Trust::Peers(trusted), Some(own))?;
         self.secrets.store(Arc::new(secrets.to_vec()));
         self.expires_ms.store(expires_ms, Ordering::Relaxed);
         tracing::info!(authority = %authority.fingerprint(), "TLS certificates loaded");
@@ -264,9 +264,9 @@ impl Keyring {
 
 impl Files {
     fn read(config: &Config) -> Result<Self, KeyringError> {
-        let told = config.data_dir.join(TOLD);
-        let is_told = config.cluster_secret_file.as_os_str().is_empty() && told.exists();
-        let path = if is_told { &told } else { &config.cluster_secret_file };
+        let received = config.data_dir.join(RECEIVED_SECRET_FILE);
+        let is_received = config.cluster_secret_file.as_os_str().is_empty() && received.exists();
+        let path = if is_received { &received } else { &config.cluster_secret_file };
         let secrets = read("cluster_secret_file", path)?.map(|text| {
             let secrets = ClusterSecret::parse_all(&String::from_utf8_lossy(&text));
             secrets.map_err(|error| KeyringError::Secret { path: path.clone(), error })

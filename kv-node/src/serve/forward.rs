@@ -14,22 +14,28 @@ use tokio::time::Instant;
 use super::Server;
 use crate::catalog::ShardInfo;
 use crate::requests;
-use crate::router::{Hosted, Need, RoutePlan};
+use crate::router::{LocalLeadership, ReplicaRequirement, RoutePlan};
 
 impl Server {
     /// Routes an operation to the shard's leader, excluding the nodes in `tried`.
     #[must_use]
     pub fn leader_of(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
         let own = self.shared.host.replica(shard.id()).as_deref().map(hosted);
-        self.shared.situation(&self.shared.view.load()).plan(&RequestHeader::default(), shard, Need::Leader, own, tried)
+        self.shared.situation(&self.shared.view.load()).plan(
+            &RequestHeader::default(),
+            shard,
+            ReplicaRequirement::Leader,
+            own,
+            tried,
+        )
     }
 }
 
 #[inline]
-pub(super) fn hosted(replica: &Replica) -> Hosted {
+pub(super) fn hosted(replica: &Replica) -> LocalLeadership {
     let leader = replica.leader();
     let leads = leader.is_some_and(|leader| leader.replica == replica.replica());
-    Hosted { leads, leader: leader.map(|leader| leader.node) }
+    LocalLeadership { leads, leader: leader.map(|leader| leader.node) }
 }
 
 /// Updates a request's header for the next hop within `cluster`.

@@ -16,13 +16,13 @@ use crate::catalog::ShardInfo;
 
 /// How long a request waits for this node's catalog to catch up: a few refresh rounds. After an immediate error the
 /// client would only retry here.
-const CATCH_UP: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Server {
     /// Waits briefly for a catalog newer than version `known`.
     pub(super) async fn catch_up(&self, known: u64, deadline: Instant) {
         let mut version = self.shared.current.watch();
-        let until = deadline.min(Instant::now() + CATCH_UP);
+        let until = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
         // After a timeout, routing returns a stale-route error with this node's view.
         let _ = tokio::time::timeout_at(until, version.wait_for(|version| *version > known)).await;
     }
@@ -33,11 +33,11 @@ impl Server {
         let mut version = self.shared.current.watch();
         let is_shown = || self.shared.view.load().shard(shard.id()).is_none_or(|now| now.range != shard.range);
         let shown = async { while !is_shown() && version.changed().await.is_ok() {} };
-        tokio::time::timeout_at(deadline.min(Instant::now() + CATCH_UP), shown).await.is_ok()
+        tokio::time::timeout_at(deadline.min(Instant::now() + CATCH_UP_TIMEOUT), shown).await.is_ok()
     }
 
     /// Returns the local replica if `error` reports that a new split child has no leader yet.
-    pub(super) fn newborn(&self, error: &ServiceError) -> Option<Arc<Replica>> {
+    pub(super) fn split_child(&self, error: &ServiceError) -> Option<Arc<Replica>> {
         let shard = if let ServiceError::NoLeader { shard, .. } = error {
             *shard
         } else if let ServiceError::NotLeader { hint } = error {
@@ -49,8 +49,8 @@ impl Server {
     }
 
     /// If `error` concerns a new split child, waits for its first leader. Returns whether one was elected.
-    pub(super) async fn await_newborn(&self, error: &ServiceError, deadline: Instant) -> bool {
-        let Some(replica) = self.newborn(error) else { return false };
+    pub(super) async fn await_split_child(&self, error: &ServiceError, deadline: Instant) -> bool {
+        let Some(replica) = self.split_child(error) else { return false };
         let mut leader = replica.watch_leader();
         let until = deadline.min(Instant::now() + self.shared.config.election_timeout_max);
         matches!(tokio::time::timeout_at(until, leader.wait_for(Option::is_some)).await, Ok(Ok(_)))

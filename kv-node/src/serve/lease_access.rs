@@ -71,8 +71,8 @@ impl Server {
         });
     }
 
-    /// Serves a request like [`Server::placed`], with the rest of its authorization.
-    pub(super) async fn placed_with_check(
+    /// Serves a request like [`Server::execute`], with the rest of its authorization.
+    pub(super) async fn execute_with_check(
         &self,
         check: &LeaseCheck,
         request: &Request,
@@ -87,7 +87,7 @@ impl Server {
             let owners = self.owners(check, deadline).await?;
             check.check_owners(request.to_mut(), &owners, self.shared.view.load().access())?;
         }
-        let response = self.placed(&request, deadline, tried).await?;
+        let response = self.execute(&request, deadline, tried).await?;
         if let Response::Get(get) = &response {
             check.check_entries(get.entry.as_slice())?;
         } else if let Response::BatchGet(batch) = &response {
@@ -112,7 +112,9 @@ impl Server {
     async fn owner(&self, keyspace: &str, lease: LeaseId, deadline: Instant) -> Result<Option<u64>, ServiceError> {
         let header = RequestHeader { keyspace: keyspace.to_owned(), ..RequestHeader::default() };
         let request = Request::Get(GetRequest { header: Some(header), key: lease.key(), read: None });
-        let Response::Get(found) = self.placed(&request, deadline, Vec::new()).await? else { return Err(mismatched()) };
+        let Response::Get(found) = self.execute(&request, deadline, Vec::new()).await? else {
+            return Err(mismatched());
+        };
         Ok(found.entry.and_then(|entry| entry.lease_owner))
     }
 
@@ -124,7 +126,7 @@ impl Server {
         let mut next = ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), ..scan.clone() };
         loop {
             let request = Request::Scan(next.clone());
-            let Response::Scan(mut page) = self.placed(&request, deadline, Vec::new()).await? else {
+            let Response::Scan(mut page) = self.execute(&request, deadline, Vec::new()).await? else {
                 return Err(mismatched());
             };
             page.entries.retain(|entry| check.shows(entry));

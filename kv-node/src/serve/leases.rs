@@ -40,7 +40,7 @@ const HINT_INTERVAL: Duration = Duration::from_millis(100);
 const LEASES_PER_READ: usize = 2048;
 
 /// Maximum number of lease shards that are read concurrently.
-const CONCURRENT_HOMES: usize = 64;
+const CONCURRENT_LEASE_SHARDS: usize = 64;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -52,7 +52,7 @@ impl Server {
     pub async fn end_leases(self, stop: CancellationToken) {
         let hints = self.shared.host.context().data().lease_ends();
         let mut waiting: BTreeMap<ShardId, Candidates> = BTreeMap::new();
-        let mut busy_homes = BTreeSet::new();
+        let mut busy_shards = BTreeSet::new();
         let mut checks = FuturesUnordered::new();
         let mut next_poll = Instant::now() + POLL_INTERVAL_MIN;
         let mut next_hints = Instant::now();
@@ -63,8 +63,8 @@ impl Server {
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some(home) = checks.next() => {
-                    busy_homes.remove(&home);
+                Some(lease_shard) = checks.next() => {
+                    busy_shards.remove(&lease_shard);
                 }
                 () = hinted => {
                     let leases: BTreeSet<LeaseId> = hints.take().into_iter().collect();
@@ -76,11 +76,11 @@ impl Server {
                     next_poll = Instant::now() + poll_interval(count);
                 }
             }
-            let idle = waiting.keys().copied().filter(|home| !busy_homes.contains(home));
-            let idle: Vec<ShardId> = idle.take(CONCURRENT_HOMES.saturating_sub(busy_homes.len())).collect();
-            for home in idle {
-                busy_homes.insert(home);
-                checks.push(self.release_ended(home, waiting.remove(&home).unwrap_or_default()));
+            let idle = waiting.keys().copied().filter(|lease_shard| !busy_shards.contains(lease_shard));
+            let idle: Vec<ShardId> = idle.take(CONCURRENT_LEASE_SHARDS.saturating_sub(busy_shards.len())).collect();
+            for lease_shard in idle {
+                busy_shards.insert(lease_shard);
+                checks.push(self.release_ended(lease_shard, waiting.remove(&lease_shard).unwrap_or_default()));
             }
         }
     }
@@ -88,7 +88,7 @@ impl Server {
     /// Adds the leases that `leases_of` returns for each replica, grouped by lease shard. Returns their number.
     fn add_candidates(
         &self,
-        by_home: &mut BTreeMap<ShardId, Candidates>,
+        by_lease_shard: &mut BTreeMap<ShardId, Candidates>,
         leases_of: impl Fn(&Replica) -> Vec<LeaseId>,
     ) -> usize {
         let view = self.shared.view.load();
@@ -103,21 +103,21 @@ impl Server {
             let Some(keyspace) = keyspace else { continue };
             for lease in leases {
                 let key = keys::encode(keyspace.keyspace_id.into(), layout(keyspace), &lease.key());
-                if let Some(home) = view.shard_of_key(&key) {
-                    by_home.entry(home.id()).or_default().insert((lease, replica.shard()));
+                if let Some(lease_shard) = view.shard_of_key(&key) {
+                    by_lease_shard.entry(lease_shard.id()).or_default().insert((lease, replica.shard()));
                 }
             }
         }
         count
     }
 
-    /// Checks leases at their lease shard and releases the keys of those that are gone. Returns `home`.
-    async fn release_ended(&self, home: ShardId, candidates: Candidates) -> ShardId {
+    /// Checks leases at their lease shard and releases the keys of those that are gone. Returns `lease_shard`.
+    async fn release_ended(&self, lease_shard: ShardId, candidates: Candidates) -> ShardId {
         let mut leases: Vec<LeaseId> = candidates.iter().map(|(lease, _)| *lease).collect();
         leases.dedup();
         let mut parts: Vec<&[LeaseId]> = leases.chunks(LEASES_PER_READ).collect();
         while let Some(part) = parts.pop() {
-            match self.gone(home, part).await {
+            match self.gone(lease_shard, part).await {
                 Ok(ended) => {
                     for (shard, ended) in by_shard(&candidates, &ended) {
                         if let Some(replica) = self.shared.host.replica(shard) {
@@ -131,20 +131,20 @@ impl Server {
                     parts.extend([one, other]);
                 }
                 Err(error) => {
-                    tracing::debug!(shard = %home, %error, "could not check leases; the next poll retries");
+                    tracing::debug!(shard = %lease_shard, %error, "could not check leases; the next poll retries");
                     break;
                 }
             }
         }
-        home
+        lease_shard
     }
 
     /// Returns those of `leases` that no longer exist.
-    async fn gone(&self, home: ShardId, leases: &[LeaseId]) -> Result<Vec<LeaseId>, ServiceError> {
-        let header = RequestHeader { shard_id: home.0, ..RequestHeader::default() };
+    async fn gone(&self, lease_shard: ShardId, leases: &[LeaseId]) -> Result<Vec<LeaseId>, ServiceError> {
+        let header = RequestHeader { shard_id: lease_shard.0, ..RequestHeader::default() };
         let keys = leases.iter().map(|lease| lease.key()).collect();
         let request = Request::BatchGet(BatchGetRequest { header: Some(header), keys, read: None });
-        let Response::BatchGet(found) = self.placed(&request, Instant::now() + READ_TIMEOUT, Vec::new()).await? else {
+        let Response::BatchGet(found) = self.execute(&request, Instant::now() + READ_TIMEOUT, Vec::new()).await? else {
             return Err(internal("a batch get had a response of another kind", Outcome::NotApplied));
         };
         let alive: BTreeSet<LeaseId> = found.entries.iter().filter_map(|entry| LeaseId::of_key(&entry.key)).collect();

@@ -19,12 +19,12 @@ use crate::catalog::policies::Policy;
 use crate::requests::{self, encryption, max_age};
 use crate::security::access::caller::Caller;
 use crate::security::audit::chain::Event;
-use crate::security::tenants::quotas::Left;
+use crate::security::tenants::quotas::RateDecision;
 use crate::security::tenants::sealer::Sealer;
 use crate::time::now_ms;
 
 /// Retry delay at the storage quota: roughly the time for deletions to free space and for nodes to report it.
-const SPACE: Duration = Duration::from_secs(10);
+const STORAGE_QUOTA_RETRY: Duration = Duration::from_secs(10);
 
 /// The properties of a request that quotas and auditing need.
 pub struct Use<'r> {
@@ -84,7 +84,7 @@ impl Server {
     fn spend(&self, policy: &Policy, used: &Use<'_>) -> Result<(), ServiceError> {
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
-        if let Left::NothingFor(retry_after) = self.shared.quotas.spend(tenant, now) {
+        if let RateDecision::RetryAfter(retry_after) = self.shared.quotas.spend(tenant, now) {
             let message = format!(
                 "tenant {:?} exceeded its limit of {} operations/s: retry later",
                 tenant.name, tenant.operations_per_second
@@ -99,7 +99,7 @@ impl Server {
                 tenant.name,
                 bytesize::ByteSize(tenant.bytes)
             );
-            return Err(ServiceError::quota_exceeded(message, SPACE));
+            return Err(ServiceError::quota_exceeded(message, STORAGE_QUOTA_RETRY));
         }
         Ok(())
     }

@@ -28,10 +28,10 @@ impl Server {
             Ok((response, _)) => {
                 (response.header(), None, if requests::is_write(request) { Counted::Write } else { Counted::Read })
             }
-            Err(told) => (
+            Err(explained) => (
                 None,
-                Some(told.error.reason()),
-                if told.error.route_hint().is_some() { Counted::Elsewhere } else { Counted::Failure },
+                Some(explained.error.reason()),
+                if explained.error.route_hint().is_some() { Counted::Elsewhere } else { Counted::Failure },
             ),
         };
         self.metrics.answered(kind, took, failure);
@@ -53,7 +53,7 @@ impl Server {
         let header = requests::header(request);
         let view = self.shared.view.load();
         let situation = self.shared.situation(&view);
-        match served.as_ref().map_err(|told| &told.error) {
+        match served.as_ref().map_err(|explained| &explained.error) {
             // Unauthenticated clients must not evict the records of real users.
             Err(ServiceError::Unauthenticated { .. }) => return,
             Err(ServiceError::NotReady { why, .. }) if why == UNCHECKED => return,

@@ -6,7 +6,7 @@ use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse};
 
 use super::Server;
 use crate::requests::validate::{self, GrpcTimeout};
-use crate::security::access::caller::{Caller, Reach};
+use crate::security::access::caller::{Caller, KeyScope};
 
 impl Server {
     /// The shards of a keyspace with their leaders.
@@ -22,7 +22,7 @@ impl Server {
         let space = self.shared.situation(&view).space(validate::header_of(&request.header))?;
         let shards = view.shards_of(space.id);
         let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
-        let may = |verb| standing.may_touch(verb, (space.id.0, &keyspace), &Reach::Some);
+        let may = |verb| standing.may_touch(verb, (space.id.0, &keyspace), &KeyScope::Some);
         may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied))?;
         Ok(ListRoutesResponse {
             cluster_id: self.shared.cluster_id().to_owned(),

@@ -34,7 +34,7 @@ use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::admin::{AdminApi, Called, Subject, version_of};
+use super::admin::{AdminApi, AuditSubject, ForwardedCall, version_of};
 use crate::catalog::access::admin_role;
 use crate::catalog::edits::access;
 use crate::catalog::{CatalogView, Change, Records};
@@ -42,21 +42,21 @@ use crate::connections::places::Peer;
 use crate::errors::overloaded;
 use crate::security::access::caller::{Caller, Standing, unknown};
 use crate::security::access::credentials::{
-    self, Claims, Invitation, NewKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, Shown, hash_password, is_password,
+    self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, Shown, hash_password, is_password,
     is_password_hash,
 };
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
 /// Lifetime of a login token.
-const TOKEN: Duration = Duration::from_secs(3600);
+const LOGIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
 
 /// One message for both cases, to prevent user enumeration.
-const WRONG: &str = "user or password is wrong";
+const LOGIN_FAILED: &str = "user or password is wrong";
 
 /// Default and maximum lifetime of a join token.
-const INVITATION: Duration = Duration::from_secs(3600);
-const INVITATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const JOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
+const JOIN_TOKEN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Maximum number of concurrent password hashes. Each occupies a CPU for tens of milliseconds, so more would delay
 /// requests.
@@ -82,26 +82,26 @@ impl AccessApi {
     /// Runs a password hash on a blocking thread, with bounded concurrency.
     async fn work<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {
         let _waits = self.waiting.try_acquire().map_err(|_| overloaded("the queue for passwords"))?;
-        let _place = self.checks.acquire().await.map_err(|_| overloaded("the queue for passwords"))?;
+        let _permit = self.checks.acquire().await.map_err(|_| overloaded("the queue for passwords"))?;
         let done = kv_raft::blocking::spawn_blocking(work).await;
         done.map_err(|error| ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied })
     }
 
     /// Commits a catalog change and waits for it to reach every node. The response lists the nodes that it did not
     /// reach.
-    async fn spread<M, T>(
+    async fn propagate<M, T>(
         &self,
         request: Request<M>,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
     ) -> Result<Response<T>, Status>
     where
-        M: Clone + Sync + Subject,
-        T: Spreads,
+        M: Clone + Sync + AuditSubject,
+        T: PropagatedResponse,
     {
-        let mut response = self.admin.carried(request, decide, call).await?;
+        let mut response = self.admin.commit_change(request, decide, call).await?;
         let version = version_of(&response);
-        *response.get_mut().unreached() = self.admin.spread(version).await;
+        *response.get_mut().unreached() = self.admin.propagate(version).await;
         Ok(response)
     }
 
@@ -126,8 +126,8 @@ impl AccessApi {
         let fits = self.work(move || is_password(&password, &kept)).await?;
         let principal = principal.filter(|_| fits);
         let User { user_id, password_version, .. } =
-            principal.as_ref().map(|principal| &principal.user).ok_or_else(|| unknown(WRONG))?;
-        let expires_ms = now_ms().saturating_add(u64::try_from(TOKEN.as_millis()).unwrap_or(u64::MAX));
+            principal.as_ref().map(|principal| &principal.user).ok_or_else(|| unknown(LOGIN_FAILED))?;
+        let expires_ms = now_ms().saturating_add(u64::try_from(LOGIN_TOKEN_TTL.as_millis()).unwrap_or(u64::MAX));
         let claims = Claims { user_id: *user_id, password_version: *password_version, expires_ms };
         Ok(LoginResponse { token: credentials::token(secret, claims), expires_ms })
     }
@@ -149,13 +149,13 @@ impl AccessApi {
 }
 
 /// A response that lists the nodes which its change has not reached yet.
-trait Spreads {
+trait PropagatedResponse {
     fn unreached(&mut self) -> &mut Vec<u64>;
 }
 
-macro_rules! spreads {
+macro_rules! propagated_responses {
     ($($response:ident),+) => {
-        $(impl Spreads for $response {
+        $(impl PropagatedResponse for $response {
             fn unreached(&mut self) -> &mut Vec<u64> {
                 &mut self.unreached_node_ids
             }
@@ -163,7 +163,7 @@ macro_rules! spreads {
     };
 }
 
-spreads!(
+propagated_responses!(
     SaveUserResponse,
     DeleteUserResponse,
     SaveRoleResponse,
@@ -209,7 +209,7 @@ impl AccessService for AccessApi {
         }
         let from = Peer::origin(request.extensions().get());
         if request.get_ref().user.len() > USER_NAME_BYTES_MAX {
-            return Err(unknown(WRONG).into());
+            return Err(unknown(LOGIN_FAILED).into());
         }
         let who = format!("user {}", request.get_ref().user);
         let given = self.log_in(request.into_inner()).await;
@@ -229,7 +229,7 @@ impl AccessService for AccessApi {
         let view = self.admin.shared().view.load_full();
         let mode = view.access().mode;
         let kind = match &caller {
-            Caller::Anyone | Caller::Nobody(_) => "anyone",
+            Caller::Anonymous | Caller::Nobody(_) => "anyone",
             Caller::Node => "node",
             Caller::Operator => "operator",
             Caller::User(_) => "user",
@@ -266,7 +266,7 @@ impl AccessService for AccessApi {
             Ok((change, SaveUserResponse { user: Some(public(user)), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).save_user(request).await }.boxed();
-        self.spread(with(request, hashed), decide, call).await
+        self.propagate(with(request, hashed), decide, call).await
     }
 
     async fn delete_user(&self, request: Request<DeleteUserRequest>) -> Result<Response<DeleteUserResponse>, Status> {
@@ -274,7 +274,7 @@ impl AccessService for AccessApi {
             Ok((access::delete_user(records, &message.name)?, DeleteUserResponse::default()))
         };
         let call = |leader, request| async move { client(leader).delete_user(request).await }.boxed();
-        self.spread(request, decide, call).await
+        self.propagate(request, decide, call).await
     }
 
     async fn list_roles(&self, _: Request<ListRolesRequest>) -> Result<Response<ListRolesResponse>, Status> {
@@ -288,7 +288,7 @@ impl AccessService for AccessApi {
             Ok((change, SaveRoleResponse { role: Some(role), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).save_role(request).await }.boxed();
-        self.spread(request, decide, call).await
+        self.propagate(request, decide, call).await
     }
 
     async fn delete_role(&self, request: Request<DeleteRoleRequest>) -> Result<Response<DeleteRoleResponse>, Status> {
@@ -296,14 +296,14 @@ impl AccessService for AccessApi {
             Ok((access::delete_role(records, &message.name)?, DeleteRoleResponse::default()))
         };
         let call = |leader, request| async move { client(leader).delete_role(request).await }.boxed();
-        self.spread(request, decide, call).await
+        self.propagate(request, decide, call).await
     }
 
     async fn create_key(&self, request: Request<CreateKeyRequest>) -> Result<Response<CreateKeyResponse>, Status> {
         let mut message = request.get_ref().clone();
         let mut text = String::new();
         if message.key_id.is_empty() {
-            let key = NewKey::draw().ok_or_else(no_randomness)?;
+            let key = NewApiKey::draw().ok_or_else(no_randomness)?;
             message.key_id = key.id;
             message.hash = key.hash.into();
             text = key.text;
@@ -313,7 +313,7 @@ impl AccessService for AccessApi {
             Ok((change, CreateKeyResponse { key_id: key.key_id, expires_ms: key.expires_ms, ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).create_key(request).await }.boxed();
-        let mut response = self.spread(with(request, message), decide, call).await?;
+        let mut response = self.propagate(with(request, message), decide, call).await?;
         response.get_mut().key = text;
         Ok(response)
     }
@@ -323,7 +323,7 @@ impl AccessService for AccessApi {
             Ok((access::delete_key(records, &message.key_id)?, DeleteKeyResponse::default()))
         };
         let call = |leader, request| async move { client(leader).delete_key(request).await }.boxed();
-        self.spread(request, decide, call).await
+        self.propagate(request, decide, call).await
     }
 
     async fn list_tenants(&self, _: Request<ListTenantsRequest>) -> Result<Response<ListTenantsResponse>, Status> {
@@ -331,7 +331,7 @@ impl AccessService for AccessApi {
     }
 
     async fn save_tenant(&self, request: Request<SaveTenantRequest>) -> Result<Response<SaveTenantResponse>, Status> {
-        self.made_tenant(request).await
+        self.upsert_tenant(request).await
     }
 
     async fn rotate_tenant_key(
@@ -387,7 +387,7 @@ impl AccessService for AccessApi {
         &self,
         request: Request<ExportUsersRequest>,
     ) -> Result<Response<ExportUsersResponse>, Status> {
-        keys::refuse_overheard(&request)?;
+        keys::require_tls(&request)?;
         self.record(&request, "ExportUsers", String::new()).await;
         let users = self.admin.shared().view.load().catalog().users.clone();
         Ok(Response::new(ExportUsersResponse { users }))
@@ -404,13 +404,13 @@ impl AccessService for AccessApi {
         };
         let secret = secrets.first().ok_or_else(none)?;
         let valid = match request.get_ref().valid_seconds {
-            0 => INVITATION,
-            seconds if seconds <= INVITATION_MAX.as_secs() => Duration::from_secs(seconds),
+            0 => JOIN_TOKEN_TTL,
+            seconds if seconds <= JOIN_TOKEN_TTL_MAX.as_secs() => Duration::from_secs(seconds),
             _ => return Err(ServiceError::invalid("valid_seconds", "must be at most a week").into()),
         };
         let authority = Authority::of(secret).map_err(|_| no_randomness())?.fingerprint().to_string();
         let expires_ms = now_ms().saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-        let invitation = Invitation::draw(authority, expires_ms).ok_or_else(no_randomness)?;
+        let invitation = JoinToken::draw(authority, expires_ms).ok_or_else(no_randomness)?;
         self.record(&request, "CreateNodeToken", String::new()).await;
         Ok(Response::new(CreateNodeTokenResponse { token: invitation.text(secret), expires_ms }))
     }
@@ -442,7 +442,7 @@ impl AccessService for AccessApi {
             ))
         };
         let call = |leader, request| async move { client(leader).set_security(request).await }.boxed();
-        self.spread(request, decide, call).await
+        self.propagate(request, decide, call).await
     }
 }
 

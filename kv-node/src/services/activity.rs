@@ -34,11 +34,11 @@ const LIMIT_MAX: u32 = 1000;
 /// Maximum number of retried requests per listing whose attempts are collected from other nodes.
 const FOLLOWED_MAX: usize = 20;
 /// Timeout for querying a node, which responds from memory.
-const WITHIN: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after which every node has finalized a tick's statistics.
 const CLOSED_MS: u64 = 500;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The implementation of `ActivityService`.
 pub struct ActivityApi(pub Arc<NodeShared>);
@@ -48,8 +48,9 @@ impl ActivityApi {
     async fn ask<M: Rpc>(&self, is_meant: impl Fn(u64) -> bool, message: &M) -> (Vec<(u64, M::Response)>, Vec<u64>) {
         let mut nodes: Vec<u64> =
             self.0.view.load().members().map(|node| node.node_id).filter(|node| is_meant(*node)).collect();
-        let ask =
-            |node: u64| async move { Some((node, self.0.peers.call(NodeId(node), message.clone(), WITHIN).await?)) };
+        let ask = |node: u64| async move {
+            Some((node, self.0.peers.call(NodeId(node), message.clone(), QUERY_TIMEOUT).await?))
+        };
         let answers: Vec<_> = join_all(nodes.iter().copied().map(ask)).await.into_iter().flatten().collect();
         nodes.retain(|node| answers.iter().all(|(answered, _)| answered != node));
         (answers, nodes)
@@ -73,8 +74,9 @@ impl ActivityApi {
             (found.iter().map(|one| one.to_pb(self.0.node(), &view)).collect(), Vec::new())
         } else {
             let may_know = |node| !matches!(id, Some(RequestId::Numbered(own, _)) if own.0 != node);
-            let (answers, silent) = self.ask(may_know, &ListRequestsRequest { only_own: true, ..asked.clone() }).await;
-            (answers.into_iter().flat_map(|(_, answer)| answer.requests).collect(), silent)
+            let (answers, unreachable) =
+                self.ask(may_know, &ListRequestsRequest { only_own: true, ..asked.clone() }).await;
+            (answers.into_iter().flat_map(|(_, answer)| answer.requests).collect(), unreachable)
         };
         requests.sort_by_key(|record| Reverse(if asked.recent { record.began_us } else { record.took_us }));
         let is_by_slowness = id.is_none() && !asked.recent;
@@ -94,11 +96,11 @@ impl ActivityApi {
 
     /// Adds the attempts that the shard's other nodes recorded, since a client that searches for the leader tries
     /// several.
-    async fn follow(&self, request: &mut RequestRecord, silent: &[u64]) {
+    async fn follow(&self, request: &mut RequestRecord, unreachable: &[u64]) {
         let mut nodes = BTreeSet::from([NodeId(request.node_id)]);
         nodes.extend(self.0.view.load().shard(ShardId(request.shard_id)).into_iter().flat_map(|shard| shard.nodes()));
         let asked = ListRequestsRequest { id: request.id.clone(), limit: LIMIT_MAX, only_own: true, recent: false };
-        let (answers, _) = self.ask(|node| nodes.contains(&NodeId(node)) && !silent.contains(&node), &asked).await;
+        let (answers, _) = self.ask(|node| nodes.contains(&NodeId(node)) && !unreachable.contains(&node), &asked).await;
         let records: Vec<_> = answers.into_iter().flat_map(|(_, answer)| answer.requests).collect();
         let whole = attempts::Request::all(&records).first().map(attempts::Request::to_pb);
         if let Some(whole) = whole.filter(|whole| whole.took_us >= request.took_us) {
@@ -109,11 +111,11 @@ impl ActivityApi {
 
 #[tonic::async_trait]
 impl ActivityService for ActivityApi {
-    async fn list_requests(&self, request: Request<ListRequestsRequest>) -> Answer<ListRequestsResponse> {
+    async fn list_requests(&self, request: Request<ListRequestsRequest>) -> RpcResult<ListRequestsResponse> {
         Ok(Response::new(self.requests(request.into_inner()).await?))
     }
 
-    async fn explain(&self, request: Request<ExplainRequest>) -> Answer<ExplainResponse> {
+    async fn explain(&self, request: Request<ExplainRequest>) -> RpcResult<ExplainResponse> {
         let id = request.get_ref().id.parse::<RequestId>()?.to_string();
         let ListRequestsResponse { requests, mut unreached_node_ids } =
             self.requests(ListRequestsRequest { id, limit: LIMIT_MAX, ..Default::default() }).await?;
@@ -122,20 +124,20 @@ impl ActivityService for ActivityApi {
         let shards = requests.iter().filter_map(|record| view.shard(ShardId(record.shard_id)));
         let holders: BTreeSet<NodeId> = shards.flat_map(|shard| shard.nodes()).collect();
         let is_witness = |node| holders.contains(&NodeId(node)) && !unreached_node_ids.contains(&node);
-        let (answers, silent) = self.ask(is_witness, &ListEventsRequest { since_us, until_us }).await;
-        unreached_node_ids.extend(silent);
+        let (answers, unreachable) = self.ask(is_witness, &ListEventsRequest { since_us, until_us }).await;
+        unreached_node_ids.extend(unreachable);
         let witnesses: Vec<_> =
             answers.into_iter().map(|(node, answer)| Witness { node, events: answer.events }).collect();
         let slow = live::apply(&self.0.config, &view.catalog().settings).slow_request;
         Ok(Response::new(ExplainResponse { unreached_node_ids, ..explain(requests, &witnesses, slow) }))
     }
 
-    async fn list_events(&self, request: Request<ListEventsRequest>) -> Answer<ListEventsResponse> {
+    async fn list_events(&self, request: Request<ListEventsRequest>) -> RpcResult<ListEventsResponse> {
         let ListEventsRequest { since_us, until_us } = request.into_inner();
         Ok(Response::new(ListEventsResponse { events: self.0.host.context().timeline().events(since_us, until_us) }))
     }
 
-    async fn get_activity(&self, request: Request<GetActivityRequest>) -> Answer<GetActivityResponse> {
+    async fn get_activity(&self, request: Request<GetActivityRequest>) -> RpcResult<GetActivityResponse> {
         let asked = request.into_inner();
         let view = self.0.view.load_full();
         let ticks = (u64::from(asked.window_seconds) * 1000).div_ceil(TICK_MS * STEPS as u64).max(1);

@@ -47,8 +47,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::at_leader::until;
-pub(super) use self::at_leader::{Called, refuse_dry, version_of};
-pub(super) use self::subjects::Subject;
+pub(super) use self::at_leader::{ForwardedCall, refuse_dry, version_of};
+pub(super) use self::subjects::AuditSubject;
 use super::peer::lost;
 use crate::catalog::edits::{actions, keyspaces, levels, nodes};
 use crate::catalog::records::runs;
@@ -59,10 +59,10 @@ use crate::time::now_ms;
 use crate::version::VERSION;
 
 /// Maximum time that `CreateKeyspace` waits for the new shards to elect leaders.
-const READY: Duration = Duration::from_secs(5);
+const KEYSPACE_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry delay after an election or a lost connection. Also the margin for sending a response.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Time after which a consistency check returns partial results. Large replicas take longer.
 const CHECK_WAIT: Duration = Duration::from_secs(3);
@@ -150,7 +150,7 @@ impl AdminApi {
         };
         let within = until.saturating_duration_since(Instant::now());
         match self.shared.peers.replica_step(NodeId(leader), request, within).await {
-            Err(ServiceError::Foreign { .. }) => Err(ServiceError::OutcomeUnknown { shard, retry_after: PAUSE }),
+            Err(ServiceError::Foreign { .. }) => Err(ServiceError::OutcomeUnknown { shard, retry_after: RETRY_DELAY }),
             Err(error) => Err(error),
             Ok(_) => Ok(target.map_or(0, |replica| replica.node_id)),
         }
@@ -161,7 +161,7 @@ impl AdminApi {
         let info = self.shared.view.load().shard(shard).cloned().ok_or(ServiceError::ShardNotFound { shard })?;
         let (leader, _) = gather::leader(&self.shared, shard, until).await?;
         let within = until.saturating_duration_since(Instant::now());
-        let wait = CHECK_WAIT.min(within.saturating_sub(PAUSE));
+        let wait = CHECK_WAIT.min(within.saturating_sub(RETRY_DELAY));
         let request = ReplicaStepRequest {
             cluster_id: self.shared.cluster_id().to_owned(),
             shard_id: shard.0,
@@ -275,7 +275,7 @@ impl AdminService for AdminApi {
         let is_ready = |view: &CatalogView| {
             view.keyspace_by_id(id).is_some_and(|keyspace| keyspace.state() != KeyspaceState::Creating)
         };
-        self.wait(READY.min(until.saturating_duration_since(Instant::now())), is_ready).await;
+        self.wait(KEYSPACE_READY_TIMEOUT.min(until.saturating_duration_since(Instant::now())), is_ready).await;
         if let Some(keyspace) = self.shared.view.load().keyspace_by_id(id) {
             created.clone_from(keyspace);
         }

@@ -27,12 +27,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::pipeline::{self, MESSAGES_UNSENT, Serve, StreamLimits, Unread};
+use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
 use crate::admission::Permit;
 use crate::connections::places::Peer;
 use crate::requests::validate::{self, GrpcTimeout};
 use crate::security::access::caller::{Caller, Standing};
-use crate::serve::{Begun, Running, Served, Server, Write};
+use crate::serve::{PendingCall, RequestFuture, Served, Server, Write};
 use crate::services::malformed::described;
 use crate::time::now_ms;
 use crate::watch::stream::UNSENT;
@@ -196,8 +196,8 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let caller = caller(&request);
         let address = request.extensions().get::<Peer>().map(|peer| peer.address.ip());
-        let stranger =
-            address.filter(|_| caller == Caller::Anyone).map(|address| self.server.shared().strangers.open(address));
+        let anonymous_stream =
+            address.filter(|_| caller == Caller::Anonymous).map(|address| self.server.shared().strangers.open(address));
         let counted = self.server.shared().count_connection(&caller)?;
         let user_id = match caller.standing(self.server.shared().view.load().access(), now_ms) {
             Ok(Standing::Bound(principal)) => Some(principal.user.user_id),
@@ -219,9 +219,9 @@ impl KvService for KvApi {
                 let _ = outbound.try_send((Err(panics::error(panicked).into()), Vec::new()));
             }
             metrics.streams.dec();
-            drop((stranger, counted));
+            drop((anonymous_stream, counted));
         });
-        let mut response: Response<Self::PipelineStream> = Response::new(Box::pin(Unread::new(messages)));
+        let mut response: Response<Self::PipelineStream> = Response::new(Box::pin(ReplyStream::new(messages)));
         if let Some(user_id) = user_id {
             response.metadata_mut().insert(USER_ID, user_id.into());
         }
@@ -261,11 +261,11 @@ struct StreamCalls<'a> {
 }
 
 impl<'a> Serve for StreamCalls<'a> {
-    type Held = Permit;
+    type Resources = Permit;
     type Proposed = Write;
-    type Running = Running<'a>;
+    type RequestFuture = RequestFuture<'a>;
 
-    fn begin(&self, request: Box<Call>, number: usize) -> ControlFlow<Served, Begun<Write, Self::Running>> {
+    fn begin(&self, request: Box<Call>, number: usize) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
         self.server.begin(&self.caller, request, GrpcTimeout::Absent, (&self.answers, number))
     }
 
@@ -273,7 +273,7 @@ impl<'a> Serve for StreamCalls<'a> {
         self.answers.poll_some(context)
     }
 
-    fn answered(&self, call: Write, answer: ProposeResult) -> ControlFlow<Served, Self::Running> {
+    fn answered(&self, call: Write, answer: ProposeResult) -> ControlFlow<Served, Self::RequestFuture> {
         self.server.answered(call, answer)
     }
 }

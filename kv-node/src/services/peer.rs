@@ -37,7 +37,7 @@ use crate::connections::places::Peer;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
 use crate::security::access::caller::{Caller, unknown};
-use crate::security::access::credentials::Invitation;
+use crate::security::access::credentials::JoinToken;
 use crate::security::tenants::ring::RingError;
 use crate::time::now_ms;
 
@@ -45,10 +45,10 @@ use crate::time::now_ms;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Timeout for an election, for this node's catalog to catch up, or for entries to commit.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Poll interval while waiting for entries to commit.
-const PAUSE: Duration = Duration::from_millis(20);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A join is forwarded once to the catalog leader, and once more if leadership has just moved.
 const JOIN_HOPS_MAX: u32 = 2;
@@ -84,7 +84,7 @@ impl PeerApi {
             let why = "a new node needs the cluster secret (cluster_secret_file) or a join token (`kvctl node token`)";
             return if is_let_in { Ok((Bytes::new(), false)) } else { Err(unknown(why)) };
         }
-        let invitation = Invitation::open(&self.shared.keyring.secrets(), text);
+        let invitation = JoinToken::open(&self.shared.keyring.secrets(), text);
         let invitation = invitation.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
         let is_member = view.members().any(|node| node.instance_id == request.get_ref().instance_id);
         let is_valid = invitation.expires_ms > now_ms();
@@ -95,8 +95,8 @@ impl PeerApi {
         Ok((invitation.number.into(), is_valid && is_secured))
     }
 
-    async fn let_in(&self, asked: &Request<JoinRequest>) -> Result<JoinResponse, ServiceError> {
-        let (token_number, is_told) = self.token_number(asked)?;
+    async fn admit_node(&self, asked: &Request<JoinRequest>) -> Result<JoinResponse, ServiceError> {
+        let (token_number, sends_secret) = self.token_number(asked)?;
         let request = asked.get_ref();
         self.check_cluster(&request.cluster_id)?;
         self.check_address(request).await?;
@@ -112,7 +112,7 @@ impl PeerApi {
             async move {
                 let onward = JoinRequest { hops: request.hops + 1, ..request.clone() };
                 let address = self.shared.peers.address(leader).map_err(SentOn::Failed)?;
-                let answer = self.shared.peers.join(&address, onward, PATIENCE).await;
+                let answer = self.shared.peers.join(&address, onward, STEP_TIMEOUT).await;
                 // No retry here: the joining node retries by itself, also at other nodes.
                 let answer = answer.inspect_err(|_| self.shared.editor.forget(leader)).map_err(SentOn::Failed)?;
                 // Version 0 marks a join that another node committed.
@@ -121,10 +121,10 @@ impl PeerApi {
             .boxed()
         };
         let limits =
-            Limits { may_go_on: request.hops < JOIN_HOPS_MAX, until: Instant::now() + PATIENCE, is_dry: false };
+            Limits { may_go_on: request.hops < JOIN_HOPS_MAX, until: Instant::now() + STEP_TIMEOUT, is_dry: false };
         let (mut response, version) =
             self.shared.editor.run_at_leader(&self.shared.view, limits, decide, send_on).await?;
-        if is_told {
+        if sends_secret {
             let secrets = self.shared.keyring.secrets();
             response.cluster_secret = secrets.iter().map(|secret| secret.reveal() + "\n").collect();
         }
@@ -152,7 +152,7 @@ impl PeerApi {
             view.address(id) == Some(&request.address) && node.instance_id != request.instance_id && transport.alive(id)
         };
         let Some(other) = view.members().find(is_there).filter(|_| is_known) else { return Ok(()) };
-        let answer = self.shared.peers.introduce(&request.address, None, PATIENCE).await;
+        let answer = self.shared.peers.introduce(&request.address, None, STEP_TIMEOUT).await;
         if answer.is_ok_and(|answer| answer.instance_id == request.instance_id) { Ok(()) } else { Err(occupied(other)) }
     }
 
@@ -270,7 +270,7 @@ impl PeerApi {
             }
         };
         // A timeout becomes a conflict below.
-        let _ = tokio::time::timeout(PATIENCE, reached).await;
+        let _ = tokio::time::timeout(STEP_TIMEOUT, reached).await;
         let info = known(&self.shared.view.load()).ok_or(ServiceError::ShardNotFound { shard })?;
         if info.descriptor.epoch != planned {
             let found = info.descriptor.epoch;
@@ -282,16 +282,16 @@ impl PeerApi {
     /// Returns the leader's status once its whole current log, including any membership change, is committed.
     async fn committed(&self, replica: &Replica, info: &ShardInfo) -> Result<ReplicaStatus, ServiceError> {
         let seen = replica.status();
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + STEP_TIMEOUT;
         loop {
             let now = replica.status();
             if now.term != seen.term || !replica.is_leader() || Instant::now() > until {
-                return Err(ServiceError::NoLeader { shard: info.id(), retry_after: PAUSE });
+                return Err(ServiceError::NoLeader { shard: info.id(), retry_after: COMMIT_POLL_INTERVAL });
             }
             if now.committed >= seen.last {
                 return Ok(replica_status(&seen, self.shared.node().0, info.epoch()));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
         }
     }
 
@@ -312,13 +312,13 @@ fn check_secured<T>(request: &Request<T>) -> Result<(), ServiceError> {
     if is_node { Ok(()) } else { Err(unknown("tenant keys are available only to nodes that have the cluster secret")) }
 }
 
-fn ring(error: RingError) -> ServiceError {
+fn key_store_error(error: RingError) -> ServiceError {
     ServiceError::Internal { why: error.to_string(), outcome: Outcome::NotApplied }
 }
 
 fn occupied(other: &Node) -> ServiceError {
     let why = format!("the join is refused: node {} at its address {} is alive", other.node_id, other.address);
-    ServiceError::NotReady { why, retry_after: PATIENCE }
+    ServiceError::NotReady { why, retry_after: STEP_TIMEOUT }
 }
 
 fn check_shard(outcome: &CheckOutcome) -> CheckShardResponse {
@@ -336,7 +336,7 @@ fn check_shard(outcome: &CheckOutcome) -> CheckShardResponse {
 
 /// Converts a membership error into a service error.
 fn membership(shard: ShardId, error: MembershipError, not_leader: &impl Fn() -> ServiceError) -> ServiceError {
-    let retry_after = PATIENCE / 10;
+    let retry_after = STEP_TIMEOUT / 10;
     match error {
         MembershipError::NotLeader { .. } => not_leader(),
         MembershipError::NoQuorum => ServiceError::NoLeader { shard, retry_after },
@@ -357,7 +357,7 @@ pub(super) fn lost(error: &tokio::task::JoinError) -> ServiceError {
 #[tonic::async_trait]
 impl PeerService for PeerApi {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        Ok(Response::new(self.let_in(&request).await?))
+        Ok(Response::new(self.admit_node(&request).await?))
     }
 
     async fn introduce(&self, request: Request<IntroduceRequest>) -> Result<Response<IntroduceResponse>, Status> {
@@ -377,7 +377,7 @@ impl PeerService for PeerApi {
         request: Request<KeepTenantKeysRequest>,
     ) -> Result<Response<KeepTenantKeysResponse>, Status> {
         check_secured(&request)?;
-        self.shared.ring.keep(&request.get_ref().keys, &self.shared.keyring.secrets()).map_err(ring)?;
+        self.shared.ring.keep(&request.get_ref().keys, &self.shared.keyring.secrets()).map_err(key_store_error)?;
         Ok(Response::new(KeepTenantKeysResponse {}))
     }
 
@@ -395,7 +395,7 @@ impl PeerService for PeerApi {
     ) -> Result<Response<DropTenantKeysResponse>, Status> {
         check_secured(&request)?;
         let tenant = request.get_ref().tenant_id;
-        self.shared.ring.drop_tenant(tenant, &self.shared.keyring.secrets()).map_err(ring)?;
+        self.shared.ring.drop_tenant(tenant, &self.shared.keyring.secrets()).map_err(key_store_error)?;
         Ok(Response::new(DropTenantKeysResponse {}))
     }
 

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::observe::metrics::EdgeMetrics;
-use crate::serve::{Begun, Served};
+use crate::serve::{PendingCall, Served};
 use crate::{panics, requests};
 
 /// Capacity of the queue to the transport: one message is sent while the next is assembled.
@@ -66,12 +66,12 @@ pub struct StreamLimits {
 type Outgoing<H> = (Result<PipelineResponse, Status>, Vec<H>);
 
 /// Completed replies that wait to be sent, with their sizes and permits.
-struct Ready<H> {
+struct ReplyQueue<H> {
     replies: VecDeque<(PipelineReply, usize, Option<H>)>,
     bytes: usize,
 }
 
-impl<H> Ready<H> {
+impl<H> ReplyQueue<H> {
     fn push(&mut self, (reply, held): (PipelineReply, Option<H>)) {
         let bytes = reply.encoded_len();
         self.bytes += bytes;
@@ -99,13 +99,13 @@ impl<H> Ready<H> {
 }
 
 /// The response stream of a pipeline, which the transport polls.
-pub struct Unread<H> {
+pub struct ReplyStream<H> {
     messages: mpsc::Receiver<Outgoing<H>>,
     /// The permits of the message that the transport is sending.
     holds: Vec<H>,
 }
 
-impl<H> Unread<H> {
+impl<H> ReplyStream<H> {
     /// Wraps the receiving end of the channel that [`run`] sends to.
     #[must_use]
     pub fn new(messages: mpsc::Receiver<Outgoing<H>>) -> Self {
@@ -113,44 +113,49 @@ impl<H> Unread<H> {
     }
 }
 
-impl<H: Unpin> Stream for Unread<H> {
+impl<H: Unpin> Stream for ReplyStream<H> {
     type Item = Result<PipelineResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.holds.clear();
-        let Some((message, holds)) = ready!(self.messages.poll_recv(context)) else { return Poll::Ready(None) };
+        let Some((message, holds)) = ready!(self.messages.poll_recv(context)) else { return Poll::ReplyQueue(None) };
         self.holds = holds;
-        Poll::Ready(Some(message))
+        Poll::ReplyQueue(Some(message))
     }
 }
 
 /// The result of starting a call: either its final result or its pending state.
-pub type Beginning<S> = ControlFlow<Served<<S as Serve>::Held>, Begun<<S as Serve>::Proposed, <S as Serve>::Running>>;
+pub type StartResult<S> =
+    ControlFlow<Served<<S as Serve>::Resources>, PendingCall<<S as Serve>::Proposed, <S as Serve>::RequestFuture>>;
 
 /// Executes the calls of one stream.
 pub trait Serve {
     /// The resources that a call keeps until its reply is sent.
-    type Held;
+    type Resources;
     /// A write that waits for the result of its Raft proposal.
     type Proposed;
     /// A call that runs as a future.
-    type Running: Future<Output = Served<Self::Held>>;
+    type RequestFuture: Future<Output = Served<Self::Resources>>;
 
     /// Starts a call. A proposal's result is delivered once, under `number`.
-    fn begin(&self, request: Box<Request>, number: usize) -> Beginning<Self>;
+    fn begin(&self, request: Box<Request>, number: usize) -> StartResult<Self>;
 
     /// Polls for completed proposals, with their numbers.
     fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>>;
 
     /// Completes a write with its proposal's result, or continues it as a future.
-    fn answered(&self, call: Self::Proposed, answer: ProposeResult) -> ControlFlow<Served<Self::Held>, Self::Running>;
+    fn answered(
+        &self,
+        call: Self::Proposed,
+        answer: ProposeResult,
+    ) -> ControlFlow<Served<Self::Resources>, Self::RequestFuture>;
 }
 
 /// Serves a stream until the client has closed it and has all replies, the client disconnects, or `stop` is cancelled.
 /// Must be polled within a panic scope.
 pub async fn run<S: Serve>(
     inbound: impl Stream<Item = Result<PipelineRequest, Status>>,
-    outbound: mpsc::Sender<Outgoing<S::Held>>,
+    outbound: mpsc::Sender<Outgoing<S::Resources>>,
     mut serve: S,
     limits: StreamLimits,
     (metrics, stop): (&EdgeMetrics, CancellationToken),
@@ -162,7 +167,7 @@ pub async fn run<S: Serve>(
     let mut answers = VecDeque::new();
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0_u64;
-    let mut ready = Ready { replies: VecDeque::new(), bytes: 0 };
+    let mut ready = ReplyQueue { replies: VecDeque::new(), bytes: 0 };
     let mut open = true;
     loop {
         // Batch all completed calls into one message. At the limit, stop advancing calls, so that they do not all load
@@ -222,18 +227,18 @@ pub async fn run<S: Serve>(
                             Some(request) if position < PIPELINE_CALLS_MAX => {
                                 let bytes = requests::cost(&request);
                                 running_bytes += bytes;
-                                let place = proposed.vacant_entry();
-                                let number = first_number + place.key();
+                                let slot = proposed.vacant_entry();
+                                let number = first_number + slot.key();
                                 let begun = contain(Scope::Request, || serve.begin(Box::new(request), number));
                                 let begun = begun.unwrap_or_else(|panicked| {
                                     first_number = first_number.wrapping_add(SLOTS);
                                     ControlFlow::Break(failed(panicked))
                                 });
                                 match begun {
-                                    ControlFlow::Continue(Begun::Proposed(call)) => {
-                                        place.insert((number, id, bytes, call));
+                                    ControlFlow::Continue(PendingCall::Proposed(call)) => {
+                                        slot.insert((number, id, bytes, call));
                                     }
-                                    ControlFlow::Continue(Begun::Runs(call)) => {
+                                    ControlFlow::Continue(PendingCall::Runs(call)) => {
                                         running.push(to_reply(id, bytes, call));
                                     }
                                     ControlFlow::Break(served) => {

@@ -22,99 +22,99 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::index::{Index, Which};
+use super::index::{Index, KeySelector};
 
 /// Bytes of changes per read.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Capacity of a subscriber's queue, in batches and in bytes. A single batch may be larger. On overflow the subscriber
 /// is detached.
-const UNTAKEN: usize = 8;
-const UNTAKEN_BYTES: usize = 128 << 10;
+const QUEUE_BATCHES_MAX: usize = 8;
+const QUEUE_BYTES_MAX: usize = 128 << 10;
 
 /// Minimum interval between progress notifications while the position advances. They go out in small steps, so that
 /// they do not delay changes.
-const MARK: Duration = Duration::from_secs(2);
-const MARK_STEP: Duration = Duration::from_millis(20);
-const MARK_STEPS: usize = 100;
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const PROGRESS_STEP: Duration = Duration::from_millis(20);
+const PROGRESS_STEPS: usize = 100;
 
 /// The interval grows by this much per subscriber. Notifying thousands would otherwise cost more than delivering the
 /// changes.
-const MARK_EACH: Duration = Duration::from_millis(10);
-const MARK_MAX: Duration = Duration::from_secs(15);
+const PROGRESS_INTERVAL_PER_WATCH: Duration = Duration::from_millis(10);
+const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// Time after which a feed without subscribers stops.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time without a leader after which a replica may be missing changes, so its watches move to another node.
-const LEADERLESS: Duration = Duration::from_secs(3);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A batch of changes for one watch.
-pub(super) struct Portion {
+pub(super) struct ChangeBatch {
     pub(super) changes: Vec<Change>,
     /// The position up to which the watch is complete after this batch.
     pub(super) reached: Timestamp,
 }
 
-impl Portion {
+impl ChangeBatch {
     fn bytes(&self) -> usize {
         self.changes.iter().map(Change::bytes).sum()
     }
 }
 
 /// A watch's subscription to a feed.
-pub(super) struct Seat {
-    portions: mpsc::Receiver<Portion>,
+pub(super) struct Subscription {
+    batches: mpsc::Receiver<ChangeBatch>,
     /// The position up to which all matching changes were queued when the subscriber was detached.
     left_at: Arc<AtomicU64>,
     /// Total bytes of the queued batches.
-    untaken: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
     id: u64,
     feed: Arc<Feed>,
 }
 
-impl Seat {
+impl Subscription {
     /// Returns the next batch or, once detached, the position from which the watch must catch up.
-    pub(super) async fn next(&mut self) -> Result<Portion, Timestamp> {
-        let portion = self.portions.recv().await;
-        let portion = portion.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
-        self.untaken.fetch_sub(portion.bytes(), Ordering::Relaxed);
-        Ok(portion)
+    pub(super) async fn next(&mut self) -> Result<ChangeBatch, Timestamp> {
+        let batch = self.batches.recv().await;
+        let batch = batch.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
+        self.queued_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
+        Ok(batch)
     }
 }
 
-impl Drop for Seat {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.feed.state.lock().leave(self.id);
     }
 }
 
-struct Member {
-    which: Which,
+struct Subscriber {
+    selector: KeySelector,
     /// Restricts the watch to these hash slots.
     slots: Option<Slots>,
     range: KeyRange,
     /// The position up to which the watch had all changes when it subscribed.
     joined_at: Timestamp,
-    portions: mpsc::Sender<Portion>,
+    batches: mpsc::Sender<ChangeBatch>,
     left_at: Arc<AtomicU64>,
-    untaken: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
 }
 
-impl Member {
+impl Subscriber {
     /// Queues a batch. Returns false if the queue is full.
-    fn give(&self, portion: Portion) -> bool {
-        let bytes = portion.bytes();
-        let before = self.untaken.fetch_add(bytes, Ordering::Relaxed);
-        (before == 0 || before + bytes <= UNTAKEN_BYTES) && self.portions.try_send(portion).is_ok()
+    fn give(&self, batch: ChangeBatch) -> bool {
+        let bytes = batch.bytes();
+        let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        (before == 0 || before + bytes <= QUEUE_BYTES_MAX) && self.batches.try_send(batch).is_ok()
     }
 }
 
 struct State {
-    place: Timestamp,
+    position: Timestamp,
     range: KeyRange,
     index: Index,
-    members: BTreeMap<u64, Member>,
+    subscribers: BTreeMap<u64, Subscriber>,
     next: u64,
     /// Since when the feed has had no subscribers.
     empty: Option<Instant>,
@@ -123,23 +123,23 @@ struct State {
 
 impl State {
     fn leave(&mut self, id: u64) {
-        let Some(member) = self.members.remove(&id) else { return };
-        self.index.remove(id, &member.which);
-        member.left_at.store(self.place.max(member.joined_at).0, Ordering::Release);
-        if self.members.is_empty() {
+        let Some(subscriber) = self.subscribers.remove(&id) else { return };
+        self.index.remove(id, &subscriber.selector);
+        subscriber.left_at.store(self.position.max(subscriber.joined_at).0, Ordering::Release);
+        if self.subscribers.is_empty() {
             self.empty = Some(Instant::now());
         }
     }
 
     fn all_leave(&mut self) {
-        let all: Vec<u64> = self.members.keys().copied().collect();
+        let all: Vec<u64> = self.subscribers.keys().copied().collect();
         all.into_iter().for_each(|id| self.leave(id));
     }
 
     /// Distributes changes to the matching subscribers, and advances the feed's position.
     fn give(&mut self, layout: Layout, found: Changes) {
         if found.range != self.range {
-            let gone = self.members.iter().filter(|(_, member)| !found.range.covers(&member.range));
+            let gone = self.subscribers.iter().filter(|(_, subscriber)| !found.range.covers(&subscriber.range));
             let gone: Vec<u64> = gone.map(|(id, _)| *id).collect();
             gone.into_iter().for_each(|id| self.leave(id));
             self.range = found.range;
@@ -148,35 +148,37 @@ impl State {
         for change in found.changes {
             let Some(key) = keys::decode(layout, &change.key) else { continue };
             self.index.find(&key, |id| {
-                let is_new = |member: &Member| change.place > member.joined_at && member.range.contains(&change.key);
-                let is_own = |member: &Member| member.slots.is_none_or(|slots| slots.hold(&key));
-                if self.members.get(&id).is_some_and(|member| is_new(member) && is_own(member)) {
+                let is_new = |subscriber: &Subscriber| {
+                    change.place > subscriber.joined_at && subscriber.range.contains(&change.key)
+                };
+                let is_own = |subscriber: &Subscriber| subscriber.slots.is_none_or(|slots| slots.hold(&key));
+                if self.subscribers.get(&id).is_some_and(|subscriber| is_new(subscriber) && is_own(subscriber)) {
                     concerned.entry(id).or_default().push(change.clone());
                 }
             });
         }
         let reached = found.reached;
         for (id, changes) in concerned {
-            if !self.members.get(&id).is_some_and(|member| member.give(Portion { changes, reached })) {
+            if !self.subscribers.get(&id).is_some_and(|subscriber| subscriber.give(ChangeBatch { changes, reached })) {
                 self.leave(id);
             }
         }
-        self.place = reached;
+        self.position = reached;
     }
 
     /// Returns the interval between rounds of progress notifications.
-    fn mark_interval(&self) -> Duration {
-        let members = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
-        MARK_EACH.saturating_mul(members).clamp(MARK, MARK_MAX)
+    fn progress_interval(&self) -> Duration {
+        let subscribers = u32::try_from(self.subscribers.len()).unwrap_or(u32::MAX);
+        PROGRESS_INTERVAL_PER_WATCH.saturating_mul(subscribers).clamp(PROGRESS_INTERVAL_MIN, PROGRESS_INTERVAL_MAX)
     }
 
     /// Notifies the next few subscribers of the position. Returns the id at which to continue, if any.
     fn mark(&self, from: u64) -> Option<u64> {
-        let mut left = self.members.range(from..);
-        for (_, member) in left.by_ref().take(self.members.len() / MARK_STEPS + 1) {
+        let mut left = self.subscribers.range(from..);
+        for (_, subscriber) in left.by_ref().take(self.subscribers.len() / PROGRESS_STEPS + 1) {
             // A subscriber with a full queue has batches pending, and needs no notification.
-            let reached = self.place.max(member.joined_at);
-            let _ = member.portions.try_send(Portion { changes: Vec::new(), reached });
+            let reached = self.position.max(subscriber.joined_at);
+            let _ = subscriber.batches.try_send(ChangeBatch { changes: Vec::new(), reached });
         }
         left.next().map(|(id, _)| *id)
     }
@@ -193,10 +195,10 @@ pub(super) struct Feed {
 impl Feed {
     pub(super) fn new((data, follower): (DataEngine, Follower), layout: Layout) -> Self {
         let state = State {
-            place: follower.reached(),
+            position: follower.reached(),
             range: KeyRange::all(),
             index: Index::default(),
-            members: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
             next: 0,
             empty: Some(Instant::now()),
             ended: false,
@@ -209,8 +211,8 @@ impl Feed {
     }
 
     /// Reads the changes after a position from the change buffer, for a watch that is catching up.
-    pub(super) fn after(&self, place: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
-        self.follower.after(place, Some(range), PAGE_BYTES)
+    pub(super) fn after(&self, position: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
+        self.follower.after(position, Some(range), PAGE_BYTES)
     }
 
     /// Returns a view of the replica's current state, or `None` if the replica is gone. The data stays readable while
@@ -220,10 +222,10 @@ impl Feed {
     }
 
     /// Reads changes that are older than the change buffer from disk. Works only in keyspaces that keep history.
-    pub(super) async fn noted_after(&self, place: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
+    pub(super) async fn history_after(&self, position: Timestamp, range: &KeyRange) -> Result<Changes, Gap> {
         let Some(view) = self.view() else { return Err(Gap::Ended) };
         let range = range.clone();
-        let read = spawn_blocking(move || view.changes_after(place, &range, PAGE_BYTES)).await;
+        let read = spawn_blocking(move || view.changes_after(position, &range, PAGE_BYTES)).await;
         match read {
             Ok(Ok(changes)) => Ok(changes),
             Ok(Err(DataError::TooOld { oldest, .. })) => Err(Gap::Since(oldest)),
@@ -233,9 +235,9 @@ impl Feed {
 
     /// Checks that the changes after a position are still available, and otherwise returns the oldest usable position.
     /// Later reads detect any further loss.
-    pub(super) fn knows(&self, place: Timestamp, range: &KeyRange) -> Result<(), Timestamp> {
-        let Err(Gap::Since(since)) = self.follower.knows(place, range) else { return Ok(()) };
-        match self.view().map(|view| view.noted_since(place)) {
+    pub(super) fn knows(&self, position: Timestamp, range: &KeyRange) -> Result<(), Timestamp> {
+        let Err(Gap::Since(since)) = self.follower.knows(position, range) else { return Ok(()) };
+        match self.view().map(|view| view.noted_since(position)) {
             Some(Err(DataError::TooOld { oldest, .. })) => Err(since.min(oldest)),
             Some(Ok(()) | Err(_)) | None => Ok(()),
         }
@@ -245,29 +247,37 @@ impl Feed {
     /// cover the range.
     pub(super) fn join(
         self: &Arc<Self>,
-        which: &Which,
+        selector: &KeySelector,
         slots: Option<Slots>,
         range: &KeyRange,
-        place: Timestamp,
-    ) -> Option<Seat> {
+        position: Timestamp,
+    ) -> Option<Subscription> {
         let mut state = self.state.lock();
-        if state.ended || place < state.place || !state.range.covers(range) {
+        if state.ended || position < state.position || !state.range.covers(range) {
             return None;
         }
         let id = state.next;
         state.next += 1;
-        let (sender, portions) = mpsc::channel(UNTAKEN);
-        let left_at = Arc::new(AtomicU64::new(place.0));
-        let untaken = Arc::<AtomicUsize>::default();
-        let which = which.clone();
+        let (sender, batches) = mpsc::channel(QUEUE_BATCHES_MAX);
+        let left_at = Arc::new(AtomicU64::new(position.0));
+        let queued_bytes = Arc::<AtomicUsize>::default();
+        let selector = selector.clone();
         let range = range.clone();
         let left = Arc::clone(&left_at);
-        state.index.add(id, &which);
-        let own = Arc::clone(&untaken);
-        let member = Member { which, slots, range, joined_at: place, portions: sender, left_at: left, untaken: own };
-        state.members.insert(id, member);
+        state.index.add(id, &selector);
+        let own = Arc::clone(&queued_bytes);
+        let subscriber = Subscriber {
+            selector,
+            slots,
+            range,
+            joined_at: position,
+            batches: sender,
+            left_at: left,
+            queued_bytes: own,
+        };
+        state.subscribers.insert(id, subscriber);
         state.empty = None;
-        Some(Seat { portions, left_at, untaken, id, feed: Arc::clone(self) })
+        Some(Subscription { batches, left_at, queued_bytes, id, feed: Arc::clone(self) })
     }
 
     /// Runs the feed until the replica is gone or leaderless, the feed is idle, or `stop` is cancelled.
@@ -280,10 +290,10 @@ impl Feed {
         let mut stepped_at = marked_at;
         let mut leaderless = None;
         loop {
-            let place = self.state.lock().place;
-            match follower.after(place, None, PAGE_BYTES) {
+            let position = self.state.lock().position;
+            match follower.after(position, None, PAGE_BYTES) {
                 Ok(found) => {
-                    let is_more = found.reached > place;
+                    let is_more = found.reached > position;
                     self.state.lock().give(self.layout, found);
                     if is_more {
                         tokio::task::yield_now().await;
@@ -294,33 +304,34 @@ impl Feed {
                 Err(Gap::Since(since)) => {
                     let mut state = self.state.lock();
                     state.all_leave();
-                    state.place = since;
+                    state.position = since;
                     continue;
                 }
                 Err(Gap::Ended) => break,
             }
             let now = Instant::now();
-            let interval = self.state.lock().mark_interval();
-            if next.is_none() && place > marked && now >= marked_at + interval {
-                marked = place;
+            let interval = self.state.lock().progress_interval();
+            if next.is_none() && position > marked && now >= marked_at + interval {
+                marked = position;
                 marked_at = now;
                 next = Some(0);
             }
-            if let Some(from) = next.filter(|_| now >= stepped_at + MARK_STEP) {
+            if let Some(from) = next.filter(|_| now >= stepped_at + PROGRESS_STEP) {
                 next = self.state.lock().mark(from);
                 stepped_at = now;
             }
             leaderless = leaderless.or(Some(now)).filter(|_| leader.borrow_and_update().is_none());
-            if leaderless.is_some_and(|since: Instant| now >= since + LEADERLESS) {
+            if leaderless.is_some_and(|since: Instant| now >= since + LEADERLESS_TIMEOUT) {
                 break;
             }
             let empty = self.state.lock().empty;
-            if empty.is_some_and(|since| now >= since + IDLE) {
+            if empty.is_some_and(|since| now >= since + IDLE_TIMEOUT) {
                 break;
             }
-            let mark = (place > marked).then_some(marked_at + interval);
-            let mark = next.map(|_| stepped_at + MARK_STEP).or(mark);
-            let ends = [mark, leaderless.map(|since| since + LEADERLESS), empty.map(|since| since + IDLE)];
+            let mark = (position > marked).then_some(marked_at + interval);
+            let mark = next.map(|_| stepped_at + PROGRESS_STEP).or(mark);
+            let ends =
+                [mark, leaderless.map(|since| since + LEADERLESS_TIMEOUT), empty.map(|since| since + IDLE_TIMEOUT)];
             let wakes = ends.into_iter().flatten().min();
             tokio::select! {
                 () = follower.news() => {}

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 /// The user keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Which {
+pub(super) enum KeySelector {
     Key(Bytes),
     /// An empty prefix matches all keys.
     Prefix(Bytes),
@@ -16,7 +16,7 @@ pub(super) enum Which {
     Range(Bytes, Bytes),
 }
 
-impl Which {
+impl KeySelector {
     pub(super) fn takes(&self, key: &[u8]) -> bool {
         match self {
             Self::Key(own) => *own == key,
@@ -34,7 +34,7 @@ pub(super) struct Index {
     keys: HashMap<Bytes, Ids>,
     /// Grouped by length, so that a key needs one lookup per length.
     prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
-    ranges: Vec<(u64, Which)>,
+    ranges: Vec<(u64, KeySelector)>,
 }
 
 fn leave(ids: &mut HashMap<Bytes, Ids>, of: &Bytes, id: u64) {
@@ -47,20 +47,20 @@ fn leave(ids: &mut HashMap<Bytes, Ids>, of: &Bytes, id: u64) {
 }
 
 impl Index {
-    pub(super) fn add(&mut self, id: u64, which: &Which) {
-        match which {
-            Which::Key(key) => self.keys.entry(key.clone()).or_default().push(id),
-            Which::Prefix(prefix) => {
+    pub(super) fn add(&mut self, id: u64, selector: &KeySelector) {
+        match selector {
+            KeySelector::Key(key) => self.keys.entry(key.clone()).or_default().push(id),
+            KeySelector::Prefix(prefix) => {
                 self.prefixes.entry(prefix.len()).or_default().entry(prefix.clone()).or_default().push(id);
             }
-            Which::Range(..) => self.ranges.push((id, which.clone())),
+            KeySelector::Range(..) => self.ranges.push((id, selector.clone())),
         }
     }
 
-    pub(super) fn remove(&mut self, id: u64, which: &Which) {
-        match which {
-            Which::Key(key) => leave(&mut self.keys, key, id),
-            Which::Prefix(prefix) => {
+    pub(super) fn remove(&mut self, id: u64, selector: &KeySelector) {
+        match selector {
+            KeySelector::Key(key) => leave(&mut self.keys, key, id),
+            KeySelector::Prefix(prefix) => {
                 if let Some(own) = self.prefixes.get_mut(&prefix.len()) {
                     leave(own, prefix, id);
                     if own.is_empty() {
@@ -68,7 +68,7 @@ impl Index {
                     }
                 }
             }
-            Which::Range(..) => self.ranges.retain(|(known, _)| *known != id),
+            KeySelector::Range(..) => self.ranges.retain(|(known, _)| *known != id),
         }
     }
 
@@ -79,7 +79,7 @@ impl Index {
             let Some(prefix) = key.get(..*length) else { break };
             prefixes.get(prefix).into_iter().flatten().for_each(|id| found(*id));
         }
-        self.ranges.iter().filter(|(_, which)| which.takes(key)).for_each(|(id, _)| found(*id));
+        self.ranges.iter().filter(|(_, selector)| selector.takes(key)).for_each(|(id, _)| found(*id));
     }
 }
 
@@ -95,32 +95,32 @@ mod tests {
         prop::collection::vec(prop::sample::select(b"ab".to_vec()), 0..4).prop_map(Bytes::from)
     }
 
-    fn which() -> impl Strategy<Value = Which> {
+    fn selector() -> impl Strategy<Value = KeySelector> {
         prop_oneof![
-            key().prop_map(Which::Key),
-            key().prop_map(Which::Prefix),
-            (key(), key()).prop_map(|(start, end)| Which::Range(start, end)),
+            key().prop_map(KeySelector::Key),
+            key().prop_map(KeySelector::Prefix),
+            (key(), key()).prop_map(|(start, end)| KeySelector::Range(start, end)),
         ]
     }
 
     proptest! {
         #[test]
         fn a_key_finds_the_watches_that_take_it(
-            all in prop::collection::vec((which(), any::<bool>()), 0..12), keys in prop::collection::vec(key(), 1..8),
+            all in prop::collection::vec((selector(), any::<bool>()), 0..12), keys in prop::collection::vec(key(), 1..8),
         ) {
             let mut index = Index::default();
             let all: Vec<_> = (0..).zip(all).collect();
-            all.iter().for_each(|(id, (which, _))| index.add(*id, which));
-            all.iter().filter(|(_, (_, goes))| *goes).for_each(|(id, (which, _))| index.remove(*id, which));
+            all.iter().for_each(|(id, (selector, _))| index.add(*id, selector));
+            all.iter().filter(|(_, (_, goes))| *goes).for_each(|(id, (selector, _))| index.remove(*id, selector));
             for key in keys {
                 let mut found = Vec::new();
                 index.find(&key, |id| found.push(id));
-                let takes = all.iter().filter(|(_, (which, goes))| !goes && which.takes(&key));
+                let takes = all.iter().filter(|(_, (selector, goes))| !goes && selector.takes(&key));
                 let expected: BTreeSet<u64> = takes.map(|(id, _)| *id).collect();
                 prop_assert_eq!(found.len(), expected.len(), "each once");
                 prop_assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), expected);
             }
-            all.iter().for_each(|(id, (which, _))| index.remove(*id, which));
+            all.iter().for_each(|(id, (selector, _))| index.remove(*id, selector));
             prop_assert!(index.keys.is_empty() && index.prefixes.is_empty() && index.ranges.is_empty());
         }
     }

@@ -26,7 +26,7 @@ use kv_proto::timestamp::Timestamp;
 const PREFIX: [u8; 4] = u32::MAX.to_be_bytes();
 
 /// The position of a shard without commits. A watcher at this position holds no state that could be wrong.
-pub(super) const FIRST_PLACE: Timestamp = Timestamp(1);
+pub(super) const FIRST_POSITION: Timestamp = Timestamp(1);
 
 const OTHER_CLUSTER: &str = "the position is from another cluster";
 const OTHER_KEYSPACE: &str = "is the position of a watch of other keys, in another keyspace or a deleted one of this name: \
@@ -67,7 +67,7 @@ pub(super) fn accept(
     }
     markers.iter().filter_map(decode).try_for_each(|(_, issued)| check_generation(issued, keyspace))?;
     let oldest = unmarked_since(keyspace);
-    if markers.is_empty() && parts.iter().any(|part| FIRST_PLACE.0 < part.place && part.place < oldest.0) {
+    if markers.is_empty() && parts.iter().any(|part| FIRST_POSITION.0 < part.place && part.place < oldest.0) {
         return Err(refusal(TOO_OLD, keyspace));
     }
     if parts.is_empty() && !markers.is_empty() {
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn an_unmarked_position_is_refused_only_if_it_predates_the_keyspace() {
         assert_eq!(cause(vec![part(2, Timestamp::from_millis(99))]), TOO_OLD);
-        for place in [Timestamp(0), FIRST_PLACE, Timestamp::from_millis(100)] {
+        for place in [Timestamp(0), FIRST_POSITION, Timestamp::from_millis(100)] {
             assert_eq!(accept(vec![part(2, place)], "here", &keyspace()), Ok(vec![part(2, place)]));
         }
         let upgraded = Keyspace { lineage: None, ..keyspace() };

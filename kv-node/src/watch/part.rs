@@ -17,73 +17,73 @@ use kv_raft::data_engine::{Gap, ReadView};
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::feed::{Feed, Portion};
-use super::watching::Watching;
+use super::feed::{ChangeBatch, Feed};
+use super::watcher::Watcher;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
-const LOOK: Duration = Duration::from_millis(20);
+const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The source of a part's changes.
 pub(super) enum Source {
     /// This node's replica.
-    Near(Arc<Feed>),
+    Local(Arc<Feed>),
     /// Another node.
-    Far(Box<Far>),
+    Remote(Box<Remote>),
     /// No source yet: another node has only reported the position, from which the part is reopened.
     Pending,
 }
 
 /// A watch that this node has opened at another node.
-pub(super) struct Far {
+pub(super) struct Remote {
     pub(super) answers: Streaming<WatchResponse>,
     /// Keeps the remote watch alive, which ends when this sender is dropped.
     pub(super) requests: mpsc::Sender<WatchRequest>,
 }
 
 /// The key range of a watch within one shard.
-pub(super) struct Part {
+pub(super) struct WatchPart {
     pub(super) range: KeyRange,
     /// The position up to which all changes were delivered.
-    pub(super) place: Timestamp,
+    pub(super) position: Timestamp,
     pub(super) source: Source,
 }
 
 /// Key ranges to watch, each with the position after which to resume.
-pub(super) type Left = Vec<(KeyRange, Timestamp)>;
+pub(super) type ResumePoints = Vec<(KeyRange, Timestamp)>;
 
-impl Part {
+impl WatchPart {
     /// Delivers changes until the source no longer serves the keys, and returns where to resume. Fails if the watch
     /// cannot continue.
-    pub(super) async fn follow(self, watching: &Watching) -> Result<Left, ServiceError> {
-        let Self { range, place, source } = self;
+    pub(super) async fn follow(self, watcher: &Watcher) -> Result<ResumePoints, ServiceError> {
+        let Self { range, position, source } = self;
         match source {
-            Source::Near(feed) => near(&feed, range, place, watching).await,
-            Source::Far(other) => far(*other, range, place, watching).await,
-            Source::Pending => Ok(vec![(range, place)]),
+            Source::Local(feed) => follow_local(&feed, range, position, watcher).await,
+            Source::Remote(other) => follow_remote(*other, range, position, watcher).await,
+            Source::Pending => Ok(vec![(range, position)]),
         }
     }
 }
 
 /// Returns a view for reading previous values, if the watch requests them. Fails if the replica is gone, so that
 /// another node takes over.
-fn past_of(feed: &Feed, watching: &Watching) -> Result<Option<ReadView>, Gap> {
-    if watching.wants.previous { feed.view().map(Some).ok_or(Gap::Ended) } else { Ok(None) }
+fn history_view(feed: &Feed, watcher: &Watcher) -> Result<Option<ReadView>, Gap> {
+    if watcher.options.previous { feed.view().map(Some).ok_or(Gap::Ended) } else { Ok(None) }
 }
 
-async fn near(
+async fn follow_local(
     feed: &Arc<Feed>,
     range: KeyRange,
-    mut place: Timestamp,
-    watching: &Watching,
-) -> Result<Left, ServiceError> {
-    let mut told = place;
+    mut position: Timestamp,
+    watcher: &Watcher,
+) -> Result<ResumePoints, ServiceError> {
+    let mut reported = position;
     loop {
         // Catch up with the feed before subscribing.
-        let found = match feed.after(place, &range) {
+        let found = match feed.after(position, &range) {
             Err(Gap::Since(_)) => {
                 // Share the limit on concurrent disk reads, because a watch that is far behind reads a lot.
-                let _place = watching.feeds.shared.disk_reads.acquire().await;
-                feed.noted_after(place, &range).await
+                let _permit = watcher.feeds.shared.disk_reads.acquire().await;
+                feed.history_after(position, &range).await
             }
             found => found,
         };
@@ -91,43 +91,45 @@ async fn near(
             Ok(found) if found.range.covers(&range) => found,
             // The keys have moved, or another node may still have the changes that this one lacks.
             Ok(_) | Err(Gap::Ended | Gap::Since(_)) => {
-                if place > told {
-                    watching.tell_all(&range, Portion { changes: Vec::new(), reached: place }, None).await?;
+                if position > reported {
+                    watcher.send_batch(&range, ChangeBatch { changes: Vec::new(), reached: position }, None).await?;
                 }
-                tokio::time::sleep(LOOK).await;
-                return Ok(vec![(range, place)]);
+                tokio::time::sleep(REOPEN_BACKOFF).await;
+                return Ok(vec![(range, position)]);
             }
         };
         found.changes.retain(|change| range.contains(&change.key));
-        let Ok(past) = past_of(feed, watching) else { return Ok(vec![(range, place)]) };
-        let has_news = watching.tell(&range, Portion { changes: found.changes, reached: found.reached }, past).await?;
-        place = found.reached;
-        if has_news {
-            told = place;
+        let Ok(history) = history_view(feed, watcher) else { return Ok(vec![(range, position)]) };
+        let has_changes = watcher
+            .send_matching(&range, ChangeBatch { changes: found.changes, reached: found.reached }, history)
+            .await?;
+        position = found.reached;
+        if has_changes {
+            reported = position;
             continue;
         }
-        if place > told {
+        if position > reported {
             // Report progress now, so that the client can resume from here even if no change follows for long.
-            watching.tell_all(&range, Portion { changes: Vec::new(), reached: place }, None).await?;
-            told = place;
+            watcher.send_batch(&range, ChangeBatch { changes: Vec::new(), reached: position }, None).await?;
+            reported = position;
         }
-        let Some(mut seat) = feed.join(&watching.which, watching.slots, &range, place) else {
+        let Some(mut subscription) = feed.join(&watcher.selector, watcher.slots, &range, position) else {
             if feed.has_ended() {
-                return Ok(vec![(range, place)]);
+                return Ok(vec![(range, position)]);
             }
             tokio::task::yield_now().await;
             continue;
         };
         loop {
-            match seat.next().await {
-                Ok(portion) => {
-                    let Ok(past) = past_of(feed, watching) else { return Ok(vec![(range, place)]) };
-                    place = place.max(portion.reached);
-                    watching.tell_all(&range, portion, past).await?;
-                    told = place;
+            match subscription.next().await {
+                Ok(batch) => {
+                    let Ok(history) = history_view(feed, watcher) else { return Ok(vec![(range, position)]) };
+                    position = position.max(batch.reached);
+                    watcher.send_batch(&range, batch, history).await?;
+                    reported = position;
                 }
                 Err(left_at) => {
-                    place = place.max(left_at);
+                    position = position.max(left_at);
                     break;
                 }
             }
@@ -135,30 +137,30 @@ async fn near(
     }
 }
 
-async fn far(
-    Far { mut answers, requests: _requests }: Far,
+async fn follow_remote(
+    Remote { mut answers, requests: _requests }: Remote,
     range: KeyRange,
-    place: Timestamp,
-    watching: &Watching,
-) -> Result<Left, ServiceError> {
+    position: Timestamp,
+    watcher: &Watcher,
+) -> Result<ResumePoints, ServiceError> {
     let mut positions = Positions::default();
     let mut begun = Vec::new();
-    positions.reach(&range, place);
+    positions.reach(&range, position);
     // If the connection breaks for any reason, the part resumes at another node.
     while let Ok(Some(WatchResponse { response: Some(response), .. })) = answers.message().await {
         match response {
             Response::Started(_) => {}
             Response::Changes(changes) => {
-                if let Some(told) = &changes.position
-                    && let Some(own) = KeyRange::new(told.start.clone(), told.end.clone())
+                if let Some(reported) = &changes.position
+                    && let Some(own) = KeyRange::new(reported.start.clone(), reported.end.clone())
                 {
-                    positions.reach(&own, Timestamp(told.place));
+                    positions.reach(&own, Timestamp(reported.place));
                 }
                 // Relay only complete commands. After a failover, the next node would repeat a partial one.
                 let goes_on = changes.goes_on;
                 begun.push(changes);
                 if !goes_on {
-                    watching.pass_on(std::mem::take(&mut begun)).await?;
+                    watcher.relay(std::mem::take(&mut begun)).await?;
                 }
             }
             Response::Ended(failure) => {
@@ -170,5 +172,5 @@ async fn far(
             }
         }
     }
-    Ok(positions.iter().map(|(range, place)| (range.clone(), place)).collect())
+    Ok(positions.iter().map(|(range, position)| (range.clone(), position)).collect())
 }

@@ -26,9 +26,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
-use super::index::Which;
-use super::part::Left;
-use super::watching::{self, Wants, Watching, span};
+use super::index::KeySelector;
+use super::part::ResumePoints;
+use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
 use crate::errors::overloaded;
 use crate::panics;
@@ -42,9 +42,9 @@ const WATCHES_MAX: usize = 16_384;
 pub const UNSENT: usize = 2;
 
 /// The active watches of a stream, by id. Removing an entry cancels its watch.
-type Running = Arc<Mutex<HashMap<u64, DropGuard>>>;
+type ActiveWatches = Arc<Mutex<HashMap<u64, DropGuard>>>;
 
-impl Which {
+impl KeySelector {
     fn of(keys: Option<Keys>) -> Self {
         match keys {
             None => Self::Prefix(Bytes::new()),
@@ -93,7 +93,7 @@ pub async fn run(
     out: mpsc::Sender<WatchResponse>,
 ) {
     let mut requests = std::pin::pin!(requests);
-    let running = Running::default();
+    let running = ActiveWatches::default();
     loop {
         let next = tokio::select! {
             next = requests.next() => next,
@@ -129,18 +129,18 @@ fn begin(
     caller: &Caller,
     (id, start): (u64, StartWatch),
     out: &mpsc::Sender<WatchResponse>,
-    running: &Running,
+    running: &ActiveWatches,
 ) -> Result<(), Explained> {
     let shared = &feeds.shared;
     let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes } = start;
-    let wants = Wants { keys_only, previous, puts: !without_puts, deletes: !without_deletes };
+    let options = WatchOptions { keys_only, previous, puts: !without_puts, deletes: !without_deletes };
     let mut header = header_of(&header).clone();
     if *caller != Caller::Node && shared.view.load().access().is_required() {
         header.hops = 0;
     }
-    let which = Which::of(keys);
+    let selector = KeySelector::of(keys);
     let mut faults = Faults::default();
-    which.check(&mut faults);
+    selector.check(&mut faults);
     let known = slots.and_then(Slots::from_pb);
     if slots.is_some() && known.is_none() {
         faults.add("start.slots", format!("must be slots below {SLOTS}, in ascending order"));
@@ -178,15 +178,15 @@ fn begin(
     let after = if header.hops == 0 { marker::accept(after, shared.cluster_id(), keyspace)? } else { after };
     let after =
         Positions::from_pb(&after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
-    let whole = if header.hops == 0 { span(&space, &which) } else { keys::keyspace_range(space.id) };
-    let from = watching::begin(&space, &which, known, &after);
-    let is_lost = from.is_empty() && !watching::begin(&space, &which, known, &Positions::default()).is_empty();
+    let whole = if header.hops == 0 { span(&space, &selector) } else { keys::keyspace_range(space.id) };
+    let from = watcher::begin(&space, &selector, known, &after);
+    let is_lost = from.is_empty() && !watcher::begin(&space, &selector, known, &Positions::default()).is_empty();
     if is_lost || after.iter().any(|(range, _): (&KeyRange, _)| !whole.covers(range)) {
         return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys").into());
     }
     // In a hash keyspace, the encoded ranges already select the slots.
     let slots = known.filter(|_| space.layout == Layout::Range);
-    let watching = Watching {
+    let watcher = Watcher {
         id,
         feeds: Arc::clone(feeds),
         caller: caller.clone(),
@@ -195,19 +195,19 @@ fn begin(
         header,
         space,
         generation: marker::generation(keyspace),
-        which,
+        selector,
         slots,
-        wants,
-        telling: Default::default(),
+        options,
+        send_lock: Default::default(),
         out: out.clone(),
     };
-    watching.check()?;
-    Ok(spawn(watching, from, running)?)
+    watcher.check()?;
+    Ok(spawn(watcher, from, running)?)
 }
 
 /// Registers a watch on its stream and runs it.
-fn spawn(watching: Watching, from: Left, running: &Running) -> Result<(), ServiceError> {
-    let id = watching.id;
+fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Result<(), ServiceError> {
+    let id = watcher.id;
     let stop = CancellationToken::new();
     {
         let mut running = running.lock();
@@ -220,19 +220,19 @@ fn spawn(watching: Watching, from: Left, running: &Running) -> Result<(), Servic
         running.insert(id, stop.clone().drop_guard());
     }
     let running = Arc::clone(running);
-    let feeds = Arc::clone(&watching.feeds);
+    let feeds = Arc::clone(&watcher.feeds);
     let tasks = feeds.tasks.clone();
     tasks.spawn(async move {
         feeds.metrics.watches.inc();
         let goes_on = async {
             let run = contain_future(Scope::Request, async {
-                panic_failpoint!("watch.run", watching.which.to_pb());
-                watching.run(from).await
+                panic_failpoint!("watch.run", watcher.selector.to_pb());
+                watcher.run(from).await
             });
             if let Err(error) = run.await.unwrap_or_else(|panicked| Err(panics::error(panicked).into())) {
                 // Keep the guard, because dropping it would cancel this task before the error is sent.
                 let _stop = running.lock().remove(&id);
-                let _ = watching.out.send(ended(id, &error)).await;
+                let _ = watcher.out.send(ended(id, &error)).await;
             }
         };
         stop.run_until_cancelled(feeds.stop.run_until_cancelled(goes_on)).await;

@@ -25,14 +25,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
 
-use crate::connections::places::{Peer, Place, Places};
+use crate::connections::places::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::{Stream, begins};
 
 /// Idle timeout. It exceeds the longest request, and the idle timeouts of common HTTP client pools.
-const IDLE: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 
 /// A listener that limits the number of new connections. Further ones wait in the kernel's accept queue.
-pub(super) struct Limited {
+pub(super) struct LimitedListener {
     pub(super) listener: TcpListener,
     pub(super) tls: Arc<Acceptor>,
     pub(super) places: Arc<Semaphore>,
@@ -42,7 +42,7 @@ pub(super) struct Limited {
 
 /// A request's handle to its connection.
 #[derive(Clone, Debug)]
-pub(super) struct Remote {
+pub(super) struct ConnectionHandle {
     pub(super) address: SocketAddr,
     state: Arc<Mutex<State>>,
 }
@@ -51,60 +51,61 @@ pub(super) struct Remote {
 struct State {
     is_secured: bool,
     until: Instant,
-    first_place: Option<OwnedSemaphorePermit>,
-    place: Option<Arc<Place>>,
+    probe_permit: Option<OwnedSemaphorePermit>,
+    place: Option<Arc<ConnectionPermit>>,
 }
 
-impl Remote {
+impl ConnectionHandle {
     pub(super) fn is_secured(&self) -> bool {
         self.state.lock().is_secured
     }
 
     /// Moves the connection to the client pool and returns its peer, or `None` if the pool is exhausted.
-    pub(super) fn client(&self, places: &Places) -> Option<Peer> {
+    pub(super) fn client(&self, places: &ConnectionLimiter) -> Option<Peer> {
         let mut state = self.state.lock();
         let place = state.place.clone().or_else(|| Some(places.take()).filter(|place| !place.is_late()))?;
-        state.first_place = None;
+        state.probe_permit = None;
         state.place = Some(Arc::clone(&place));
-        state.until = Instant::now() + IDLE;
+        state.until = Instant::now() + IDLE_TIMEOUT;
         // Ignore client certificates, because a browser would present one on behalf of any web page.
         Some(Peer { place, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true })
     }
 }
 
-impl Connected<IncomingStream<'_, Limited>> for Remote {
-    fn connect_info(stream: IncomingStream<'_, Limited>) -> Self {
+impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionHandle {
+    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         Self { address: *stream.remote_addr(), state: Arc::clone(&stream.io().state) }
     }
 }
 
 /// A connection that fails after its deadline and releases its permit when dropped.
-pub(super) struct Placed {
-    stream: Begun,
+pub(super) struct TimedConnection {
+    stream: HandshakeState,
     state: Arc<Mutex<State>>,
     life: Pin<Box<Sleep>>,
 }
 
 /// The state of a connection's handshake. It runs on the first read, so that it does not delay the accept loop.
-enum Begun {
-    Begins(BoxFuture<'static, Option<Stream>>),
-    Speaks(Stream),
+enum HandshakeState {
+    Handshaking(BoxFuture<'static, Option<Stream>>),
+    Established(Stream),
     /// The client disconnected, or the TLS handshake failed.
     Ended,
 }
 
-impl axum::serve::Listener for Limited {
-    type Io = Placed;
+impl axum::serve::Listener for LimitedListener {
+    type Io = TimedConnection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Placed, SocketAddr) {
-        let first_place = Arc::clone(&self.places).acquire_owned().await.ok();
+    async fn accept(&mut self) -> (TimedConnection, SocketAddr) {
+        let probe_permit = Arc::clone(&self.places).acquire_owned().await.ok();
         let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
         let tls = Arc::clone(&self.tls);
         let until = Instant::now() + self.life;
-        let stream = Begun::Begins(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
-        let state = Arc::new(Mutex::new(State { is_secured: false, until, first_place, place: None }));
-        (Placed { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, address)
+        let stream =
+            HandshakeState::Handshaking(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
+        let state = Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, place: None }));
+        (TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)) }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -112,7 +113,7 @@ impl axum::serve::Listener for Limited {
     }
 }
 
-impl Placed {
+impl TimedConnection {
     fn check_life(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while self.life.as_mut().poll(cx).is_ready() {
             let until = self.state.lock().until;
@@ -125,22 +126,22 @@ impl Placed {
     }
 }
 
-impl AsyncRead for Placed {
+impl AsyncRead for TimedConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check_life(cx)?;
-        if let Begun::Begins(begins) = &mut self.stream {
+        if let HandshakeState::Handshaking(begins) = &mut self.stream {
             // Treat a connection that sends nothing as closed.
             let begun = ready!(begins.as_mut().poll(cx));
             self.state.lock().is_secured = matches!(begun, Some(Either::Right(_)));
-            self.stream = begun.map_or(Begun::Ended, Begun::Speaks);
+            self.stream = begun.map_or(HandshakeState::Ended, HandshakeState::Established);
         }
-        let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
+        let HandshakeState::Established(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
         Pin::new(stream).poll_read(cx, buf)
     }
 }
 
 /// Nothing is written before the first request was read.
-impl AsyncWrite for Placed {
+impl AsyncWrite for TimedConnection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[io::IoSlice::new(buf)])
     }
@@ -151,13 +152,13 @@ impl AsyncWrite for Placed {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_life(cx)?;
-        let Begun::Speaks(stream) = &mut self.stream else {
+        let HandshakeState::Established(stream) = &mut self.stream else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
         let written = ready!(Pin::new(stream).poll_write_vectored(cx, bufs));
         let mut state = self.state.lock();
         if state.place.is_some() {
-            state.until = Instant::now() + IDLE;
+            state.until = Instant::now() + IDLE_TIMEOUT;
         }
         Poll::Ready(written)
     }
@@ -168,12 +169,12 @@ impl AsyncWrite for Placed {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
+        let HandshakeState::Established(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
         Pin::new(stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Begun::Speaks(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
+        let HandshakeState::Established(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
         Pin::new(stream).poll_shutdown(cx)
     }
 }

@@ -88,8 +88,8 @@ fn of_replicas(now: &mut Registry, states: &[ReplicaState]) {
     let no_quorum = family("kv_shard_no_quorum", "1 while this node's replica leads but cannot reach a quorum");
     let term = family("kv_shard_term", "Raft term of this node's replica");
     let last = family("kv_shard_last_index", "Last index in the Raft log");
-    let committed = family("Last committed Raft log index", "Committed index");
-    let applied = family("Last applied Raft log index", "Applied index");
+    let committed = family("kv_shard_committed_index", "Last committed Raft log index");
+    let applied = family("kv_shard_applied_index", "Last applied Raft log index");
     let durable = family("kv_shard_durable_index", "Last applied index that is durable without the Raft log");
     let purged = family("kv_shard_purged_index", "Index up to which the Raft log was compacted");
     let bytes = family("kv_shard_data_bytes", "Estimated size of the replica's data");

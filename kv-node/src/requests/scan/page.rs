@@ -29,7 +29,7 @@ const MOVES_MAX: usize = 4096;
 const KEYS_MAX: usize = 100_000;
 
 /// Number of keys between deadline checks.
-const KEYS_PER_LOOK: usize = 1024;
+const KEYS_PER_DEADLINE_CHECK: usize = 1024;
 
 /// The parameters for reading one page.
 #[derive(Clone, Debug)]
@@ -118,7 +118,7 @@ impl Ranges<'_> {
         self.asked += 1;
         let is_late = || Instant::now() >= self.job.deadline;
         if self.range.contains(key) {
-            let late = self.asked.is_multiple_of(KEYS_PER_LOOK) && is_late();
+            let late = self.asked.is_multiple_of(KEYS_PER_DEADLINE_CHECK) && is_late();
             return match () {
                 () if late || self.asked > KEYS_MAX => Turn::Pause(key.clone()),
                 () if self.job.bounds.takes(key) => Turn::Take,

@@ -20,7 +20,7 @@ use crate::security::access::credentials::{Shown, is_same};
 pub enum Caller {
     /// A client without credentials.
     #[default]
-    Anyone,
+    Anonymous,
     /// A client whose credentials were rejected for this reason.
     Nobody(String),
     /// Another node of the cluster.
@@ -42,7 +42,7 @@ pub enum Standing {
 
 /// The keys that an operation accesses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reach<'a> {
+pub enum KeyScope<'a> {
     /// One key.
     Key(&'a [u8]),
     /// All keys of a range.
@@ -50,32 +50,32 @@ pub enum Reach<'a> {
     /// No particular key: a grant on any part of the keyspace suffices.
     Some,
     /// An internal operation that only nodes may request.
-    OfNodes,
+    NodesOnly,
 }
 
-impl Reach<'_> {
+impl KeyScope<'_> {
     /// Whether `rights` allow `verb` on these keys. A grant on a prefix includes the locks and consumer groups whose names begin with it.
     #[must_use]
     pub fn is_granted(&self, rights: &Rights, verb: Verb, keyspace: u32) -> bool {
-        let allows = |reach: &Reach<'_>| match reach {
-            Reach::Key(key) => rights.allow_key(verb, keyspace, key),
-            Reach::Range(range) => rights.allow_range(verb, keyspace, range),
-            Reach::Some => rights.allow_some(verb, keyspace),
-            Reach::OfNodes => false,
+        let allows = |reach: &KeyScope<'_>| match reach {
+            KeyScope::Key(key) => rights.allow_key(verb, keyspace, key),
+            KeyScope::Range(range) => rights.allow_range(verb, keyspace, range),
+            KeyScope::Some => rights.allow_some(verb, keyspace),
+            KeyScope::NodesOnly => false,
         };
         allows(self) || self.by_name().is_some_and(|by_name| allows(&by_name))
     }
 
     /// Strips the reserved prefix from the keys of locks and consumer groups, because grants apply to their names.
-    fn by_name(&self) -> Option<Reach<'_>> {
+    fn by_name(&self) -> Option<KeyScope<'_>> {
         [LOCK_PREFIX, CONSUMER_PREFIX].into_iter().map(str::as_bytes).find_map(|prefix| match self {
-            Self::Key(key) => key.strip_prefix(prefix).map(Reach::Key),
+            Self::Key(key) => key.strip_prefix(prefix).map(KeyScope::Key),
             Self::Range(range) => {
                 let start = range.start().slice_ref(range.start().strip_prefix(prefix)?);
                 let end = range.end().slice_ref(range.end().strip_prefix(prefix)?);
-                KeyRange::new(start, end).map(Reach::Range)
+                KeyRange::new(start, end).map(KeyScope::Range)
             }
-            Self::Some | Self::OfNodes => None,
+            Self::Some | Self::NodesOnly => None,
         })
     }
 }
@@ -83,7 +83,7 @@ impl Reach<'_> {
 /// Why a node that is cut off from the catalog is not ready for a caller.
 pub const UNCHECKED: &str = "it does not know these credentials, and cannot reach the catalog to check them";
 
-const ASKED: &str = "this cluster requires authentication: configure the client with TLS and an API key or password; for kvctl, \
+const AUTHENTICATION_REQUIRED: &str = "this cluster requires authentication: configure the client with TLS and an API key or password; for kvctl, \
  run `kvctl login` or put an API key in KV_TOKEN_FILE";
 
 impl Caller {
@@ -91,7 +91,7 @@ impl Caller {
     #[must_use]
     pub fn name(&self, access: &Access) -> String {
         let user = match self {
-            Self::Anyone | Self::Nobody(_) => return "anyone".to_owned(),
+            Self::Anonymous | Self::Nobody(_) => return "anyone".to_owned(),
             Self::Node => return "node".to_owned(),
             Self::Operator => return "operator".to_owned(),
             Self::User(Shown::Token(claims)) => access.user(claims.user_id),
@@ -107,9 +107,9 @@ impl Caller {
         match self {
             Self::Node | Self::Operator => Ok(Standing::Free),
             Self::Nobody(why) => Err(unknown(why)),
-            Self::Anyone if access.is_required() => Err(unknown(ASKED)),
-            Self::Anyone => Ok(Standing::Free),
-            Self::User(shown) => user(shown, access, now_ms).map(Standing::Bound),
+            Self::Anonymous if access.is_required() => Err(unknown(AUTHENTICATION_REQUIRED)),
+            Self::Anonymous => Ok(Standing::Free),
+            Self::User(credential) => user(credential, access, now_ms).map(Standing::Bound),
         }
     }
 
@@ -117,7 +117,7 @@ impl Caller {
     #[must_use]
     pub fn may_be_newer_than(&self, access: &Access) -> bool {
         match self {
-            Self::Anyone | Self::Nobody(_) | Self::Node | Self::Operator => false,
+            Self::Anonymous | Self::Nobody(_) | Self::Node | Self::Operator => false,
             Self::User(Shown::Token(claims)) => {
                 access.user(claims.user_id).is_none_or(|known| known.user.password_version < claims.password_version)
             }
@@ -127,8 +127,8 @@ impl Caller {
     }
 }
 
-fn user(shown: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Principal>, ServiceError> {
-    match shown {
+fn user(credential: &Shown, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Principal>, ServiceError> {
+    match credential {
         Shown::Token(claims) => {
             let principal = access.user(claims.user_id).ok_or_else(|| unknown("the user of this token was deleted"))?;
             if principal.user.password_version != claims.password_version {
@@ -186,17 +186,22 @@ impl Standing {
     }
 
     /// Checks a permission on keys of a keyspace.
-    pub fn may_touch(&self, verb: Verb, (keyspace, name): (u32, &str), reach: &Reach<'_>) -> Result<(), ServiceError> {
+    pub fn may_touch(
+        &self,
+        verb: Verb,
+        (keyspace, name): (u32, &str),
+        reach: &KeyScope<'_>,
+    ) -> Result<(), ServiceError> {
         let Self::Bound(principal) = self else { return Ok(()) };
         if reach.is_granted(&principal.rights, verb, keyspace) {
             return Ok(());
         }
         let does = if verb == Verb::Write { "write" } else { "read" };
         let mut what = match reach {
-            Reach::Key(key) => format!("{does} key {:?} of keyspace {name:?}", key.escape_ascii().to_string()),
-            Reach::Range(_) => format!("{does} all keys of this range of keyspace {name:?}"),
-            Reach::Some => format!("{does} keyspace {name:?}"),
-            Reach::OfNodes => "act as a node".to_owned(),
+            KeyScope::Key(key) => format!("{does} key {:?} of keyspace {name:?}", key.escape_ascii().to_string()),
+            KeyScope::Range(_) => format!("{does} all keys of this range of keyspace {name:?}"),
+            KeyScope::Some => format!("{does} keyspace {name:?}"),
+            KeyScope::NodesOnly => "act as a node".to_owned(),
         };
         if reach.by_name().is_some() {
             what += &format!(": begin the name of the lock or consumer with a prefix that the user may {does}");
@@ -215,7 +220,7 @@ pub fn unknown(why: &str) -> ServiceError {
 mod tests {
     use kv_proto::pb::access::v1::{Grant, Key, Role, SecurityMode, User};
 
-    use super::super::credentials::{Claims, NewKey};
+    use super::super::credentials::{Claims, NewApiKey};
     use super::*;
 
     fn access(mode: SecurityMode, user: User) -> Access {
@@ -231,46 +236,46 @@ mod tests {
     #[test]
     fn who_says_nothing_may_everything_until_the_cluster_asks() {
         for mode in [SecurityMode::Unspecified, SecurityMode::Open, SecurityMode::Started] {
-            assert!(matches!(Caller::Anyone.standing(&access(mode, ann()), || 0), Ok(Standing::Free)));
+            assert!(matches!(Caller::Anonymous.standing(&access(mode, ann()), || 0), Ok(Standing::Free)));
         }
         let closed = access(SecurityMode::Required, ann());
-        assert!(matches!(Caller::Anyone.standing(&closed, || 0), Err(ServiceError::Unauthenticated { .. })));
+        assert!(matches!(Caller::Anonymous.standing(&closed, || 0), Err(ServiceError::Unauthenticated { .. })));
         assert!(matches!(Caller::Node.standing(&closed, || 0), Ok(Standing::Free)));
     }
 
     #[test]
     fn a_token_ends_with_its_password_and_its_user() {
-        let shown =
+        let credential =
             |password_version| Caller::User(Shown::Token(Claims { user_id: 7, password_version, expires_ms: 10 }));
         let closed = access(SecurityMode::Required, ann());
-        let standing = shown(2).standing(&closed, || 5).unwrap();
-        assert!(standing.may_touch(Verb::Read, (3, "x"), &Reach::Key(b"a:1")).is_ok());
-        let refused = standing.may_touch(Verb::Write, (3, "x"), &Reach::Key(b"a:1")).unwrap_err();
+        let standing = credential(2).standing(&closed, || 5).unwrap();
+        assert!(standing.may_touch(Verb::Read, (3, "x"), &KeyScope::Key(b"a:1")).is_ok());
+        let refused = standing.may_touch(Verb::Write, (3, "x"), &KeyScope::Key(b"a:1")).unwrap_err();
         assert_eq!(refused.to_string(), "user \"ann\" may not write key \"a:1\" of keyspace \"x\"");
         assert!(standing.may(Verb::Manage, "make users").is_err());
-        assert!(shown(1).standing(&closed, || 5).is_err() && shown(2).standing(&closed, || 10).is_err());
-        assert!(shown(2).standing(&access(SecurityMode::Required, User { user_id: 8, ..ann() }), || 5).is_err());
+        assert!(credential(1).standing(&closed, || 5).is_err() && credential(2).standing(&closed, || 10).is_err());
+        assert!(credential(2).standing(&access(SecurityMode::Required, User { user_id: 8, ..ann() }), || 5).is_err());
     }
 
     #[test]
     fn a_prefix_includes_the_locks_and_consumers_named_under_it() {
         let access = access(SecurityMode::Required, ann());
         let standing = Standing::Bound(Arc::clone(access.user(7).unwrap()));
-        let may = |verb, reach: Reach<'_>| standing.may_touch(verb, (3, "x"), &reach);
-        let range = |start: &'static str, end: &'static str| Reach::Range(KeyRange::new(start, end).unwrap());
+        let may = |verb, reach: KeyScope<'_>| standing.may_touch(verb, (3, "x"), &reach);
+        let range = |start: &'static str, end: &'static str| KeyScope::Range(KeyRange::new(start, end).unwrap());
         for key in ["lock:{a:job}", "lock:{a:job}:7", "consumer:{a:mails}:part:0"] {
-            assert!(may(Verb::Read, Reach::Key(key.as_bytes())).is_ok(), "{key}");
-            assert!(may(Verb::Write, Reach::Key(key.as_bytes())).is_err(), "{key}");
+            assert!(may(Verb::Read, KeyScope::Key(key.as_bytes())).is_ok(), "{key}");
+            assert!(may(Verb::Write, KeyScope::Key(key.as_bytes())).is_err(), "{key}");
         }
         for key in ["lock:{a}:7", "lock:{b:a:}", "lock:a:job", "consumer:{", "lock:{lock:{a:"] {
-            assert!(may(Verb::Read, Reach::Key(key.as_bytes())).is_err(), "{key}");
+            assert!(may(Verb::Read, KeyScope::Key(key.as_bytes())).is_err(), "{key}");
         }
         assert!(may(Verb::Read, range("lock:{a:job}:", "lock:{a:job};")).is_ok());
         for end in ["lock:{b", "lock:|", ""] {
             assert!(may(Verb::Read, range("lock:{a:", end)).is_err(), "{end}");
         }
         assert!(may(Verb::Read, range("consumer:{a:", "lock:{a;")).is_err());
-        let refusal = may(Verb::Read, Reach::Key(b"lock:{job}")).unwrap_err().to_string();
+        let refusal = may(Verb::Read, KeyScope::Key(b"lock:{job}")).unwrap_err().to_string();
         assert!(refusal.ends_with("with a prefix that the user may read"), "{refusal}");
     }
 
@@ -294,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_key_ends_when_it_expires_or_is_deleted() {
-        let NewKey { id, hash, .. } = NewKey::draw().unwrap();
+        let NewApiKey { id, hash, .. } = NewApiKey::draw().unwrap();
         let key = Key { key_id: id.clone(), hash: hash.clone().into(), expires_ms: 10, ..Key::default() };
         let closed = access(SecurityMode::Required, User { keys: vec![key], ..ann() });
         let caller = Caller::User(Shown::Key { id: id.clone(), hash });

@@ -65,15 +65,15 @@ pub enum Shown {
 
 /// A kind of signed token. Each kind derives its own HMAC key from the cluster secret, so `purpose` must never change.
 #[derive(Clone, Copy, Debug)]
-struct Signed {
+struct TokenKind {
     prefix: &'static str,
     purpose: &'static str,
 }
 
-const TOKENS: Signed = Signed { prefix: TOKEN, purpose: "tokens" };
-const INVITATIONS: Signed = Signed { prefix: "kvjoin-", purpose: "invitations" };
+const TOKENS: TokenKind = TokenKind { prefix: TOKEN, purpose: "tokens" };
+const JOIN_TOKENS: TokenKind = TokenKind { prefix: "kvjoin-", purpose: "invitations" };
 
-impl Signed {
+impl TokenKind {
     fn key(self, secret: &ClusterSecret) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &secret.derive(self.purpose))
     }
@@ -106,7 +106,7 @@ pub fn token(secret: &ClusterSecret, claims: Claims) -> String {
 
 /// A join token: admits one new node to the cluster, and names the CA that the node must trust.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Invitation {
+pub struct JoinToken {
     /// The fingerprint of the cluster's CA.
     #[prost(string, tag = "1")]
     pub authority: String,
@@ -118,7 +118,7 @@ pub struct Invitation {
     pub expires_ms: u64,
 }
 
-impl Invitation {
+impl JoinToken {
     /// Generates a token. Returns `None` if the system's random source fails.
     #[must_use]
     pub fn draw(authority: String, expires_ms: u64) -> Option<Self> {
@@ -130,19 +130,19 @@ impl Invitation {
     /// Returns the signed text to give to the new node.
     #[must_use]
     pub fn text(&self, secret: &ClusterSecret) -> String {
-        INVITATIONS.sign(secret, self)
+        JOIN_TOKENS.sign(secret, self)
     }
 
     /// Verifies and decodes a token. Returns `None` unless one of `secrets` signed it.
     #[must_use]
     pub fn open(secrets: &[ClusterSecret], text: &str) -> Option<Self> {
-        INVITATIONS.open(secrets, text)
+        JOIN_TOKENS.open(secrets, text)
     }
 
     /// Decodes a token without verifying it, for the joining node, which lacks the cluster secret.
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
-        Self::decode(INVITATIONS.parts(text)?.0.as_slice()).ok()
+        Self::decode(JOIN_TOKENS.parts(text)?.0.as_slice()).ok()
     }
 }
 
@@ -173,7 +173,7 @@ pub fn is_same(one: &[u8], other: &[u8]) -> bool {
 }
 
 /// A newly generated API key.
-pub struct NewKey {
+pub struct NewApiKey {
     /// The public id.
     pub id: String,
     /// The complete API key, as the client presents it.
@@ -182,7 +182,7 @@ pub struct NewKey {
     pub hash: Vec<u8>,
 }
 
-impl NewKey {
+impl NewApiKey {
     /// Generates an API key. Returns `None` if the system's random source fails.
     #[must_use]
     pub fn draw() -> Option<Self> {
@@ -215,10 +215,10 @@ pub fn is_password_hash(text: &str) -> bool {
 /// users have passwords.
 #[must_use]
 pub fn is_password(password: &str, kept: &str) -> bool {
-    const NOBODYS: &str =
+    const DUMMY_HASH: &str =
         "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
     let is_theirs = !kept.is_empty();
-    let kept = PasswordHash::new(if is_theirs { kept } else { NOBODYS });
+    let kept = PasswordHash::new(if is_theirs { kept } else { DUMMY_HASH });
     let fits = kept.is_ok_and(|kept| Argon2::default().verify_password(password.as_bytes(), &kept).is_ok());
     fits && is_theirs
 }
@@ -243,20 +243,20 @@ mod tests {
     #[test]
     fn an_invitation_is_no_token() {
         let secret = ClusterSecret::generate().unwrap();
-        let invitation = Invitation::draw("sha256:00".into(), 7).unwrap();
+        let invitation = JoinToken::draw("sha256:00".into(), 7).unwrap();
         let text = invitation.text(&secret);
-        assert_eq!(Invitation::read(&text), Some(invitation.clone()));
-        assert_eq!(Invitation::open(std::slice::from_ref(&secret), &text), Some(invitation));
-        assert_eq!(Invitation::open(&[ClusterSecret::generate().unwrap()], &text), None);
+        assert_eq!(JoinToken::read(&text), Some(invitation.clone()));
+        assert_eq!(JoinToken::open(std::slice::from_ref(&secret), &text), Some(invitation));
+        assert_eq!(JoinToken::open(&[ClusterSecret::generate().unwrap()], &text), None);
         assert_eq!(read(&[secret], &text.replace("kvjoin-", TOKEN)), None);
     }
 
     #[test]
     fn a_key_is_known_by_its_hash() {
-        let key = NewKey::draw().unwrap();
+        let key = NewApiKey::draw().unwrap();
         let Some(Shown::Key { id, hash }) = read(&[], &key.text) else { panic!("it is a key") };
         assert!(id == key.id && is_same(&hash, &key.hash));
-        let other = NewKey::draw().unwrap();
+        let other = NewApiKey::draw().unwrap();
         assert!(!is_same(&other.hash, &key.hash));
         assert_eq!(read(&[], "kvkey-0011"), None);
         assert_eq!(read(&[], "something else"), None);

@@ -226,8 +226,8 @@ mod tests {
         let wrong =
             [with("iss", json!("x")), with("aud", json!("x")), with("exp", json!(now - 60)), with("sub", json!(7))];
         for exp in [json!(u64::MAX), json!(1e300), json!(now as f64 + 60.5)] {
-            let shown = provider.read(&token(header.clone(), with("exp", exp.clone())));
-            assert!(matches!(shown, Ok(Shown::Named { expires_ms, .. }) if expires_ms > now * 1000), "{exp}");
+            let credential = provider.read(&token(header.clone(), with("exp", exp.clone())));
+            assert!(matches!(credential, Ok(Shown::Named { expires_ms, .. }) if expires_ms > now * 1000), "{exp}");
         }
         for claims in wrong.into_iter().chain([with("nbf", json!(now + 86_400)), with("exp", Value::Null)]) {
             assert!(provider.read(&token(header.clone(), claims.clone())).is_err(), "{claims}");

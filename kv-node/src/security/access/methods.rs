@@ -5,47 +5,47 @@ use kv_proto::pb::access::v1::Verb;
 
 /// The requirement that a method places on its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum AccessRule {
     /// No authentication: the method describes the node or logs the caller in.
-    Nothing,
+    Public,
     /// Any authenticated caller. The handler authorizes the keys or filters the response.
-    Known,
+    Authenticated,
     /// The handler authenticates and authorizes each message itself.
-    Each,
+    PerMessage,
     /// Only nodes of the cluster.
     Node,
     /// This cluster-wide permission.
     Cluster(Verb),
 }
 
-use Need::{Cluster, Each, Known, Node, Nothing};
+use AccessRule::{Authenticated, Cluster, Node, PerMessage, Public};
 use Verb::{Manage, Observe, Operate};
 
 /// Access rules by service and method name.
-const METHODS: &[(&str, &[(&str, Need)])] = &[
+const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
     (
         "kv.v1.KvService",
         &[
-            ("Get", Known),
-            ("Put", Known),
-            ("Delete", Known),
-            ("CompareAndSet", Known),
-            ("BatchGet", Known),
-            ("BatchWrite", Known),
-            ("Transact", Known),
-            ("TakeSnapshot", Known),
-            ("Scan", Known),
-            ("ScanStream", Known),
-            ("Pipeline", Each),
-            ("ListRoutes", Known),
-            ("Watch", Known),
+            ("Get", Authenticated),
+            ("Put", Authenticated),
+            ("Delete", Authenticated),
+            ("CompareAndSet", Authenticated),
+            ("BatchGet", Authenticated),
+            ("BatchWrite", Authenticated),
+            ("Transact", Authenticated),
+            ("TakeSnapshot", Authenticated),
+            ("Scan", Authenticated),
+            ("ScanStream", Authenticated),
+            ("Pipeline", PerMessage),
+            ("ListRoutes", Authenticated),
+            ("Watch", Authenticated),
         ],
     ),
     (
         "kv.access.v1.AccessService",
         &[
-            ("Login", Nothing),
-            ("GetCaller", Known),
+            ("Login", Public),
+            ("GetCaller", Authenticated),
             ("ListUsers", Cluster(Manage)),
             ("SaveUser", Cluster(Manage)),
             ("DeleteUser", Cluster(Manage)),
@@ -77,7 +77,7 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
         &[
             ("GetCatalog", Cluster(Observe)),
             ("ListNodes", Cluster(Observe)),
-            ("GetNodeStatus", Known),
+            ("GetNodeStatus", Authenticated),
             ("ListKeyspaces", Cluster(Observe)),
             ("ListShards", Cluster(Observe)),
             ("ListActions", Cluster(Observe)),
@@ -121,7 +121,7 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
     (
         "kv.raft.v1.PeerService",
         &[
-            ("Join", Each),
+            ("Join", PerMessage),
             ("Introduce", Node),
             ("FetchCatalog", Node),
             ("ReplicaStep", Node),
@@ -131,20 +131,20 @@ const METHODS: &[(&str, &[(&str, Need)])] = &[
             ("FetchLoads", Node),
         ],
     ),
-    ("kv.redis.v1.RedisService", &[("Execute", Known)]),
+    ("kv.redis.v1.RedisService", &[("Execute", Authenticated)]),
     ("kv.redis.v1.RedisPeerService", &[("Evaluate", Node), ("Relay", Node)]),
     ("kv.raft.v1.TransportService", &[("Exchange", Node), ("SendSnapshot", Node)]),
-    ("grpc.health.v1.Health", &[("Check", Nothing), ("Watch", Nothing)]),
-    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", Nothing)]),
-    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", Nothing)]),
+    ("grpc.health.v1.Health", &[("Check", Public), ("Watch", Public)]),
+    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", Public)]),
+    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", Public)]),
 ];
 
 /// Returns the access rule for a request path such as `/kv.v1.KvService/Get`.
 #[must_use]
-pub fn need(path: &str) -> Option<Need> {
+pub fn access_rule(path: &str) -> Option<AccessRule> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     let (_, methods) = METHODS.iter().find(|(known, _)| *known == service)?;
-    methods.iter().find(|(known, _)| *known == name).map(|(_, need)| *need)
+    methods.iter().find(|(known, _)| *known == name).map(|(_, access_rule)| *access_rule)
 }
 
 /// Returns the name of a permission as it appears in roles.
@@ -181,7 +181,7 @@ mod tests {
             })
         });
         let paths: BTreeSet<String> = paths.collect();
-        let missing: Vec<&String> = paths.iter().filter(|path| need(path).is_none()).collect();
+        let missing: Vec<&String> = paths.iter().filter(|path| access_rule(path).is_none()).collect();
         assert!(missing.is_empty(), "{missing:?}");
         let listed = METHODS.iter().flat_map(|(service, methods)| {
             methods.iter().map(move |(name, _)| format!("/{service}/{name}")).filter(|path| path.starts_with("/kv."))

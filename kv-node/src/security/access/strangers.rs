@@ -9,29 +9,29 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Maximum number of addresses that are reported.
-const KEPT_MAX: usize = 64;
+const ADDRESSES_MAX: usize = 64;
 
 /// How long an address is remembered after its last request.
-const LATELY: Duration = Duration::from_secs(600);
+const RETENTION: Duration = Duration::from_secs(600);
 
 /// The IP addresses of recent anonymous clients.
 #[derive(Clone, Default)]
-pub struct Strangers(Arc<Seen>);
+pub struct Strangers(Arc<AddressTable>);
 
 #[derive(Default)]
-struct Seen {
+struct AddressTable {
     called: Mutex<BTreeMap<IpAddr, Instant>>,
     /// Number of open streams per address. A stream can carry requests indefinitely.
     streams: Mutex<BTreeMap<IpAddr, usize>>,
 }
 
 /// Counts an anonymous stream as open until dropped.
-pub struct Open {
-    seen: Arc<Seen>,
+pub struct AnonymousStream {
+    seen: Arc<AddressTable>,
     address: IpAddr,
 }
 
-impl Drop for Open {
+impl Drop for AnonymousStream {
     fn drop(&mut self) {
         let mut streams = self.seen.streams.lock();
         if let Some(count) = streams.get_mut(&self.address) {
@@ -47,25 +47,25 @@ impl Strangers {
     /// Records an anonymous request.
     pub fn note(&self, address: IpAddr) {
         let mut called = self.0.called.lock();
-        if called.len() < KEPT_MAX || called.contains_key(&address) {
+        if called.len() < ADDRESSES_MAX || called.contains_key(&address) {
             called.insert(address, Instant::now());
         }
     }
 
     /// Records an anonymous stream for the lifetime of the returned guard.
     #[must_use]
-    pub fn open(&self, address: IpAddr) -> Open {
+    pub fn open(&self, address: IpAddr) -> AnonymousStream {
         *self.0.streams.lock().entry(address).or_default() += 1;
-        Open { seen: Arc::clone(&self.0), address }
+        AnonymousStream { seen: Arc::clone(&self.0), address }
     }
 
     /// Returns the addresses that sent a request recently or have a stream open.
     #[must_use]
     pub fn lately(&self) -> Vec<IpAddr> {
         let mut called = self.0.called.lock();
-        called.retain(|_, at| at.elapsed() < LATELY);
+        called.retain(|_, at| at.elapsed() < RETENTION);
         let all: BTreeSet<IpAddr> = called.keys().chain(self.0.streams.lock().keys()).copied().collect();
-        all.into_iter().take(KEPT_MAX).collect()
+        all.into_iter().take(ADDRESSES_MAX).collect()
     }
 }
 

@@ -66,7 +66,7 @@ impl Event {
 
     /// Truncates the text fields to their maximum size.
     #[must_use]
-    pub fn cut(mut self) -> Self {
+    pub fn truncated(mut self) -> Self {
         for text in [&mut self.who, &mut self.from, &mut self.does, &mut self.on, &mut self.outcome] {
             let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
             text.truncate(end.unwrap_or_default());
@@ -132,13 +132,13 @@ fn hash(body: &str) -> String {
 
 /// Verifies the hash chain of one node's log, line by line.
 #[derive(Debug, Default)]
-pub struct Check {
+pub struct ChainVerifier {
     last: Option<(u64, String)>,
     /// The first violation found.
     pub wrong: Option<String>,
 }
 
-impl Check {
+impl ChainVerifier {
     /// Verifies the next line. The first line may have any number, because older files are rotated away.
     pub fn line(&mut self, text: &str) -> Option<Line> {
         let next = self.last.as_ref().map_or(1, |(number, _)| number + 1);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     fn wrong(lines: &[String]) -> Option<String> {
-        let mut check = Check::default();
+        let mut check = ChainVerifier::default();
         lines.iter().for_each(|line| _ = check.line(line));
         check.wrong
     }
@@ -197,15 +197,15 @@ mod tests {
             wrong(&lines).unwrap()
         };
         assert!(with(&|lines| lines[2] = lines[2].replace("user 3", "user 4")).contains("line 3 was changed"));
-        assert!(with(&|lines| _ = lines.remove(2)).contains("line 4 follows on line 2"));
-        assert!(with(&|lines| lines.swap(1, 2)).contains("line 3 follows on line 1"));
+        assert!(with(&|lines| _ = lines.remove(2)).contains("line 4 follows line 2"));
+        assert!(with(&|lines| lines.swap(1, 2)).contains("line 3 follows line 1"));
         // One that was written anew, with its own hash.
         let forged = |lines: &mut Vec<String>| {
             let (mut line, _) = Line::read(&lines[2]).unwrap();
             line.event.who = "somebody else".into();
             lines[2] = line.text().0;
         };
-        assert!(with(&forged).contains("line 3 is another one than line 4 was written after"));
+        assert!(with(&forged).contains("line 3 does not match the hash recorded in line 4"));
     }
 
     #[test]

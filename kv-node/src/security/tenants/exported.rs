@@ -20,7 +20,7 @@ const SALT_BYTES: usize = 16;
 
 /// A tenant with its keys.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Exported {
+pub struct TenantExport {
     /// The tenant's record, including its quotas.
     #[prost(message, optional, tag = "1")]
     pub tenant: Option<Tenant>,
@@ -42,20 +42,20 @@ fn nonce() -> Nonce {
 
 /// Encrypts and encodes an export. `salt` must be fresh random bytes. As slow as hashing a password.
 #[must_use]
-pub fn write(exported: &Exported, passphrase: &str, salt: [u8; SALT_BYTES]) -> Option<String> {
-    let mut sealed = exported.encode_to_vec();
-    cipher(passphrase, &salt)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
-    Some(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([salt.as_slice(), &sealed].concat())))
+pub fn write(exported: &TenantExport, passphrase: &str, salt: [u8; SALT_BYTES]) -> Option<String> {
+    let mut encrypted = exported.encode_to_vec();
+    cipher(passphrase, &salt)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut encrypted).ok()?;
+    Some(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([salt.as_slice(), &encrypted].concat())))
 }
 
 /// Decrypts an export. Returns `None` if it is malformed or modified, or the passphrase is wrong.
 #[must_use]
-pub fn read(text: &str, passphrase: &str) -> Option<Exported> {
+pub fn read(text: &str, passphrase: &str) -> Option<TenantExport> {
     let bytes = URL_SAFE_NO_PAD.decode(text.trim().strip_prefix(PREFIX)?).ok()?;
-    let (salt, sealed) = bytes.split_at_checked(SALT_BYTES)?;
-    let mut sealed = sealed.to_vec();
-    let opened = cipher(passphrase, salt)?.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?;
-    Exported::decode(&*opened).ok()
+    let (salt, encrypted) = bytes.split_at_checked(SALT_BYTES)?;
+    let mut encrypted = encrypted.to_vec();
+    let opened = cipher(passphrase, salt)?.open_in_place(nonce(), Aad::empty(), &mut encrypted).ok()?;
+    TenantExport::decode(&*opened).ok()
 }
 
 #[cfg(test)]
@@ -66,7 +66,7 @@ mod tests {
     fn keys_come_back_by_the_passphrase_alone() {
         let key = TenantKey { tenant_id: 7, key_id: 5, key: vec![6; 32].into() };
         let tenant = Tenant { name: "acme".into(), ..Tenant::default() };
-        let exported = Exported { tenant: Some(tenant), keys: vec![key] };
+        let exported = TenantExport { tenant: Some(tenant), keys: vec![key] };
         let text = write(&exported, "correct horse", [1; SALT_BYTES]).unwrap();
         assert_eq!(read(&format!("{text}\n"), "correct horse"), Some(exported));
         assert_eq!(read(&text, "correct mule"), None);

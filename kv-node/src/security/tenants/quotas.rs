@@ -18,15 +18,15 @@ use parking_lot::Mutex;
 const FLOOR: f64 = 0.05;
 
 /// How long a peer's usage report stays valid.
-const FRESH: Duration = Duration::from_secs(5);
+const REPORT_TTL: Duration = Duration::from_secs(5);
 
 /// The rate limiter's decision on one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Left {
+pub enum RateDecision {
     /// The operation is within the limit.
-    Some,
+    Allowed,
     /// The limit is exceeded, and the next token is available after this delay.
-    NothingFor(Duration),
+    RetryAfter(Duration),
 }
 
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Account {
 
     /// Iterates over the peers' usage reports that are still valid.
     fn others(&self, now: Instant) -> impl Iterator<Item = &TenantUse> {
-        self.others.values().filter(move |(at, _)| now.duration_since(*at) < FRESH).map(|(_, used)| used)
+        self.others.values().filter(move |(at, _)| now.duration_since(*at) < REPORT_TTL).map(|(_, used)| used)
     }
 
     /// Returns this node's share of `limit`, in operations per second.
@@ -77,12 +77,12 @@ impl Quotas {
     }
 
     /// Takes one token from the tenant's bucket.
-    pub fn spend(&self, tenant: &Tenant, now: Instant) -> Left {
+    pub fn spend(&self, tenant: &Tenant, now: Instant) -> RateDecision {
         let limit = tenant.operations_per_second;
         self.with(tenant.tenant_id, now, |account| {
             account.asked += 1;
             if limit == 0 {
-                return Left::Some;
+                return RateDecision::Allowed;
             }
             let share = account.share(limit, now).max(1.0);
             let passed = now.duration_since(account.filled).as_secs_f64();
@@ -91,9 +91,9 @@ impl Quotas {
             account.filled = now;
             if account.tokens >= 1.0 {
                 account.tokens -= 1.0;
-                return Left::Some;
+                return RateDecision::Allowed;
             }
-            Left::NothingFor(Duration::from_secs_f64((1.0 - account.tokens) / share))
+            RateDecision::RetryAfter(Duration::from_secs_f64((1.0 - account.tokens) / share))
         })
     }
 
@@ -177,7 +177,7 @@ mod tests {
             }
             quotas.spend(tenant, moment)
         });
-        answers.filter(|left| *left == Left::Some).count()
+        answers.filter(|left| *left == RateDecision::Allowed).count()
     }
 
     #[test]
@@ -187,11 +187,11 @@ mod tests {
         let count = served(&quotas, &tenant, begin, 10);
         assert!((950..=1100).contains(&count), "{count}");
         let later = begin + Duration::from_secs(10);
-        while quotas.spend(&tenant, later) == Left::Some {}
-        let Left::NothingFor(wait) = quotas.spend(&tenant, later) else { panic!("it is spent") };
+        while quotas.spend(&tenant, later) == RateDecision::Allowed {}
+        let RateDecision::RetryAfter(wait) = quotas.spend(&tenant, later) else { panic!("it is spent") };
         assert!(wait <= Duration::from_millis(20), "{wait:?}");
         let free = Tenant { tenant_id: 2, ..Tenant::default() };
-        assert_eq!(quotas.spend(&free, begin), Left::Some, "without a limit there is none");
+        assert_eq!(quotas.spend(&free, begin), RateDecision::Allowed, "without a limit there is none");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use kv_proto::pb::raft::v1::{TenantKey, TenantKeys};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::sealer::{Sealer, SealingKey};
+use super::sealer::{EncryptionKey, Sealer};
 use crate::identity::{IdentityError, read_if_there, write_atomically};
 
 const KEY_BYTES: usize = 32;
@@ -45,30 +45,30 @@ pub struct Ring {
     file: PathBuf,
     keys: ArcSwap<Keys>,
     /// The secret that encrypts the file, if known. This lock also serializes changes to the keys.
-    sealed_by: Mutex<Option<ClusterSecret>>,
+    encrypted_by: Mutex<Option<ClusterSecret>>,
     /// Cached ciphers by keyspace id.
-    sealers: Mutex<BTreeMap<u32, Made>>,
+    ciphers: Mutex<BTreeMap<u32, CachedCipher>>,
 }
 
 /// A cached cipher, with the keys that it was built from.
-struct Made {
+struct CachedCipher {
     key_ids: Vec<u32>,
     keys: Arc<Keys>,
     sealer: Arc<Sealer>,
 }
 
-fn cipher(secret: &ClusterSecret) -> Option<LessSafeKey> {
+fn wrapping_key(secret: &ClusterSecret) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, &secret.derive("tenant keys")).ok()?))
 }
 
 /// Returns the associated data that binds a wrapped key to its tenant and key id. AES-GCM-SIV tolerates the fixed
 /// nonce.
-fn place((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
-    let mut place = [0; 12];
-    let (first, second) = place.split_at_mut(8);
+fn associated_data((tenant, key): (u64, u32)) -> Aad<[u8; 12]> {
+    let mut associated_data = [0; 12];
+    let (first, second) = associated_data.split_at_mut(8);
     first.copy_from_slice(&tenant.to_be_bytes());
     second.copy_from_slice(&key.to_be_bytes());
-    Aad::from(place)
+    Aad::from(associated_data)
 }
 
 impl Ring {
@@ -76,20 +76,20 @@ impl Ring {
     pub fn open(file: PathBuf, secrets: &[ClusterSecret]) -> Result<Self, RingError> {
         let mut keys = Keys::new();
         if let Some(bytes) = read_if_there(&file)? {
-            let sealed = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
-            for TenantKey { tenant_id, key_id, key } in sealed {
+            let encrypted = TenantKeys::decode(bytes.as_slice()).unwrap_or_default().keys;
+            for TenantKey { tenant_id, key_id, key } in encrypted {
                 let at = (tenant_id, key_id);
                 let opens = |secret| {
                     let mut key = key.to_vec();
                     let nonce = Nonce::assume_unique_for_key([0; 12]);
-                    cipher(secret)?.open_in_place(nonce, place(at), &mut key).ok()?;
+                    wrapping_key(secret)?.open_in_place(nonce, associated_data(at), &mut key).ok()?;
                     key.get(..KEY_BYTES)?.try_into().ok()
                 };
                 let key = secrets.iter().find_map(opens).ok_or_else(|| RingError::OtherSecret(file.clone()))?;
                 keys.insert(at, key);
             }
         }
-        Ok(Self { file, keys: ArcSwap::from_pointee(keys), sealed_by: Mutex::default(), sealers: Mutex::default() })
+        Ok(Self { file, keys: ArcSwap::from_pointee(keys), encrypted_by: Mutex::default(), ciphers: Mutex::default() })
     }
 
     /// Re-encrypts the file with the current cluster secret, so that the previous secret can be retired.
@@ -115,32 +115,32 @@ impl Ring {
 
     /// Applies `edit` to the file first, then to the keys in memory.
     fn change(&self, secrets: &[ClusterSecret], edit: impl FnOnce(&mut Keys)) -> Result<(), RingError> {
-        let mut sealed_by = self.sealed_by.lock();
+        let mut encrypted_by = self.encrypted_by.lock();
         let before = self.keys.load_full();
         let mut keys = Keys::clone(&before);
         edit(&mut keys);
-        if keys == *before && (keys.is_empty() || sealed_by.as_ref() == secrets.first()) {
+        if keys == *before && (keys.is_empty() || encrypted_by.as_ref() == secrets.first()) {
             return Ok(());
         }
         self.write(&keys, secrets)?;
-        *sealed_by = secrets.first().cloned();
+        *encrypted_by = secrets.first().cloned();
         self.keys.store(Arc::new(keys));
         // Cached ciphers may contain dropped keys.
-        self.sealers.lock().clear();
+        self.ciphers.lock().clear();
         Ok(())
     }
 
     fn write(&self, keys: &Keys, secrets: &[ClusterSecret]) -> Result<(), RingError> {
-        let cipher = secrets.first().and_then(cipher).ok_or(RingError::NoSecret)?;
-        let mut sealed = TenantKeys::default();
+        let wrapping_key = secrets.first().and_then(wrapping_key).ok_or(RingError::NoSecret)?;
+        let mut encrypted = TenantKeys::default();
         for ((tenant_id, key_id), key) in keys {
             let mut key = key.to_vec();
             let nonce = Nonce::assume_unique_for_key([0; 12]);
-            let at = place((*tenant_id, *key_id));
-            cipher.seal_in_place_append_tag(nonce, at, &mut key).map_err(|_| RingError::NoSecret)?;
-            sealed.keys.push(TenantKey { tenant_id: *tenant_id, key_id: *key_id, key: key.into() });
+            let at = associated_data((*tenant_id, *key_id));
+            wrapping_key.seal_in_place_append_tag(nonce, at, &mut key).map_err(|_| RingError::NoSecret)?;
+            encrypted.keys.push(TenantKey { tenant_id: *tenant_id, key_id: *key_id, key: key.into() });
         }
-        Ok(write_atomically(&self.file, &sealed.encode_to_vec())?)
+        Ok(write_atomically(&self.file, &encrypted.encode_to_vec())?)
     }
 
     /// Returns a tenant's keys in plaintext. Send them only to another node, over TLS.
@@ -174,14 +174,15 @@ impl Ring {
     #[must_use]
     pub fn sealer(&self, tenant: u64, key_ids: &[u32], keyspace: u32) -> Option<Arc<Sealer>> {
         let keys = self.keys.load_full();
-        let mut sealers = self.sealers.lock();
-        let made = sealers.get(&keyspace).filter(|made| made.key_ids == key_ids && Arc::ptr_eq(&made.keys, &keys));
-        if let Some(made) = made {
-            return Some(Arc::clone(&made.sealer));
+        let mut ciphers = self.ciphers.lock();
+        let cached =
+            ciphers.get(&keyspace).filter(|cached| cached.key_ids == key_ids && Arc::ptr_eq(&cached.keys, &keys));
+        if let Some(cached) = cached {
+            return Some(Arc::clone(&cached.sealer));
         }
-        let sealer = Arc::new(make_sealer(&keys, (tenant, key_ids), keyspace)?);
-        let made = Made { key_ids: key_ids.to_vec(), keys: Arc::clone(&keys), sealer: Arc::clone(&sealer) };
-        sealers.insert(keyspace, made);
+        let sealer = Arc::new(make_cipher(&keys, (tenant, key_ids), keyspace)?);
+        let cached = CachedCipher { key_ids: key_ids.to_vec(), keys: Arc::clone(&keys), sealer: Arc::clone(&sealer) };
+        ciphers.insert(keyspace, cached);
         Some(sealer)
     }
 
@@ -189,18 +190,18 @@ impl Ring {
     /// lacks any of those keys.
     #[must_use]
     pub fn sealer_of_files(&self, tenant: u64, key_ids: &[u32]) -> Option<Sealer> {
-        make_sealer(&self.keys.load(), (tenant, key_ids), 0)
+        make_cipher(&self.keys.load(), (tenant, key_ids), 0)
     }
 }
 
-fn make_sealer(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> Option<Sealer> {
+fn make_cipher(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> Option<Sealer> {
     let in_use = *key_ids.last()?;
     if !key_ids.iter().all(|id| keys.contains_key(&(tenant, *id))) {
         return None;
     }
     // Include every local key, because another node may already encrypt with the next one.
     let others = keys.range((tenant, 0)..=(tenant, u32::MAX)).map(|((_, id), _)| *id).filter(|id| *id != in_use);
-    let ready = others.chain([in_use]).map(|id| SealingKey::new(id, keys.get(&(tenant, id))?));
+    let ready = others.chain([in_use]).map(|id| EncryptionKey::new(id, keys.get(&(tenant, id))?));
     Some(Sealer::new(keyspace, ready.collect::<Option<_>>()?))
 }
 
@@ -241,10 +242,13 @@ mod tests {
         let before = ring.sealer(7, &[5], 3).unwrap();
         ring.keep(&[key(2, 6)], &secret).unwrap();
         let (behind, ahead) = (ring.sealer(7, &[5], 3).unwrap(), ring.sealer(7, &[5, 2], 3).unwrap());
-        let sealed = ahead.seal(b"a", b"x").unwrap();
-        assert_eq!((before.open(b"a", &sealed), behind.open(b"a", &sealed).as_deref()), (None, Some(&b"x"[..])));
-        assert_eq!(behind.seal(b"a", b"x"), before.seal(b"a", b"x"));
-        let mark = kv_raft::command::seal_mark(&sealed).unwrap();
+        let encrypted = ahead.encrypt(b"a", b"x").unwrap();
+        assert_eq!(
+            (before.decrypt(b"a", &encrypted), behind.decrypt(b"a", &encrypted).as_deref()),
+            (None, Some(&b"x"[..]))
+        );
+        assert_eq!(behind.encrypt(b"a", b"x"), before.encrypt(b"a", b"x"));
+        let mark = kv_raft::command::seal_mark(&encrypted).unwrap();
         assert!(behind.marks(b"a", b"x").unwrap().chunks(mark.len()).any(|one| one == mark));
     }
 }

@@ -26,27 +26,27 @@ use kv_raft::failpoint;
 use kv_raft::transaction::{TransactionId, Unfinished, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::resolve::Ending;
+use super::resolve::Resolution;
 use crate::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
-use crate::requests::parts::{Part, Verdict, judge, parts, parts_of_snapshot, response};
+use crate::requests::parts::{TransactionPart, Verdict, combine_votes, parts, parts_of_snapshot, response};
 use crate::requests::{self, validate};
 use crate::serve::{RouteStep, Server};
 
 /// Backoff after a stale route, while this node's catalog catches up with the shard's new range.
-const MOVED: Duration = Duration::from_millis(5);
+const STALE_ROUTE_BACKOFF: Duration = Duration::from_millis(5);
 
 /// Pause before a step is sent again to a shard that only one of two nodes' catalogs lists.
-const CATALOG_LAG_PAUSE: Duration = Duration::from_millis(20);
+const CATALOG_LAG_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Identifies a transaction and its participants in protocol steps.
 #[derive(Clone)]
-pub(super) struct Named {
+pub(super) struct TransactionRef {
     session: Session,
     /// The participating shards, with the primary shard first.
     pub(super) participants: Vec<ShardId>,
 }
 
-impl Named {
+impl TransactionRef {
     pub(super) fn id(&self) -> Option<TransactionId> {
         let header = RequestHeader { session: Some(self.session.clone()), ..Default::default() };
         validate::session_tag(&header).map(|tag| tag.transaction())
@@ -59,7 +59,7 @@ impl Named {
     }
 }
 
-impl From<&Unfinished> for Named {
+impl From<&Unfinished> for TransactionRef {
     fn from(unfinished: &Unfinished) -> Self {
         let TransactionId { client, sequence } = unfinished.id;
         let client_id = client.to_bytes().to_vec().into();
@@ -70,9 +70,9 @@ impl From<&Unfinished> for Named {
 }
 
 /// The result of a transaction's prepare phase.
-struct Tried {
+struct PrepareOutcome {
     verdict: Verdict,
-    transaction: Named,
+    transaction: TransactionRef,
     began: Timestamp,
     /// The highest commit timestamp that a participant reported, including this transaction's own.
     seen: u64,
@@ -99,10 +99,10 @@ impl Server {
                 }
                 // A split may have moved the keys to other shards.
                 Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
-                    sleep(MOVED).await;
+                    sleep(STALE_ROUTE_BACKOFF).await;
                     // A merge may have put all keys in one shard.
-                    if !matches!(self.step(request, &[], true), Ok(RouteStep::Several)) {
-                        return Box::pin(self.placed(request, deadline, Vec::new())).await;
+                    if !matches!(self.step(request, &[], true), Ok(RouteStep::MultiShard)) {
+                        return Box::pin(self.execute(request, deadline, Vec::new())).await;
                     }
                 }
                 answer => return answer,
@@ -124,12 +124,12 @@ impl Server {
             return Box::pin(self.take_snapshot(header, &parts, deadline)).await;
         }
         let parts = parts(request, &situation, &space)?;
-        let Tried { verdict, transaction, began, seen } =
+        let PrepareOutcome { verdict, transaction, began, seen } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;
         if let Verdict::Committed { commit, .. } = &verdict {
             succeeded = !commit.otherwise;
-            self.spawn_end(transaction.clone(), Ending::Commit(*commit));
+            self.spawn_resolution(transaction.clone(), Resolution::Commit(*commit));
         }
         let answered_by = self.header_of(&transaction, seen);
         let done = response(verdict, answered_by, (transaction.session.sequence, began))?;
@@ -144,22 +144,22 @@ impl Server {
     async fn take_snapshot(
         &self,
         header: &RequestHeader,
-        parts: &[(ShardId, Part)],
+        parts: &[(ShardId, TransactionPart)],
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         // Writers wait longer for an older snapshot. A snapshot that cannot succeed must not gain that priority.
         let began = if self.have_quorum(parts.iter().map(|(shard, _)| *shard)) { header.began } else { 0 };
         let header = &RequestHeader { began, ..header.clone() };
-        let Tried { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
+        let PrepareOutcome { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
         let Verdict::Committed { commit, .. } = verdict else {
             // A snapshot changes no data, so aborting is safe whatever other participants decided.
-            self.spawn_end(transaction.clone(), Ending::Abort);
+            self.spawn_resolution(transaction.clone(), Resolution::Abort);
             let answered_by = self.header_of(&transaction, seen);
             response(verdict, answered_by, (transaction.session.sequence, began))?;
             return Err(yielded(began));
         };
         // The snapshot is readable only once every shard has reached its timestamp, and none has aborted its part.
-        match timeout_at(deadline, self.end(&transaction, Ending::Commit(commit))).await {
+        match timeout_at(deadline, self.resolve(&transaction, Resolution::Commit(commit))).await {
             Ok(Ok(true)) => Ok(Response::TakeSnapshot(TakeSnapshotResponse {
                 header: Some(self.header_of(&transaction, seen)),
                 snapshot_timestamp: commit.at.0,
@@ -178,27 +178,27 @@ impl Server {
         shards.all(|shard| cause::no_quorum(shard, self.shared.node(), answers).is_none())
     }
 
-    fn header_of(&self, transaction: &Named, timestamp: u64) -> ResponseHeader {
-        let home = transaction.participants.first().map_or(0, |home| home.0);
-        ResponseHeader { shard_id: home, epoch: 0, node_id: self.shared.node().0, timestamp }
+    fn header_of(&self, transaction: &TransactionRef, timestamp: u64) -> ResponseHeader {
+        let primary = transaction.participants.first().map_or(0, |primary| primary.0);
+        ResponseHeader { shard_id: primary, epoch: 0, node_id: self.shared.node().0, timestamp }
     }
 
     /// Prepares all parts in parallel. Starts the abort if the transaction cannot commit.
     async fn try_to_commit(
         &self,
         header: &RequestHeader,
-        parts: &[(ShardId, Part)],
+        parts: &[(ShardId, TransactionPart)],
         deadline: Instant,
-    ) -> Result<Tried, ServiceError> {
+    ) -> Result<PrepareOutcome, ServiceError> {
         if parts.len() < 2 {
             // The shards were merged after the request was routed.
             return Err(range_changed());
         }
         // This guard keeps the sequence unfinished for the duration of the attempt.
-        let own = header.session.is_none().then(|| self.coordinator.lane.begin());
+        let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
-        let transaction = Named { session, participants: parts.iter().map(|(shard, _)| *shard).collect() };
+        let transaction = TransactionRef { session, participants: parts.iter().map(|(shard, _)| *shard).collect() };
         // A retried transaction keeps its age, and thus its wound-wait priority.
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);
@@ -236,30 +236,35 @@ impl Server {
         failpoint!("transact.prepared");
         let missing: Vec<ShardId> =
             parts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|((shard, _), _)| *shard).collect();
-        let told = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
-        let seen = told.map(|header| header.timestamp).max().unwrap_or(0);
+        let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
+        let seen = reported.map(|header| header.timestamp).max().unwrap_or(0);
         let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
-        let mut verdict = judge(answers);
-        if let Verdict::Open { error, prepared: true } = verdict {
+        let mut verdict = combine_votes(answers);
+        if let Verdict::Undecided { error, prepared: true } = verdict {
             verdict = if has_committed {
                 // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
                 undecided(error, &missing, deadline)
             } else {
-                self.give_up(&transaction, &missing, (error, began), deadline).await
+                self.try_abort(&transaction, &missing, (error, began), deadline).await
             };
         }
         if matches!(verdict, Verdict::Refused { .. } | Verdict::Aborted) {
-            self.spawn_end(transaction.clone(), Ending::Abort);
+            self.spawn_resolution(transaction.clone(), Resolution::Abort);
         }
         self.metrics.transactions.get_or_create(&[("outcome", verdict.label())]).inc();
         // Recovery resolves an undecided transaction, unless the client resends it first.
         let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
-        Ok(Tried { verdict, transaction, began, seen: seen.max(committed) })
+        Ok(PrepareOutcome { verdict, transaction, began, seen: seen.max(committed) })
     }
 
     /// Prepares one part, and translates the index of a failed condition to its index in the batch.
-    async fn prepare(&self, request: Request, part: &Part, by: Instant) -> Result<ParticipateResponse, ServiceError> {
-        let mut answer = self.asked(request, by).await?;
+    async fn prepare(
+        &self,
+        request: Request,
+        part: &TransactionPart,
+        by: Instant,
+    ) -> Result<ParticipateResponse, ServiceError> {
+        let mut answer = self.send_step(request, by).await?;
         failpoint!("transact.part");
         let position = usize::try_from(answer.failed_condition).ok().and_then(|position| part.conditions.get(position));
         answer.failed_condition = position.map_or(0, |(position, _)| *position);
@@ -268,31 +273,34 @@ impl Server {
 
     /// Tries to abort a transaction whose `missing` participants failed to prepare. That succeeds if one of them
     /// confirms that it never will. Otherwise the transaction may still commit.
-    async fn give_up(
+    async fn try_abort(
         &self,
-        transaction: &Named,
+        transaction: &TransactionRef,
         missing: &[ShardId],
         (error, began): (ServiceError, Timestamp),
         deadline: Instant,
     ) -> Verdict {
         let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
-        let said = join_all(missing.iter().map(ask)).await;
-        let says = |state| said.iter().flatten().any(|answer| answer.state() == state);
+        let responses = join_all(missing.iter().map(ask)).await;
+        let says = |state| responses.iter().flatten().any(|answer| answer.state() == state);
         // A shard that was merged away never prepares. It may have finished earlier, but then the primary shard has
         // committed.
-        let is_dropped = says(TransactionState::Forgotten) && self.home_drops(transaction, missing, deadline).await;
+        let is_dropped =
+            says(TransactionState::Forgotten) && self.abort_at_primary(transaction, missing, deadline).await;
         if is_dropped || says(TransactionState::Aborted) {
-            self.spawn_end(transaction.clone(), Ending::Abort);
-            return Verdict::Open { error: given_up(error, began), prepared: false };
+            self.spawn_resolution(transaction.clone(), Resolution::Abort);
+            return Verdict::Undecided { error: abort_error(error, began), prepared: false };
         }
         undecided(error, missing, deadline)
     }
 
     /// Aborts a partly prepared transaction at its primary shard, unless it has committed. Returns whether the abort is
     /// certain.
-    async fn home_drops(&self, transaction: &Named, missing: &[ShardId], deadline: Instant) -> bool {
-        let Some(home) = transaction.participants.first() else { return false };
-        let Ok(answer) = self.insist(transaction.step(*home, TransactionStep::Finish)).await else { return false };
+    async fn abort_at_primary(&self, transaction: &TransactionRef, missing: &[ShardId], deadline: Instant) -> bool {
+        let Some(primary) = transaction.participants.first() else { return false };
+        let Ok(answer) = self.send_with_retries(transaction.step(*primary, TransactionStep::Finish)).await else {
+            return false;
+        };
         let mut states = Vec::new();
         if answer.state() == TransactionState::Forgotten {
             let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
@@ -309,11 +317,11 @@ impl Server {
         request: ParticipateRequest,
         deadline: Instant,
     ) -> Result<ParticipateResponse, ServiceError> {
-        self.asked(Request::Participate(request), deadline).await
+        self.send_step(Request::Participate(request), deadline).await
     }
 
-    async fn asked(&self, request: Request, deadline: Instant) -> Result<ParticipateResponse, ServiceError> {
-        match self.placed_at_shard(&request, deadline).await {
+    async fn send_step(&self, request: Request, deadline: Instant) -> Result<ParticipateResponse, ServiceError> {
+        match self.execute_at_shard(&request, deadline).await {
             Ok(Response::Participate(answer)) => Ok(answer),
             Ok(_) => Err(internal("a participant returned a response of another kind", Outcome::Unknown)),
             Err(ServiceError::ShardNotFound { shard }) if self.shared.view.load().is_gone(shard) => {
@@ -331,14 +339,14 @@ impl Server {
 
     /// Sends a step to the shard that it names. Nodes learn of a merge or split at different times, so `SHARD_NOT_FOUND` is
     /// final only once this node's own catalog shows that the shard is gone.
-    async fn placed_at_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
+    async fn execute_at_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
         loop {
             // Boxed, because the call is recursive.
-            match Box::pin(self.placed(request, deadline, Vec::new())).await {
+            match Box::pin(self.execute(request, deadline, Vec::new())).await {
                 Err(ServiceError::ShardNotFound { shard })
-                    if !self.shared.view.load().is_gone(shard) && Instant::now() + CATALOG_LAG_PAUSE < deadline =>
+                    if !self.shared.view.load().is_gone(shard) && Instant::now() + CATALOG_LAG_BACKOFF < deadline =>
                 {
-                    sleep(CATALOG_LAG_PAUSE).await;
+                    sleep(CATALOG_LAG_BACKOFF).await;
                 }
                 answer => return answer,
             }
@@ -352,10 +360,10 @@ impl Server {
 /// `Forgotten` at the primary proves nothing by itself: recovery may have committed the transaction in the meantime,
 /// and a merge may have removed the primary. But a primary forgets a commit only after all participants have applied
 /// it.
-fn is_aborted(home: TransactionState, others: &[TransactionState]) -> bool {
+fn is_aborted(primary: TransactionState, others: &[TransactionState]) -> bool {
     let is_unapplied =
         |state: &TransactionState| matches!(state, TransactionState::Prepared | TransactionState::Aborted);
-    home == TransactionState::Aborted || home == TransactionState::Forgotten && others.iter().any(is_unapplied)
+    primary == TransactionState::Aborted || primary == TransactionState::Forgotten && others.iter().any(is_unapplied)
 }
 
 /// The verdict on a transaction that may have committed, while the `missing` participants have not answered.
@@ -365,12 +373,12 @@ fn undecided(error: ServiceError, missing: &[ShardId], deadline: Instant) -> Ver
         Some(shard) if Instant::now() < deadline => outcome_unknown(*shard),
         Some(_) | None => late("propose", Outcome::Unknown),
     };
-    Verdict::Open { error, prepared: true }
+    Verdict::Undecided { error, prepared: true }
 }
 
 /// Converts a participant's error, whose outcome may be unknown, into the error of a transaction that is certainly
 /// aborted.
-fn given_up(error: ServiceError, began: Timestamp) -> ServiceError {
+fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError {
     if let ServiceError::DeadlineExceeded { stage, .. } = error {
         return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };
     }
@@ -388,10 +396,10 @@ mod tests {
     #[test]
     fn a_transaction_that_a_merge_aborted_is_repeated_under_a_new_sequence() {
         let began = Timestamp(7);
-        assert_eq!(given_up(range_changed(), began), yielded(began));
-        assert_eq!(given_up(creating("shard 3 is being merged with another one"), began), yielded(began));
-        let no_leader = ServiceError::NoLeader { shard: ShardId(3), retry_after: MOVED };
-        assert_eq!(given_up(no_leader.clone(), began), no_leader);
+        assert_eq!(abort_error(range_changed(), began), yielded(began));
+        assert_eq!(abort_error(creating("shard 3 is being merged with another one"), began), yielded(began));
+        let no_leader = ServiceError::NoLeader { shard: ShardId(3), retry_after: STALE_ROUTE_BACKOFF };
+        assert_eq!(abort_error(no_leader.clone(), began), no_leader);
     }
 
     #[test]

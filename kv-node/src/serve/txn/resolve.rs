@@ -26,65 +26,65 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::coordinator::Named;
-use crate::requests::parts::{Verdict, judge};
+use super::coordinator::TransactionRef;
+use crate::requests::parts::{Verdict, combine_votes};
 use crate::serve::Server;
 
 /// Interval at which a leader polls for abandoned transactions.
-const LOOK: Duration = Duration::from_millis(100);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of polls after which an unresolved transaction is presumed abandoned or blocked. Normal ones take a few round
 /// trips. The count doubles after each failed resolution.
-const LOOKS: u32 = 4;
+const POLLS_BEFORE_RECOVERY: u32 = 4;
 
 /// How long a transaction may hold locks before even a younger waiter resolves it.
-const WAIT: Duration = Duration::from_millis(250);
+const LOCK_GRACE: Duration = Duration::from_millis(250);
 
 /// Longest time that writers wait for a snapshot before they abort it or overtake it.
 const SNAPSHOT_GRACE_MAX: Duration = Duration::from_secs(2);
 
 /// Timeout, number of attempts and backoff for one resolution step. After the last attempt, recovery takes over.
-const STEP: Duration = Duration::from_secs(2);
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+const STEP_ATTEMPTS: u32 = 5;
+const STEP_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A node's state for coordinating and resolving transactions.
-pub struct Coordinator {
+pub(in crate::serve) struct Coordinator {
     /// Issues sequence numbers for batches without a client session.
-    pub(super) lane: Arc<Lane>,
+    pub(super) sequencer: Arc<Lane>,
     /// The transactions that this node is resolving.
-    ending: Mutex<HashSet<TransactionId>>,
+    resolving: Mutex<HashSet<TransactionId>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl Coordinator {
-    pub fn new() -> Self {
+    pub(in crate::serve) fn new() -> Self {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
-        Self { lane: Lane::new(), ending: Mutex::default(), tasks, stop }
+        Self { sequencer: Lane::new(), resolving: Mutex::default(), tasks, stop }
     }
 }
 
 /// How to resolve a prepared transaction.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Ending {
+pub(super) enum Resolution {
     /// All participants have prepared.
     Commit(Commit),
     /// Some participant will never prepare.
     Abort,
     /// The outcome is unknown, and the participants must be queried.
-    Ask,
+    Query,
 }
 
 impl Server {
     /// Resolves abandoned transactions until `stop` is cancelled, then cancels and awaits this node's resolution tasks.
-    pub async fn end_transactions(self, stop: CancellationToken) {
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub async fn resolve_transactions(self, stop: CancellationToken) {
+        let mut polls = interval(RECOVERY_POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut seen = HashMap::new();
-        while stop.run_until_cancelled(looks.tick()).await.is_some() {
-            seen = self.look(seen);
+        while stop.run_until_cancelled(polls.tick()).await.is_some() {
+            seen = self.poll_unresolved(seen);
         }
         self.coordinator.stop.cancel();
         self.coordinator.tasks.close();
@@ -93,7 +93,7 @@ impl Server {
 
     /// Counts one more poll for each unresolved transaction in the shards that this node leads, and resolves overdue
     /// ones. Returns the new counts.
-    fn look(&self, seen: HashMap<(ShardId, TransactionId), u32>) -> HashMap<(ShardId, TransactionId), u32> {
+    fn poll_unresolved(&self, seen: HashMap<(ShardId, TransactionId), u32>) -> HashMap<(ShardId, TransactionId), u32> {
         let mut now = HashMap::new();
         for replica in self.shared.host.context().awake() {
             if replica.is_unlocked() || !replica.is_leader() {
@@ -101,12 +101,13 @@ impl Server {
             }
             for unfinished in replica.unfinished() {
                 let key = (replica.shard(), unfinished.id);
-                let looks = seen.get(&key).map_or(1, |looks| looks + 1);
-                now.insert(key, looks);
-                let is_due = looks.is_multiple_of(LOOKS) && (looks / LOOKS).is_power_of_two();
-                let held = LOOK.saturating_mul(looks);
+                let polls = seen.get(&key).map_or(1, |polls| polls + 1);
+                now.insert(key, polls);
+                let is_due =
+                    polls.is_multiple_of(POLLS_BEFORE_RECOVERY) && (polls / POLLS_BEFORE_RECOVERY).is_power_of_two();
+                let held = RECOVERY_POLL_INTERVAL.saturating_mul(polls);
                 if is_due && held >= self.grace(&unfinished, held) {
-                    self.spawn_end_of(&unfinished);
+                    self.spawn_recovery(&unfinished);
                 }
             }
         }
@@ -116,49 +117,57 @@ impl Server {
     /// Returns how long `holder` may keep its locks before a waiter of any age resolves it. It has held them for
     /// `waited` so far.
     pub(super) fn grace(&self, holder: &Unfinished, waited: Duration) -> Duration {
-        if holder.is_snapshot { snapshot_grace(self.time_since(holder.began).saturating_sub(waited)) } else { WAIT }
+        if holder.is_snapshot {
+            snapshot_grace(self.time_since(holder.began).saturating_sub(waited))
+        } else {
+            LOCK_GRACE
+        }
     }
 
     pub(super) fn time_since(&self, began: Timestamp) -> Duration {
         Duration::from_millis(self.shared.clock.millis().unwrap_or(0).saturating_sub(began.millis()))
     }
 
-    pub(super) fn spawn_end_of(&self, unfinished: &Unfinished) {
+    pub(super) fn spawn_recovery(&self, unfinished: &Unfinished) {
         self.metrics.transactions_ended.inc();
-        let unknown = if unfinished.is_snapshot { Ending::Abort } else { Ending::Ask };
-        self.spawn_end(unfinished.into(), unfinished.committed.map_or(unknown, Ending::Commit));
+        let unknown = if unfinished.is_snapshot { Resolution::Abort } else { Resolution::Query };
+        self.spawn_resolution(unfinished.into(), unfinished.committed.map_or(unknown, Resolution::Commit));
     }
 
     /// Resolves a transaction in a background task, unless this node is already resolving it.
-    pub(super) fn spawn_end(&self, transaction: Named, ending: Ending) {
-        let Some(id) = transaction.id().filter(|id| self.coordinator.ending.lock().insert(*id)) else { return };
+    pub(super) fn spawn_resolution(&self, transaction: TransactionRef, resolution: Resolution) {
+        let Some(id) = transaction.id().filter(|id| self.coordinator.resolving.lock().insert(*id)) else { return };
         let server = self.clone();
         let stop = self.coordinator.stop.clone();
         self.coordinator.tasks.spawn(async move {
-            let end = contain_future(Scope::Job, server.end(&transaction, ending));
+            let end = contain_future(Scope::Job, server.resolve(&transaction, resolution));
             if let Some(Ok(Err(error))) = stop.run_until_cancelled(end).await {
                 tracing::debug!(transaction = %id, %error, "cannot resolve a transaction yet");
             }
-            server.coordinator.ending.lock().remove(&id);
+            server.coordinator.resolving.lock().remove(&id);
         });
     }
 
     /// Resolves a transaction. Returns whether all participants have committed it.
-    pub(super) async fn end(&self, transaction: &Named, ending: Ending) -> Result<bool, ServiceError> {
-        let (commit, is_certain) = match ending {
-            Ending::Commit(commit) => (Some(commit), false),
-            Ending::Abort => (None, true),
-            Ending::Ask => {
+    pub(super) async fn resolve(
+        &self,
+        transaction: &TransactionRef,
+        resolution: Resolution,
+    ) -> Result<bool, ServiceError> {
+        let (commit, is_certain) = match resolution {
+            Resolution::Commit(commit) => (Some(commit), false),
+            Resolution::Abort => (None, true),
+            Resolution::Query => {
                 let ask = |shard: &ShardId| {
-                    self.participate(transaction.step(*shard, TransactionStep::Inquire), Instant::now() + STEP)
+                    self.participate(transaction.step(*shard, TransactionStep::Inquire), Instant::now() + STEP_TIMEOUT)
                 };
-                match judge(join_all(transaction.participants.iter().map(ask)).await) {
+                match combine_votes(join_all(transaction.participants.iter().map(ask)).await) {
                     Verdict::Committed { commit, .. } => (Some(commit), false),
                     Verdict::Refused { .. } | Verdict::Aborted => (None, true),
                     // It may have committed long ago. The primary remembers a commit until every participant has
                     // applied it.
                     Verdict::Forgotten => (None, false),
-                    Verdict::Open { error, .. } => return Err(error),
+                    Verdict::Undecided { error, .. } => return Err(error),
                 }
             }
         };
@@ -168,16 +177,16 @@ impl Server {
             ..transaction.step(shard, TransactionStep::Finish)
         };
         if is_certain {
-            let dropped = transaction.participants.iter().map(|shard| self.insist(finish(*shard, None)));
+            let dropped = transaction.participants.iter().map(|shard| self.send_with_retries(finish(*shard, None)));
             join_all(dropped).await.into_iter().try_for_each(|answer| answer.map(drop))?;
             return Ok(false);
         }
-        let Some((home, others)) = transaction.participants.split_first() else { return Ok(false) };
-        let told = self.insist(finish(*home, commit)).await?;
+        let Some((primary, others)) = transaction.participants.split_first() else { return Ok(false) };
+        let reported = self.send_with_retries(finish(*primary, commit)).await?;
         failpoint!("transact.decided");
-        let commit = match told.state() {
+        let commit = match reported.state() {
             TransactionState::Committed => {
-                Some(Commit { at: Timestamp(told.commit_timestamp), otherwise: told.otherwise })
+                Some(Commit { at: Timestamp(reported.commit_timestamp), otherwise: reported.otherwise })
             }
             TransactionState::Aborted => None,
             // If the primary has forgotten it, either all others have finished or it never committed.
@@ -186,14 +195,14 @@ impl Server {
             | TransactionState::Refused
             | TransactionState::Unspecified => commit,
         };
-        let finished = join_all(others.iter().map(|shard| self.insist(finish(*shard, commit)))).await;
-        let mut by_all = told.state() == TransactionState::Committed;
+        let finished = join_all(others.iter().map(|shard| self.send_with_retries(finish(*shard, commit)))).await;
+        let mut by_all = reported.state() == TransactionState::Committed;
         for answer in finished {
             by_all &= answer?.state() == TransactionState::Committed;
         }
         failpoint!("transact.finished");
         if commit.is_some() {
-            self.spawn_forget(transaction.step(*home, TransactionStep::Forget));
+            self.spawn_forget(transaction.step(*primary, TransactionStep::Forget));
         }
         Ok(by_all)
     }
@@ -204,17 +213,20 @@ impl Server {
         let server = self.clone();
         let stop = self.coordinator.stop.clone();
         self.coordinator.tasks.spawn(async move {
-            let _ = stop.run_until_cancelled(contain_future(Scope::Job, server.insist(forget))).await;
+            let _ = stop.run_until_cancelled(contain_future(Scope::Job, server.send_with_retries(forget))).await;
         });
     }
 
-    pub(super) async fn insist(&self, request: ParticipateRequest) -> Result<ParticipateResponse, ServiceError> {
+    pub(super) async fn send_with_retries(
+        &self,
+        request: ParticipateRequest,
+    ) -> Result<ParticipateResponse, ServiceError> {
         let mut tries = 1;
         loop {
-            match self.participate(request.clone(), Instant::now() + STEP).await {
-                Err(error) if tries < TRIES => {
+            match self.participate(request.clone(), Instant::now() + STEP_TIMEOUT).await {
+                Err(error) if tries < STEP_ATTEMPTS => {
                     tries += 1;
-                    sleep(error.retry_after().unwrap_or_default().max(PAUSE)).await;
+                    sleep(error.retry_after().unwrap_or_default().max(STEP_BACKOFF)).await;
                 }
                 answer => return answer,
             }
@@ -223,9 +235,9 @@ impl Server {
 }
 
 /// How long writers wait for a snapshot that was first tried `age` ago. A snapshot needs several rounds of consensus in all
-/// shards without an abort. On slow nodes these take longer than [`WAIT`], so each attempt gets more time than the previous one.
+/// shards without an abort. On slow nodes these take longer than [`LOCK_GRACE`], so each attempt gets more time than the previous one.
 pub(super) fn snapshot_grace(age: Duration) -> Duration {
-    age.saturating_mul(2).clamp(WAIT, SNAPSHOT_GRACE_MAX)
+    age.saturating_mul(2).clamp(LOCK_GRACE, SNAPSHOT_GRACE_MAX)
 }
 
 #[cfg(test)]

@@ -22,11 +22,11 @@ use kv_raft::transaction::Unfinished;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::resolve::snapshot_grace;
-use crate::contention::lock_queue::{Age, Place};
-use crate::contention::reservations::HELD;
+use crate::contention::lock_queue::{LockTicket, TransactionAge};
+use crate::contention::reservations::RESERVATION_TTL;
 use crate::errors;
 use crate::requests::{self, Keys, validate};
-use crate::serve::{Here, Server};
+use crate::serve::{LocalTarget, Server};
 
 /// How long a transaction waits for a younger lock holder, plus [`ROUND_TRIPS`] round trips, before it resolves the
 /// holder. The two may be deadlocked.
@@ -34,36 +34,36 @@ const WAIT_FOR_YOUNGER: Duration = Duration::from_millis(20);
 const ROUND_TRIPS: u32 = 4;
 
 /// Maximum time that a write waits for other transactions' reservations.
-const TURN: Duration = Duration::from_millis(200);
+const RESERVATION_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum time that a prepare yields to blocked multi-key reads, and the poll interval meanwhile.
-const READERS_FIRST: Duration = Duration::from_millis(50);
-const READERS_LOOK: Duration = Duration::from_millis(1);
+const READER_WAIT_MAX: Duration = Duration::from_millis(50);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The state of one write across its calls to [`Server::wait`].
 ///
 /// Keep it until the write has been applied, so that the next transaction in the lock queue finds the lock taken.
 #[derive(Default)]
-pub struct Waiter<'q> {
+pub(in crate::serve) struct Waiter<'q> {
     is_retry: bool,
-    ticket: Option<Place<'q>>,
+    ticket: Option<LockTicket<'q>>,
 }
 
 impl Server {
     /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
-    pub(in crate::serve) fn is_blocked(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
+    pub(in crate::serve) fn is_blocked(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
         // Only the slow path releases reservations.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
             || self.is_reserved(request, keys)
-            || self.must_yield(here, request, keys)
-            || !here.replica.is_unlocked() && holders(here, request, keys).is_ok_and(|holders| !holders.is_empty())
+            || self.must_yield(target, request, keys)
+            || !target.replica.is_unlocked() && holders(target, request, keys).is_ok_and(|holders| !holders.is_empty())
     }
 
     /// Waits until a write may be proposed. Reservations delay only its first attempt.
     pub(in crate::serve) async fn wait<'q>(
         &'q self,
-        here: &Here,
+        target: &LocalTarget,
         request: &Request,
         keys: &Keys,
         deadline: Instant,
@@ -71,56 +71,56 @@ impl Server {
     ) -> Result<(), ServiceError> {
         let is_retry = mem::replace(&mut waiter.is_retry, true);
         if !is_retry && !self.shared.reservations.is_empty() {
-            Box::pin(self.await_turn(request, keys, deadline)).await;
+            Box::pin(self.await_reservations(request, keys, deadline)).await;
         }
-        if !here.replica.is_unlocked() || self.must_yield(here, request, keys) {
-            Box::pin(self.await_locks(here, request, keys, deadline, &mut waiter.ticket)).await?;
+        if !target.replica.is_unlocked() || self.must_yield(target, request, keys) {
+            Box::pin(self.await_locks(target, request, keys, deadline, &mut waiter.ticket)).await?;
         }
         Ok(())
     }
 
     /// Returns whether a blocked read or an older transaction has priority over the request.
-    fn must_yield(&self, here: &Here, request: &Request, keys: &Keys) -> bool {
-        Self::must_let_read(here, request) || self.older(here, request, keys).is_some()
+    fn must_yield(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
+        Self::must_let_read(target, request) || self.older(target, request, keys).is_some()
     }
 
     /// Returns the older waiter that the request must yield to, and for how long. That is a snapshot queued for this
     /// shard, or else a transaction queued to change one of the request's keys.
-    fn older(&self, here: &Here, request: &Request, keys: &Keys) -> Option<(Age, Duration)> {
+    fn older(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> Option<(TransactionAge, Duration)> {
         let own = age(request).filter(|_| !is_snapshot(request))?;
         let queue = &self.shared.lock_queue;
-        if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(here.shard.id()).as_slice())) {
+        if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(target.shard.id()).as_slice())) {
             return Some((snapshot, snapshot_grace(self.time_since(Timestamp(began)))));
         }
         queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
     }
 
     /// Returns whether the request is a prepare that must yield to a blocked multi-key read.
-    fn must_let_read(here: &Here, request: &Request) -> bool {
-        is_prepare(request) && here.replica.has_waiting_readers()
+    fn must_let_read(target: &LocalTarget, request: &Request) -> bool {
+        is_prepare(request) && target.replica.has_waiting_readers()
     }
 
     /// Returns whether another transaction has reserved one of the write's keys.
     fn is_reserved(&self, request: &Request, keys: &Keys) -> bool {
         let reservations = &self.shared.reservations;
-        !reservations.is_empty() && reservations.keep_out(keys.iter(), requests::header(request).reserve)
+        !reservations.is_empty() && reservations.conflicts(keys.iter(), requests::header(request).reserve)
     }
 
-    /// Waits, for at most [`TURN`], until no other transaction has reserved the write's keys.
-    async fn await_turn(&self, request: &Request, keys: &Keys, deadline: Instant) {
-        let by = deadline.min(Instant::now() + TURN);
+    /// Waits, for at most [`RESERVATION_WAIT_MAX`], until no other transaction has reserved the write's keys.
+    async fn await_reservations(&self, request: &Request, keys: &Keys, deadline: Instant) {
+        let by = deadline.min(Instant::now() + RESERVATION_WAIT_MAX);
         loop {
             // Subscribe before checking, so that no release is missed.
             let released = self.shared.reservations.released();
             if !self.is_reserved(request, keys) || Instant::now() >= by {
                 return;
             }
-            let _ = timeout_at(by.min(Instant::now() + HELD), released).await;
+            let _ = timeout_at(by.min(Instant::now() + RESERVATION_TTL), released).await;
         }
     }
 
     /// Releases the reservations of a completed write.
-    pub(in crate::serve) fn end_turn(&self, request: &Request, keys: &Keys) {
+    pub(in crate::serve) fn release_reservations(&self, request: &Request, keys: &Keys) {
         let owner = requests::header(request).reserve;
         if owner != 0 {
             self.shared.reservations.release(keys.iter(), owner);
@@ -128,10 +128,10 @@ impl Server {
     }
 
     /// Queues a request that prepares a transaction for the keys that it changes.
-    fn enter_queue(&self, here: &Here, request: &Request, keys: &Keys) -> Option<Place<'_>> {
+    fn enter_queue(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> Option<LockTicket<'_>> {
         let Request::Participate(part) = request else { return None };
         // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
-        let shard = whole_shard(here.shard.id());
+        let shard = whole_shard(target.shard.id());
         let wanted = keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
         age(request).map(|age| self.shared.lock_queue.enter(age, wanted))
     }
@@ -140,19 +140,19 @@ impl Server {
     /// holders that take too long.
     async fn await_locks<'q>(
         &'q self,
-        here: &Here,
+        target: &LocalTarget,
         request: &Request,
         keys: &Keys,
         deadline: Instant,
-        place: &mut Option<Place<'q>>,
+        ticket: &mut Option<LockTicket<'q>>,
     ) -> Result<(), ServiceError> {
         let mut since = Instant::now();
         if is_prepare(request) {
-            if !here.replica.has_room_to_prepare() {
+            if !target.replica.has_room_to_prepare() {
                 return Err(errors::overloaded("the shard's table of transactions"));
             }
-            while Self::must_let_read(here, request) && since.elapsed() < READERS_FIRST {
-                sleep(READERS_LOOK).await;
+            while Self::must_let_read(target, request) && since.elapsed() < READER_WAIT_MAX {
+                sleep(READER_POLL_INTERVAL).await;
             }
         }
         let round_trip = self.shared.host.context().transport().farthest();
@@ -160,19 +160,19 @@ impl Server {
         let mut is_blocked_snapshot = false;
         // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
         // keys.
-        let mut ahead: Option<(Age, Instant)> = None;
+        let mut ahead: Option<(TransactionAge, Instant)> = None;
         loop {
             if is_blocked_snapshot {
-                *place = None;
-            } else if place.is_none() {
-                *place = self.enter_queue(here, request, keys);
+                *ticket = None;
+            } else if ticket.is_none() {
+                *ticket = self.enter_queue(target, request, keys);
             }
             // Subscribe before checking, so that no departure from the queue is missed.
-            let left = place.as_ref().map(Place::left);
-            let holders = holders(here, request, keys)?;
+            let left = ticket.as_ref().map(LockTicket::left);
+            let holders = holders(target, request, keys)?;
             let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
             if ids.is_empty() {
-                let Some((left, (older, wait))) = left.zip(self.older(here, request, keys)) else { return Ok(()) };
+                let Some((left, (older, wait))) = left.zip(self.older(target, request, keys)) else { return Ok(()) };
                 let known = ahead.filter(|(known, _)| *known == older);
                 let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + wait)));
                 if timeout_at(deadline.min(until), left).await.is_err() {
@@ -184,23 +184,23 @@ impl Server {
             is_blocked_snapshot = is_snapshot(request)
                 && !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied()));
             let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
-            if timeout_at(until, here.replica.released(&ids)).await.is_ok() {
+            if timeout_at(until, target.replica.released(&ids)).await.is_ok() {
                 since = Instant::now();
                 continue;
             }
             if Instant::now() >= deadline {
-                return Err(errors::locked(here.shard.id()));
+                return Err(errors::locked(target.shard.id()));
             }
             let waited = since.elapsed();
             let is_overdue = |holder: &Unfinished| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
             let to_end = holders.iter().filter(|holder| is_overdue(holder) || is_older(request, holder));
-            to_end.for_each(|holder| self.spawn_end_of(holder));
+            to_end.for_each(|holder| self.spawn_recovery(holder));
         }
     }
 }
 
 /// Returns the transaction's age if the request is a prepare.
-fn age(request: &Request) -> Option<Age> {
+fn age(request: &Request) -> Option<TransactionAge> {
     let Request::Participate(part) = request else { return None };
     let id = validate::session_tag(requests::header(request)).map(|tag| tag.transaction());
     (part.step() == TransactionStep::Prepare).then_some((part.began, id))
@@ -222,10 +222,10 @@ fn whole_shard(shard: ShardId) -> [u8; 16] {
 }
 
 /// Returns the prepared transactions whose locks block a write.
-fn holders(here: &Here, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
+fn holders(target: &LocalTarget, request: &Request, keys: &Keys) -> Result<Vec<Unfinished>, ServiceError> {
     let session = validate::session_tag(requests::header(request));
     let (conditions, operations) = requests::changes(request, keys)?;
-    Ok(here.replica.holders(&Command { session, conditions, operations }))
+    Ok(target.replica.holders(&Command { session, conditions, operations }))
 }
 
 /// Returns whether the request prepares a transaction that is older than `other`.

@@ -24,7 +24,7 @@ use super::tenants::refused;
 use super::{AccessApi, no_randomness};
 use crate::connections::places::Peer;
 use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
-use crate::security::tenants::exported::{self, Exported};
+use crate::security::tenants::exported::{self, TenantExport};
 use crate::services::admin::refuse_dry;
 
 impl AccessApi {
@@ -32,11 +32,11 @@ impl AccessApi {
         &self,
         request: &Request<CreateDataKeyRequest>,
     ) -> Result<CreateDataKeyResponse, ServiceError> {
-        refuse_overheard(request)?;
-        let sealer = self.admin.shared().sealer_of_files(&*self.sealed_tenant(&request.get_ref().tenant)?)?;
+        require_tls(request)?;
+        let sealer = self.admin.shared().sealer_of_files(&*self.encrypted_tenant(&request.get_ref().tenant)?)?;
         let mut key = vec![0; 32];
         rand::fill(&mut key).map_err(|_| no_randomness())?;
-        let sealed_key = sealer.seal_data_key(&key).ok_or_else(no_randomness)?;
+        let sealed_key = sealer.wrap_data_key(&key).ok_or_else(no_randomness)?;
         Ok(CreateDataKeyResponse { key: key.into(), sealed_key })
     }
 
@@ -44,9 +44,9 @@ impl AccessApi {
         &self,
         request: &Request<OpenDataKeyRequest>,
     ) -> Result<OpenDataKeyResponse, ServiceError> {
-        refuse_overheard(request)?;
+        require_tls(request)?;
         let OpenDataKeyRequest { tenant: name, sealed_key } = request.get_ref();
-        let sealer = self.admin.shared().sealer_of_files(&*self.sealed_tenant(name)?)?;
+        let sealer = self.admin.shared().sealer_of_files(&*self.encrypted_tenant(name)?)?;
         let none = || {
             refused(format!(
                 "the data was encrypted with a key of tenant {name:?} that this cluster does not have: import \
@@ -62,14 +62,14 @@ impl AccessApi {
         &self,
         request: &Request<ExportTenantKeysRequest>,
     ) -> Result<ExportTenantKeysResponse, ServiceError> {
-        refuse_overheard(request)?;
+        require_tls(request)?;
         let ExportTenantKeysRequest { name, passphrase } = request.get_ref().clone();
         if passphrase.chars().count() < PASSWORD_CHARS_MIN || passphrase.len() > PASSWORD_BYTES_MAX {
             let why =
                 format!("must have at least {PASSWORD_CHARS_MIN} characters, and at most {PASSWORD_BYTES_MAX} bytes");
             return Err(ServiceError::invalid("passphrase", why));
         }
-        let tenant = self.sealed_tenant(&name)?;
+        let tenant = self.encrypted_tenant(&name)?;
         let shared = self.admin.shared();
         // Fails if this node lacks one of the keys, or the tenant was erased.
         shared.sealer_of_files(&tenant)?;
@@ -77,7 +77,7 @@ impl AccessApi {
         keys.retain(|key| tenant.key_ids.contains(&key.key_id));
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| no_randomness())?;
-        let exported = Exported { tenant: Some((*tenant).clone()), keys };
+        let exported = TenantExport { tenant: Some((*tenant).clone()), keys };
         let text = self.work(move || exported::write(&exported, &passphrase, salt)).await?;
         self.record(request, "ExportTenantKeys", format!("name={name:?}")).await;
         Ok(ExportTenantKeysResponse { keys: text.ok_or_else(no_randomness)? })
@@ -89,7 +89,7 @@ impl AccessApi {
         request: Request<ImportTenantKeysRequest>,
     ) -> Result<Response<ImportTenantKeysResponse>, Status> {
         refuse_dry(&request)?;
-        refuse_overheard(&request)?;
+        require_tls(&request)?;
         let (level, _) = self.admin.shared().view.load().feature_levels();
         if level < SCHEDULES {
             let why = format!(
@@ -101,10 +101,10 @@ impl AccessApi {
         let ImportTenantKeysRequest { keys, passphrase } = request.get_ref().clone();
         let exported = self.work(move || exported::read(&keys, &passphrase)).await?;
         let wrong = || ServiceError::invalid("passphrase", "does not decrypt these keys, or the export was modified");
-        let Exported { tenant, keys } = exported.ok_or_else(wrong)?;
+        let TenantExport { tenant, keys } = exported.ok_or_else(wrong)?;
         let old = tenant.unwrap_or_default();
-        let mut tenant = match self.sealed_tenant(&old.name) {
-            Err(ServiceError::NotFound { .. }) => self.made_again(&request, &old).await?,
+        let mut tenant = match self.encrypted_tenant(&old.name) {
+            Err(ServiceError::NotFound { .. }) => self.recreate_tenant(&request, &old).await?,
             known => (*known?).clone(),
         };
         self.admin.shared().sealer_of_files(&tenant)?;
@@ -114,14 +114,18 @@ impl AccessApi {
         self.keep(new.iter().map(|key| TenantKey { tenant_id: id, ..key.clone() }).collect()).await?;
         for TenantKey { key_id, .. } in new {
             let message = RotateTenantKeyRequest { name: old.name.clone(), key_id, only_opens: true };
-            let added = self.rotated(as_asked(&request, message)).boxed().await?.into_inner();
+            let added = self.rotated(with_same_caller(&request, message)).boxed().await?.into_inner();
             tenant = added.tenant.unwrap_or(tenant);
             unreached = added.unreached_node_ids;
         }
         Ok(Response::new(ImportTenantKeysResponse { tenant: Some(tenant), unreached_node_ids: unreached }))
     }
 
-    async fn made_again(&self, request: &Request<ImportTenantKeysRequest>, old: &Tenant) -> Result<Tenant, Status> {
+    async fn recreate_tenant(
+        &self,
+        request: &Request<ImportTenantKeysRequest>,
+        old: &Tenant,
+    ) -> Result<Tenant, Status> {
         let message = SaveTenantRequest {
             name: old.name.clone(),
             create: true,
@@ -130,11 +134,11 @@ impl AccessApi {
             connections: Some(old.connections),
             sealed: true,
         };
-        let made = self.made_tenant(as_asked(request, message)).boxed().await?;
+        let made = self.upsert_tenant(with_same_caller(request, message)).boxed().await?;
         Ok(made.into_inner().tenant.unwrap_or_default())
     }
 
-    fn sealed_tenant(&self, name: &str) -> Result<Arc<Tenant>, ServiceError> {
+    fn encrypted_tenant(&self, name: &str) -> Result<Arc<Tenant>, ServiceError> {
         let view = self.admin.shared().view.load();
         let found = view.policies().tenants().find(|tenant| tenant.name == name);
         let tenant = found.ok_or_else(|| ServiceError::NotFound { what: "tenant".into(), name: name.to_owned() })?;
@@ -147,14 +151,14 @@ impl AccessApi {
 }
 
 /// Builds another request on behalf of the same caller.
-fn as_asked<M, N>(request: &Request<M>, message: N) -> Request<N> {
+fn with_same_caller<M, N>(request: &Request<M>, message: N) -> Request<N> {
     let mut asked = Request::new(message);
     *asked.extensions_mut() = request.extensions().clone();
     asked
 }
 
 /// Rejects a request for secrets that crosses the network in plaintext.
-pub(super) fn refuse_overheard<M>(request: &Request<M>) -> Result<(), ServiceError> {
+pub(super) fn require_tls<M>(request: &Request<M>) -> Result<(), ServiceError> {
     if Peer::is_overheard(request.extensions().get()) {
         return Err(refused("keys are sent only over TLS: connect with TLS".to_owned()));
     }

@@ -48,7 +48,7 @@ impl AccessApi {
     }
 
     /// Creates or updates a tenant. A new encrypted tenant gets its first key at once.
-    pub(super) async fn made_tenant(
+    pub(super) async fn upsert_tenant(
         &self,
         request: Request<SaveTenantRequest>,
     ) -> Result<Response<SaveTenantResponse>, Status> {
@@ -64,7 +64,7 @@ impl AccessApi {
             Ok((change, SaveTenantResponse { tenant: Some(tenant), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).save_tenant(request).await }.boxed();
-        let mut saved = self.spread(request, decide, call).await?;
+        let mut saved = self.propagate(request, decide, call).await?;
         // If the request was forwarded, the leader has already created the key.
         if is_new && saved.get_ref().tenant.as_ref().is_some_and(|tenant| tenant.key_ids.is_empty()) {
             let of_caller = |extensions: &mut tonic::Extensions| {
@@ -95,7 +95,7 @@ impl AccessApi {
             Ok((tenants::delete(records, &message.name)?, DeleteTenantResponse::default()))
         };
         let call = |leader, request| async move { client(leader).delete_tenant(request).await }.boxed();
-        self.spread(request, decide, call).await
+        self.propagate(request, decide, call).await
     }
 
     /// Generates a key, stores it on every node, and then activates it.
@@ -130,7 +130,7 @@ impl AccessApi {
             Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).rotate_tenant_key(request).await }.boxed();
-        self.spread(with(request, message), decide, call).await
+        self.propagate(with(request, message), decide, call).await
     }
 
     /// Stores keys on every node.
@@ -141,7 +141,7 @@ impl AccessApi {
             let keys = keys.clone();
             async move { peers.keep_tenant_keys(node, keys).await }.boxed()
         };
-        let lacking = self.at_all(keep).await;
+        let lacking = self.on_all_peers(keep).await;
         if lacking.is_empty() {
             return Ok(());
         }
@@ -162,13 +162,13 @@ impl AccessApi {
             Ok((change, EraseTenantResponse { tenant: Some(tenant), ..Default::default() }))
         };
         let call = |leader, request| async move { client(leader).erase_tenant(request).await }.boxed();
-        let mut erased = self.spread(request, decide, call).await?;
+        let mut erased = self.propagate(request, decide, call).await?;
         let answer = erased.get_mut();
         let tenant = answer.tenant.as_ref().map_or(0, |tenant| tenant.tenant_id);
         let shared = self.admin.shared();
         let own = shared.ring.drop_tenant(tenant, &shared.keyring.secrets()).is_ok();
         let destroy = |peers: Peers, node| async move { peers.drop_tenant_keys(node, tenant).await }.boxed();
-        let mut lacking = self.at_all(destroy).await;
+        let mut lacking = self.on_all_peers(destroy).await;
         lacking.extend((!own).then_some(shared.node().0));
         let members = shared.view.load_full();
         let members = members.members().map(|node| node.node_id);
@@ -185,7 +185,10 @@ impl AccessApi {
     }
 
     /// Runs a call on all other nodes, and returns those on which it failed.
-    async fn at_all(&self, run: impl Fn(Peers, NodeId) -> BoxFuture<'static, Result<(), ServiceError>>) -> Vec<u64> {
+    async fn on_all_peers(
+        &self,
+        run: impl Fn(Peers, NodeId) -> BoxFuture<'static, Result<(), ServiceError>>,
+    ) -> Vec<u64> {
         let shared = self.admin.shared();
         let view = self.admin.shared().view.load_full();
         let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());

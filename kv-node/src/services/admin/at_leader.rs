@@ -21,29 +21,29 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use super::subjects::Subject;
-use super::{AdminApi, PAUSE};
+use super::subjects::AuditSubject;
+use super::{AdminApi, RETRY_DELAY};
 use crate::catalog::{Change, Records};
 use crate::cluster::editor::{Limits, SentOn};
 use crate::cluster::peers::timed;
 use crate::connections::places::Peer;
 use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
 use crate::security::access::caller::Caller;
-use crate::security::access::warrant::Warrant;
+use crate::security::access::permission_guard::PermissionGuard;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
 /// Timeout if the client sets none: enough for an election in shard 1 and the change itself.
-const PATIENCE: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Upper limit on the client's timeout.
-const PATIENCE_MAX: Duration = Duration::from_secs(60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Longest wait for this node's view to show a change that was made.
-const SHOWN: Duration = Duration::from_secs(1);
+const LOCAL_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longest wait for the other nodes to see a change. Some may be unreachable.
-const SHOWN_ELSEWHERE: Duration = Duration::from_millis(300);
+const PEER_VIEW_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Response header: the first catalog version that includes the change.
 const VERSION: &str = "kv-catalog-version";
@@ -55,33 +55,33 @@ const HOPS: &str = "kv-hops";
 const DRY_RUN: &str = "kv-dry-run";
 
 /// Request header of a forwarded request: the user's permission to recheck at commit.
-const WARRANT: &str = "kv-warrant";
+const GUARD_HEADER: &str = "kv-warrant";
 
 /// The pending response to a forwarded request.
-pub(in crate::services) type Called<T> = BoxFuture<'static, Result<Response<T>, Status>>;
+pub(in crate::services) type ForwardedCall<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
 /// The metadata that accompanies an administrative request from node to node.
 #[derive(Clone, Copy)]
-struct Way {
+struct ForwardContext {
     /// How often the request has been forwarded.
     hops: u32,
     until: Instant,
     /// The user's permission to recheck at commit.
-    warrant: Option<Warrant>,
+    guard: Option<PermissionGuard>,
     is_dry: bool,
 }
 
-impl Way {
+impl ForwardContext {
     fn of<T>(request: &Request<T>) -> Result<Self, ServiceError> {
-        Ok(Self { hops: hops(request)?, until: until(request), warrant: warrant(request), is_dry: false })
+        Ok(Self { hops: hops(request)?, until: until(request), guard: guard(request), is_dry: false })
     }
 
     fn onward<T>(self, message: T) -> Request<T> {
         let mut request = timed(message, self.until.saturating_duration_since(Instant::now()));
         let metadata = request.metadata_mut();
         metadata.insert(HOPS, MetadataValue::from(self.hops + 1));
-        if let Some(warrant) = self.warrant.and_then(|warrant| warrant.to_string().parse().ok()) {
-            metadata.insert(WARRANT, warrant);
+        if let Some(guard) = self.guard.and_then(|guard| guard.to_string().parse().ok()) {
+            metadata.insert(GUARD_HEADER, guard);
         }
         if self.is_dry {
             metadata.insert(DRY_RUN, MetadataValue::from_static("1"));
@@ -91,30 +91,30 @@ impl Way {
 }
 
 impl AdminApi {
-    /// Like [`Self::carried_or_dry`], for methods of `AdminService`.
+    /// Like [`Self::commit_or_dry_run`], for methods of `AdminService`.
     pub(super) async fn at_leader<M, T>(
         &self,
         request: Request<M>,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(AdminServiceClient<Channel>, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(AdminServiceClient<Channel>, Request<M>) -> ForwardedCall<T> + Sync,
     ) -> Result<Response<T>, Status>
     where
-        M: Clone + Sync + Subject,
+        M: Clone + Sync + AuditSubject,
     {
-        self.carried_or_dry(request, decide, |leader, request| call(AdminServiceClient::new(leader), request)).await
+        self.commit_or_dry_run(request, decide, |leader, request| call(AdminServiceClient::new(leader), request)).await
     }
 
-    /// Like [`Self::carried`], for methods that support dry runs.
-    pub(super) async fn carried_or_dry<M: Clone + Sync + Subject, T>(
+    /// Like [`Self::commit_change`], for methods that support dry runs.
+    pub(super) async fn commit_or_dry_run<M: Clone + Sync + AuditSubject, T>(
         &self,
         request: Request<M>,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
     ) -> Result<Response<T>, Status> {
         if self.is_dry(&request)? {
-            return self.only_decided(request, decide, call).await;
+            return self.dry_run(request, decide, call).await;
         }
-        self.carried(request, decide, call).await
+        self.commit_change(request, decide, call).await
     }
 
     /// Returns whether the request is a dry run. Fails if the cluster's feature level does not support that.
@@ -132,37 +132,37 @@ impl AdminApi {
     }
 
     /// Evaluates a request on the catalog leader without committing anything.
-    pub(super) async fn only_decided<M, T>(
+    pub(super) async fn dry_run<M, T>(
         &self,
         request: Request<M>,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
     ) -> Result<Response<T>, Status>
     where
         M: Clone + Sync,
     {
-        let way = Way { is_dry: true, ..Way::of(&request)? };
-        let made = self.decided(&request.into_inner(), way, decide, call).await;
+        let context = ForwardContext { is_dry: true, ..ForwardContext::of(&request)? };
+        let made = self.decided(&request.into_inner(), context, decide, call).await;
         made.map(|(answer, _)| Response::new(answer)).map_err(|error| self.explained(error))
     }
 
     /// Commits and audits a change. Runs `decide` if this node leads the catalog, and otherwise forwards the request
     /// with `call`.
-    pub(in crate::services) async fn carried<M, T>(
+    pub(in crate::services) async fn commit_change<M, T>(
         &self,
         request: Request<M>,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
     ) -> Result<Response<T>, Status>
     where
-        M: Clone + Sync + Subject,
+        M: Clone + Sync + AuditSubject,
     {
         refuse_dry(&request)?;
-        let way = Way::of(&request)?;
+        let context = ForwardContext::of(&request)?;
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let from = Peer::origin(request.extensions().get());
         let message = request.into_inner();
-        let made = self.decided(&message, way, decide, call).await;
+        let made = self.decided(&message, context, decide, call).await;
         // The node that the client contacted audits the change, not the node that it was forwarded to.
         if caller != Caller::Node {
             let event = Event {
@@ -177,10 +177,10 @@ impl AdminApi {
             self.shared.audit.record_durably(event).await;
         }
         let (answer, version) = made.map_err(|error| self.explained(error))?;
-        let response = self.shown(Response::new(answer), version, way.until).await;
-        if way.hops == 0 {
+        let response = self.await_visible(Response::new(answer), version, context.until).await;
+        if context.hops == 0 {
             // The client's next request may go to any node.
-            self.behind(version, way.until.min(Instant::now() + SHOWN_ELSEWHERE), false).await;
+            self.behind(version, context.until.min(Instant::now() + PEER_VIEW_TIMEOUT), false).await;
         }
         Ok(response)
     }
@@ -189,9 +189,9 @@ impl AdminApi {
     async fn decided<M, T>(
         &self,
         message: &M,
-        way: Way,
+        context: ForwardContext,
         decide: impl Fn(&Records, &M) -> Result<(Change, T), ServiceError>,
-        call: impl Fn(Channel, Request<M>) -> Called<T> + Sync,
+        call: impl Fn(Channel, Request<M>) -> ForwardedCall<T> + Sync,
     ) -> Result<(T, u64), ServiceError>
     where
         M: Clone + Sync,
@@ -200,12 +200,12 @@ impl AdminApi {
             let call = &call;
             async move {
                 let address = self.shared.peers.address(leader).map_err(SentOn::Failed)?;
-                let within = way.until.saturating_duration_since(Instant::now());
+                let within = context.until.saturating_duration_since(Instant::now());
                 let channel = self.shared.peers.channel(&address, within).await.map_err(|error| {
                     self.shared.editor.forget(leader);
                     SentOn::NotMade(error)
                 })?;
-                match call(channel, way.onward(message.clone())).await {
+                match call(channel, context.onward(message.clone())).await {
                     Ok(response) => {
                         let version = version_of(&response);
                         Ok((response.into_inner(), version))
@@ -215,11 +215,11 @@ impl AdminApi {
             }
             .boxed()
         };
-        let limits = Limits { may_go_on: way.hops < HOPS_MAX, until: way.until, is_dry: way.is_dry };
+        let limits = Limits { may_go_on: context.hops < HOPS_MAX, until: context.until, is_dry: context.is_dry };
         let decide = |records: &Records| {
             let (mut change, answer) = decide(records, message)?;
-            if let Some(warrant) = way.warrant {
-                warrant.bind(records, &mut change)?;
+            if let Some(guard) = context.guard {
+                guard.bind(records, &mut change)?;
             }
             Ok((change, answer))
         };
@@ -237,12 +237,12 @@ impl AdminApi {
             return SentOn::Failed(too_old(leader));
         }
         self.shared.editor.forget(leader);
-        SentOn::Failed(lost_sight(status))
+        SentOn::Failed(outcome_unknown(status))
     }
 
     /// Delays a response until this node's view includes the change, so that the client can read its own write.
-    async fn shown<T>(&self, mut response: Response<T>, version: u64, until: Instant) -> Response<T> {
-        let within = SHOWN.min(until.saturating_duration_since(Instant::now()));
+    async fn await_visible<T>(&self, mut response: Response<T>, version: u64, until: Instant) -> Response<T> {
+        let within = LOCAL_VIEW_TIMEOUT.min(until.saturating_duration_since(Instant::now()));
         self.wait(within, |view| view.version() >= version).await;
         response.metadata_mut().insert(VERSION, MetadataValue::from(version));
         response
@@ -257,10 +257,10 @@ fn too_old(leader: NodeId) -> ServiceError {
 }
 
 /// Returns the permission to recheck at commit. The header is trusted only from another node.
-fn warrant<T>(request: &Request<T>) -> Option<Warrant> {
+fn guard<T>(request: &Request<T>) -> Option<PermissionGuard> {
     let of_node = request.extensions().get() == Some(&Caller::Node);
-    let told = request.metadata().get(WARRANT).filter(|_| of_node).and_then(|value| value.to_str().ok());
-    request.extensions().get().copied().or_else(|| told.and_then(|text| text.parse().ok()))
+    let reported = request.metadata().get(GUARD_HEADER).filter(|_| of_node).and_then(|value| value.to_str().ok());
+    request.extensions().get().copied().or_else(|| reported.and_then(|text| text.parse().ok()))
 }
 
 fn is_dry<T>(request: &Request<T>) -> Result<bool, ServiceError> {
@@ -294,17 +294,17 @@ pub(in crate::services) fn version_of<T>(response: &Response<T>) -> u64 {
 }
 
 /// Returns the error for a broken connection or a timeout, after which the leader may have made the change.
-fn lost_sight(status: &Status) -> ServiceError {
+fn outcome_unknown(status: &Status) -> ServiceError {
     tracing::info!(%status, "a forwarded administrative request got no response");
-    ServiceError::OutcomeUnknown { shard: SYSTEM_SHARD, retry_after: PAUSE }
+    ServiceError::OutcomeUnknown { shard: SYSTEM_SHARD, retry_after: RETRY_DELAY }
 }
 
 /// Returns the request's deadline.
 pub(super) fn until<T>(request: &Request<T>) -> Instant {
     let header = request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes());
     let within = match grpc_timeout(header) {
-        GrpcTimeout::Given(given) => due(given.min(PATIENCE_MAX)),
-        GrpcTimeout::Absent | GrpcTimeout::Malformed => PATIENCE,
+        GrpcTimeout::Given(given) => due(given.min(TIMEOUT_MAX)),
+        GrpcTimeout::Absent | GrpcTimeout::Malformed => DEFAULT_TIMEOUT,
     };
     Instant::now() + within
 }

@@ -20,14 +20,14 @@ use tonic::transport::Channel;
 
 use super::AdminApi;
 use crate::cluster::peers::timed;
-use crate::security::audit::chain::{Check, Event, Line};
+use crate::security::audit::chain::{ChainVerifier, Event, Line};
 use crate::security::audit::keyed;
 
 /// Timeout for a node to read its log. The full 256 MiB take a few seconds.
-const READING: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for connecting to a node.
-const REACHING: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Client = AccessServiceClient<Channel>;
 
@@ -50,7 +50,7 @@ impl AdminApi {
         }
         let asked = QueryAuditRequest { only_own: true, ..request.clone() };
         let ask = |_, mut node: Client| {
-            let asked = timed(asked.clone(), READING);
+            let asked = timed(asked.clone(), READ_TIMEOUT);
             async move { Ok(node.query_audit(asked).await?.into_inner().lines) }.boxed()
         };
         let (answers, unreached_node_ids) = self.ask_others(ask).await;
@@ -73,9 +73,9 @@ impl AdminApi {
             return Ok(VerifyAuditResponse { nodes: vec![own], unreached_node_ids: Vec::new() });
         }
         // First collect the hashes that the nodes recorded for each other, then verify each log against them.
-        let (told, _) = self.ask_others(|_, node| own_audit(node, Vec::new())).await;
+        let (reported, _) = self.ask_others(|_, node| own_audit(node, Vec::new())).await;
         let mut marks: BTreeMap<u64, Vec<AuditMark>> = BTreeMap::new();
-        for NodeMark { node_id, mark } in told.into_values().chain([own]).flat_map(|node| node.marks) {
+        for NodeMark { node_id, mark } in reported.into_values().chain([own]).flat_map(|node| node.marks) {
             marks.entry(node_id).or_default().extend(mark);
         }
         let own = self.own_log(marks.remove(&self.shared.node().0).unwrap_or_default()).await?;
@@ -91,7 +91,7 @@ impl AdminApi {
         let audit = self.shared.audit.clone();
         let secrets = self.shared.keyring.secrets();
         read(move || {
-            let Some(reader) = audit.folder() else { return Vec::new() };
+            let Some(reader) = audit.reader() else { return Vec::new() };
             let secrets = secrets.iter().map(Some).chain([None]);
             let keys: Vec<String> = secrets.map(|secret| keyed(secret, &request.key)).collect();
             let is_asked = |event: &Event| {
@@ -124,9 +124,9 @@ impl AdminApi {
         let node_id = self.shared.node().0;
         let audit = self.shared.audit.clone();
         read(move || {
-            let Some(reader) = audit.folder() else { return NodeAudit { node_id, ..NodeAudit::default() } };
+            let Some(reader) = audit.reader() else { return NodeAudit { node_id, ..NodeAudit::default() } };
             let known: BTreeMap<u64, &AuditMark> = marks.iter().map(|mark| (mark.number, mark)).collect();
-            let mut check = Check::default();
+            let mut check = ChainVerifier::default();
             let mut lines = 0;
             let mut noted = BTreeMap::new();
             let mut last = 0;
@@ -165,19 +165,19 @@ impl AdminApi {
         let mut asked = Vec::new();
         for id in &others {
             let Ok(address) = self.shared.peers.address(NodeId(*id)) else { continue };
-            let Ok(channel) = self.shared.peers.channel(&address, REACHING).await else { continue };
+            let Ok(channel) = self.shared.peers.channel(&address, CONNECT_TIMEOUT).await else { continue };
             let client = AccessServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             asked.push(ask(*id, client).map(|answer| answer.ok().map(|answer| (*id, answer))));
         }
         let answers: BTreeMap<u64, T> = join_all(asked).await.into_iter().flatten().collect();
-        let silent = others.into_iter().filter(|id| !answers.contains_key(id)).collect();
-        (answers, silent)
+        let unreachable = others.into_iter().filter(|id| !answers.contains_key(id)).collect();
+        (answers, unreachable)
     }
 }
 
 /// Asks a node to verify its own log against `marks`.
 fn own_audit(mut node: Client, marks: Vec<AuditMark>) -> BoxFuture<'static, Result<NodeAudit, Status>> {
-    let request = timed(VerifyAuditRequest { only_own: true, marks }, READING);
+    let request = timed(VerifyAuditRequest { only_own: true, marks }, READ_TIMEOUT);
     async move { Ok(node.verify_audit(request).await?.into_inner().nodes.pop().unwrap_or_default()) }.boxed()
 }
 

@@ -14,7 +14,7 @@ use crate::catalog::Records;
 use crate::catalog::edits::backups;
 use crate::time::now_ms;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl AdminApi {
     pub(super) fn schedules(&self, _: &ListBackupSchedulesRequest) -> ListBackupSchedulesResponse {
@@ -24,11 +24,11 @@ impl AdminApi {
     pub(super) async fn schedule(
         &self,
         request: Request<CreateBackupScheduleRequest>,
-    ) -> Answer<CreateBackupScheduleResponse> {
+    ) -> RpcResult<CreateBackupScheduleResponse> {
         let decide = |records: &Records, message: &CreateBackupScheduleRequest| {
             let asked = message.schedule.clone().unwrap_or_default();
             #[cfg(not(kv_sim))]
-            crate::backups::place::check(&asked.target, &self.shared().config.backup_folder)
+            crate::backups::target_check::check(&asked.target, &self.shared().config.backup_folder)
                 .map_err(|why| kv_proto::errors::ServiceError::invalid("target", why))?;
             let (change, schedule) = backups::create(records, &asked, now_ms())?;
             Ok((change, CreateBackupScheduleResponse { schedule: Some(schedule) }))
@@ -42,7 +42,7 @@ impl AdminApi {
     pub(super) async fn unschedule(
         &self,
         request: Request<DeleteBackupScheduleRequest>,
-    ) -> Answer<DeleteBackupScheduleResponse> {
+    ) -> RpcResult<DeleteBackupScheduleResponse> {
         let decide = |records: &Records, message: &DeleteBackupScheduleRequest| {
             Ok((backups::delete(records, &message.name)?, DeleteBackupScheduleResponse {}))
         };

@@ -20,12 +20,12 @@ use crate::catalog::{CatalogView, ShardInfo};
 use crate::node::NodeShared;
 
 /// Maximum number of nodes queried concurrently.
-pub(super) const AT_ONCE: usize = 64;
+pub(super) const CONCURRENT_QUERIES: usize = 64;
 
 /// Poll interval while a shard has no leader.
-const ELECTION: Duration = Duration::from_millis(200);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-type Answers = BTreeMap<u64, Result<NodeStatus, ServiceError>>;
+type NodeStatuses = BTreeMap<u64, Result<NodeStatus, ServiceError>>;
 
 /// Returns every node in the catalog with the status that it reports.
 pub(super) async fn nodes(shared: &Arc<NodeShared>) -> Vec<NodeListing> {
@@ -81,7 +81,7 @@ pub(super) async fn leader(
     until: Instant,
 ) -> Result<(u64, ReplicaStatus), ServiceError> {
     loop {
-        let missing = || ServiceError::NoLeader { shard, retry_after: ELECTION };
+        let missing = || ServiceError::NoLeader { shard, retry_after: LEADER_POLL_INTERVAL };
         let view = shared.view.load_full();
         let asked = GetNodeStatusRequest { without_sizes: true, ..Default::default() };
         let answers = tokio::time::timeout_at(until, ask(shared, &view, asked)).await.map_err(|_| missing())?;
@@ -91,10 +91,10 @@ pub(super) async fn leader(
         if let Some(leader) = replicas.filter(leads).max_by_key(|status| status.term) {
             return Ok((leader.node_id, leader.clone()));
         }
-        if Instant::now() + ELECTION > until {
+        if Instant::now() + LEADER_POLL_INTERVAL > until {
             return Err(missing());
         }
-        tokio::time::sleep(ELECTION).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
 }
 
@@ -115,9 +115,9 @@ fn select(view: &CatalogView, request: &ListShardsRequest) -> Result<Vec<Arc<Sha
     Ok(wanted)
 }
 
-async fn ask(shared: &Arc<NodeShared>, view: &CatalogView, asked: GetNodeStatusRequest) -> Answers {
+async fn ask(shared: &Arc<NodeShared>, view: &CatalogView, asked: GetNodeStatusRequest) -> NodeStatuses {
     let members: Vec<u64> =
         view.catalog().nodes.iter().filter(|node| is_member(node)).map(|node| node.node_id).collect();
     let ask = |node: u64| async move { (node, shared.peers.status(NodeId(node), asked).await) };
-    stream::iter(members).map(ask).buffer_unordered(AT_ONCE).collect().await
+    stream::iter(members).map(ask).buffer_unordered(CONCURRENT_QUERIES).collect().await
 }

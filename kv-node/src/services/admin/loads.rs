@@ -16,18 +16,18 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{KeyLoad, Keyspace, ListLoadsRequest, ShardLoad};
 use kv_proto::pb::raft::v1::FetchLoadsRequest;
 
-use super::gather::AT_ONCE;
+use super::gather::CONCURRENT_QUERIES;
 use crate::catalog::CatalogView;
 use crate::catalog::view::layout;
 use crate::node::NodeShared;
 use crate::node::loads::by_load;
-use crate::security::access::caller::{Reach, Standing};
+use crate::security::access::caller::{KeyScope, Standing};
 
 /// Default number of shards in a response.
 const SHARDS: u32 = 20;
 
 /// The share of a shard's load at which one key dominates, so that a split cannot balance it.
-const ONE_KEY: f64 = 0.5;
+const HOT_KEY_SHARE: f64 = 0.5;
 
 /// Returns the busiest shards, filtered by the caller's permissions. Omits the shards of unreachable leaders.
 pub(super) async fn list(
@@ -46,7 +46,7 @@ pub(super) async fn list(
     let members: Vec<NodeId> = view.members().map(|node| NodeId(node.node_id)).collect();
     let ask = |node: NodeId| async move { shared.peers.fetch_loads(node, asked).await };
     let answers: Vec<Result<Vec<ShardLoad>, ServiceError>> =
-        stream::iter(members).map(ask).buffer_unordered(AT_ONCE).collect().await;
+        stream::iter(members).map(ask).buffer_unordered(CONCURRENT_QUERIES).collect().await;
     let mut shards = busiest(answers.into_iter().flatten().flatten().collect(), asked.limit);
     for shard in &mut shards {
         explain(shard, &view, standing);
@@ -79,13 +79,13 @@ fn named(load: KeyLoad, keyspace: &Keyspace, standing: &Standing) -> Option<KeyL
         return None;
     }
     let key = keys::decode(layout(keyspace), &load.key)?;
-    let may = standing.may_touch(Verb::Read, (keyspace.keyspace_id, &keyspace.name), &Reach::Key(&key));
+    let may = standing.may_touch(Verb::Read, (keyspace.keyspace_id, &keyspace.name), &KeyScope::Key(&key));
     may.is_ok().then_some(KeyLoad { key, share: load.share })
 }
 
 /// Returns advice for a shard whose load a split cannot balance.
 fn advice(shard: &ShardLoad) -> Option<String> {
-    let share = shard.keys.first().map(|key| key.share).filter(|share| *share >= ONE_KEY)?;
+    let share = shard.keys.first().map(|key| key.share).filter(|share| *share >= HOT_KEY_SHARE)?;
     let is_read = shard.load.as_ref().is_some_and(|load| load.reads > load.writes);
     let help = if is_read {
         "read it with bounded staleness, or spread it over several keys"
@@ -134,7 +134,7 @@ mod tests {
         ShardLoad { shard_id: shard, load, keys: keys.iter().map(key).collect(), ..ShardLoad::default() }
     }
 
-    fn told(standing: &Standing, mut shard: ShardLoad) -> Vec<String> {
+    fn reported(standing: &Standing, mut shard: ShardLoad) -> Vec<String> {
         explain(&mut shard, &view(), standing);
         shard.keys.iter().map(|load| load.key.escape_ascii().to_string()).collect()
     }
@@ -162,10 +162,10 @@ mod tests {
             Standing::Bound(Arc::clone(access.user(7).unwrap()))
         };
         let busy = || load(12, 1.0, &[(b"a:1", 0.3), (b"b:1", 0.2)]);
-        assert_eq!(told(&Standing::Free, busy()), ["a:1", "b:1"]);
-        assert_eq!(told(&bound(grants(Verb::Read, "a:")), busy()), ["a:1"]);
-        assert!(told(&bound(grants(Verb::Observe, "")), busy()).is_empty());
-        assert!(told(&Standing::Free, load(1, 1.0, &[(b"user/1", 0.9)])).is_empty());
+        assert_eq!(reported(&Standing::Free, busy()), ["a:1", "b:1"]);
+        assert_eq!(reported(&bound(grants(Verb::Read, "a:")), busy()), ["a:1"]);
+        assert!(reported(&bound(grants(Verb::Observe, "")), busy()).is_empty());
+        assert!(reported(&Standing::Free, load(1, 1.0, &[(b"user/1", 0.9)])).is_empty());
     }
 
     #[test]

@@ -27,10 +27,10 @@ use crate::catalog::{Change, Records};
 use crate::cluster::controller::outlook::outlook;
 use crate::time::now_ms;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl AdminApi {
-    pub(super) async fn split(&self, mut request: Request<SplitShardRequest>) -> Answer<SplitShardResponse> {
+    pub(super) async fn split(&self, mut request: Request<SplitShardRequest>) -> RpcResult<SplitShardResponse> {
         if request.get_ref().at.is_empty() {
             let found = self.middle(ShardId(request.get_ref().shard_id), until(&request)).await;
             request.get_mut().at = found.map_err(|error| self.explained(error))?;
@@ -43,7 +43,7 @@ impl AdminApi {
             .await
     }
 
-    pub(super) async fn merge(&self, request: Request<MergeShardsRequest>) -> Answer<MergeShardsResponse> {
+    pub(super) async fn merge(&self, request: Request<MergeShardsRequest>) -> RpcResult<MergeShardsResponse> {
         let decide = |records: &Records, message: &MergeShardsRequest| {
             let (change, action) = merges::merge(records, message, "", now_ms())?;
             Ok((change, MergeShardsResponse { action: Some(action) }))
@@ -69,7 +69,7 @@ impl AdminApi {
         Ok(keys::decode(layout, &found).unwrap_or_default())
     }
 
-    pub(super) async fn node_updated(&self, request: Request<UpdateNodeRequest>) -> Answer<UpdateNodeResponse> {
+    pub(super) async fn node_updated(&self, request: Request<UpdateNodeRequest>) -> RpcResult<UpdateNodeResponse> {
         let decide = |records: &Records, message: &UpdateNodeRequest| {
             let (change, node) = nodes::update(records, message)?;
             Ok((change, UpdateNodeResponse { node: Some(node) }))
@@ -78,24 +78,24 @@ impl AdminApi {
             .await
     }
 
-    pub(super) async fn loads(&self, request: Request<ListLoadsRequest>) -> Answer<ListLoadsResponse> {
+    pub(super) async fn loads(&self, request: Request<ListLoadsRequest>) -> RpcResult<ListLoadsResponse> {
         let standing = self.standing(&request)?;
         let shards = loads::list(&self.shared, request.get_ref(), &standing).await;
         Ok(Response::new(ListLoadsResponse { shards: shards.map_err(|error| self.explained(error))? }))
     }
 
-    pub(super) async fn balance(&self, request: Request<GetBalanceRequest>) -> Answer<GetBalanceResponse> {
+    pub(super) async fn balance(&self, request: Request<GetBalanceRequest>) -> RpcResult<GetBalanceResponse> {
         let sight = &self.shared().sight;
         let decide = |records: &Records, _: &GetBalanceRequest| {
             Ok((Change::default(), outlook(records, sight.load().as_deref())))
         };
-        self.only_decided(request, decide, |leader, request| {
+        self.dry_run(request, decide, |leader, request| {
             async move { AdminServiceClient::new(leader).get_balance(request).await }.boxed()
         })
         .await
     }
 
-    pub(super) async fn balance_set(&self, request: Request<SetBalanceRequest>) -> Answer<SetBalanceResponse> {
+    pub(super) async fn balance_set(&self, request: Request<SetBalanceRequest>) -> RpcResult<SetBalanceResponse> {
         let decide = |records: &Records, message: &SetBalanceRequest| {
             Ok((balance::pause(records, message.paused)?, SetBalanceResponse { paused: message.paused }))
         };

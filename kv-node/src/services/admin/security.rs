@@ -19,8 +19,8 @@ use crate::security::access::caller::{Caller, Standing};
 use crate::time::now_ms;
 
 /// Maximum wait for a catalog change to reach all nodes. It normally takes a few round trips.
-const SPREAD: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(10);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The `force` value that skips the check for anonymous clients.
 const FORCE_UNKNOWN: &str = "unknown-callers";
@@ -38,8 +38,8 @@ impl AdminApi {
     }
 
     /// Waits for every node to reach a catalog version. Returns the nodes that did not confirm it in time.
-    pub(in crate::services) async fn spread(&self, version: u64) -> Vec<u64> {
-        self.behind(version, Instant::now() + SPREAD, true).await
+    pub(in crate::services) async fn propagate(&self, version: u64) -> Vec<u64> {
+        self.behind(version, Instant::now() + PROPAGATION_TIMEOUT, true).await
     }
 
     /// Waits up to `until` for every node to reach a catalog version, and returns those that did not. Unreachable nodes
@@ -55,10 +55,10 @@ impl AdminApi {
                 if known.is_some_and(|known| known >= version) {
                     return None;
                 }
-                if Instant::now() + PAUSE > until || (known.is_none() && !asks_again) {
+                if Instant::now() + VERSION_POLL_INTERVAL > until || (known.is_none() && !asks_again) {
                     return Some(node.node_id);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
             }
         });
         join_all(behind).await.into_iter().flatten().collect()
@@ -95,7 +95,7 @@ impl AdminApi {
         if mode == SecurityMode::Started {
             return Ok(());
         }
-        if request.extensions().get::<Caller>().is_none_or(|caller| *caller == Caller::Anyone) {
+        if request.extensions().get::<Caller>().is_none_or(|caller| *caller == Caller::Anonymous) {
             let why = "requiring authentication would lock you out, because you are not authenticated: use \
              --cluster-secret or log in";
             return Err(refused(why.to_owned(), ""));

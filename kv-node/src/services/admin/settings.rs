@@ -29,7 +29,7 @@ impl SettingsService for AdminApi {
         let decide = |records: &Records, message: &UpdateSettingsRequest| {
             settings::update(records, message, &self.shared.config)
         };
-        self.carried_or_dry(request, decide, |leader, request| {
+        self.commit_or_dry_run(request, decide, |leader, request| {
             async move { SettingsServiceClient::new(leader).update_settings(request).await }.boxed()
         })
         .await

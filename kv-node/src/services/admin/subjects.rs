@@ -14,7 +14,7 @@ use kv_proto::pb::admin::v1::{
 };
 
 /// A request that changes the cluster.
-pub(in crate::services) trait Subject {
+pub(in crate::services) trait AuditSubject {
     /// The gRPC method name.
     const CALL: &'static str;
     /// Formats the audited fields as `name=value` pairs.
@@ -23,7 +23,7 @@ pub(in crate::services) trait Subject {
 
 macro_rules! subjects {
     ($($request:ident $call:literal: $($field:ident)*;)+) => {
-        $(impl Subject for $request {
+        $(impl AuditSubject for $request {
             const CALL: &'static str = $call;
 
             fn about(&self) -> String {

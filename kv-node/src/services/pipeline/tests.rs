@@ -33,12 +33,12 @@ where
     F: Fn(Request) -> R,
     R: Future<Output = Served<H>>,
 {
-    type Held = H;
+    type Resources = H;
     type Proposed = Infallible;
-    type Running = R;
+    type RequestFuture = R;
 
-    fn begin(&self, request: Box<Request>, _: usize) -> ControlFlow<Served<H>, Begun<Infallible, R>> {
-        ControlFlow::Continue(Begun::Runs((self.0)(*request)))
+    fn begin(&self, request: Box<Request>, _: usize) -> ControlFlow<Served<H>, PendingCall<Infallible, R>> {
+        ControlFlow::Continue(PendingCall::Runs((self.0)(*request)))
     }
 
     fn poll_answers(&mut self, _: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
@@ -61,13 +61,17 @@ struct Answered {
 }
 
 impl Serve for Answered {
-    type Held = ();
+    type Resources = ();
     type Proposed = usize;
-    type Running = std::future::Ready<Served<()>>;
+    type RequestFuture = std::future::Ready<Served<()>>;
 
-    fn begin(&self, _: Box<Request>, number: usize) -> ControlFlow<Served<()>, Begun<usize, Self::Running>> {
+    fn begin(
+        &self,
+        _: Box<Request>,
+        number: usize,
+    ) -> ControlFlow<Served<()>, PendingCall<usize, Self::RequestFuture>> {
         self.begun.borrow_mut().push(number);
-        ControlFlow::Continue(Begun::Proposed(number))
+        ControlFlow::Continue(PendingCall::Proposed(number))
     }
 
     fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
@@ -77,7 +81,7 @@ impl Serve for Answered {
         }
     }
 
-    fn answered(&self, number: usize, answer: ProposeResult) -> ControlFlow<Served<()>, Self::Running> {
+    fn answered(&self, number: usize, answer: ProposeResult) -> ControlFlow<Served<()>, Self::RequestFuture> {
         assert_eq!(answer, Err(ProposeError::NoQuorum));
         let value = self.value.clone();
         let entry =
@@ -259,7 +263,7 @@ async fn what_a_reply_holds_is_given_back_when_the_transport_asks_for_more() {
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
     let run = run(inbound, sender, Each(serve), LIMITS, (&metrics, CancellationToken::new()));
     let look = async {
-        let mut unread = Unread::new(receiver);
+        let mut unread = ReplyStream::new(receiver);
         for id in [1, 2] {
             calls.send(message([get(id)])).await.unwrap();
             assert_eq!(unread.next().await.unwrap().unwrap().replies.len(), 1);
@@ -286,8 +290,8 @@ async fn replies_that_nobody_reads_count_as_calls_in_flight() {
 
 #[tokio::test]
 async fn a_vanished_client_leaves_nothing_behind() {
-    struct Held(Rc<Cell<usize>>);
-    impl Drop for Held {
+    struct Resources(Rc<Cell<usize>>);
+    impl Drop for Resources {
         fn drop(&mut self) {
             self.0.set(self.0.get() - 1);
         }
@@ -295,7 +299,7 @@ async fn a_vanished_client_leaves_nothing_behind() {
     let held = Rc::new(Cell::new(0));
     let serve = |_| {
         held.set(held.get() + 1);
-        let guard = Held(held.clone());
+        let guard = Resources(held.clone());
         async move {
             std::future::pending::<()>().await;
             Ok((Response::Get(GetResponse::default()), guard))
@@ -393,16 +397,16 @@ struct PanicsAfterProposing {
 }
 
 impl Serve for PanicsAfterProposing {
-    type Held = ();
+    type Resources = ();
     type Proposed = String;
-    type Running = std::future::Pending<Served<()>>;
+    type RequestFuture = std::future::Pending<Served<()>>;
 
     fn begin(&self, request: Box<Request>, number: usize) -> Beginning<Self> {
         let Request::Get(get) = *request else { panic!("only gets are sent") };
         let key = String::from_utf8(get.key.to_vec()).unwrap();
         self.answers.borrow_mut().push((number, Err(ProposeError::Fatal(key.clone()))));
         assert_ne!(key, "1", "expected");
-        ControlFlow::Continue(Begun::Proposed(key))
+        ControlFlow::Continue(PendingCall::Proposed(key))
     }
 
     fn poll_answers(&mut self, _: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
@@ -410,7 +414,7 @@ impl Serve for PanicsAfterProposing {
         if answers.is_empty() { Poll::Pending } else { Poll::Ready(answers) }
     }
 
-    fn answered(&self, key: String, answer: ProposeResult) -> ControlFlow<Served<()>, Self::Running> {
+    fn answered(&self, key: String, answer: ProposeResult) -> ControlFlow<Served<()>, Self::RequestFuture> {
         assert!(matches!(answer, Err(ProposeError::Fatal(answered)) if answered == key));
         ControlFlow::Break(Ok((Response::Get(GetResponse::default()), ())))
     }

@@ -21,7 +21,7 @@ const FILES: usize = 16;
 const SUFFIX: &str = "jsonl";
 
 /// Appends to the newest file of the audit log.
-pub struct Folder {
+pub struct AuditFiles {
     path: PathBuf,
     node: u64,
     file: File,
@@ -33,7 +33,7 @@ pub struct Folder {
 #[derive(Clone, Debug)]
 pub struct Reader(Vec<(PathBuf, u64)>);
 
-impl Folder {
+impl AuditFiles {
     pub(super) fn open(path: &Path, node: u64) -> io::Result<Self> {
         fs::create_dir_all(path)?;
         let mut files: Vec<PathBuf> = files(path)?.into_values().collect();
@@ -132,14 +132,14 @@ fn lines(file: impl Read) -> impl Iterator<Item = io::Result<String>> {
     })
 }
 
-fn name(folder: &Path, first: u64) -> PathBuf {
-    folder.join(format!("{first:020}.{SUFFIX}"))
+fn name(directory: &Path, first: u64) -> PathBuf {
+    directory.join(format!("{first:020}.{SUFFIX}"))
 }
 
 /// Lists the log's files by the number of their first line.
-fn files(folder: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+fn files(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut files = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let is_one = path.extension().is_some_and(|extension| extension == SUFFIX);
         let first = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()).filter(|_| is_one);
@@ -150,50 +150,50 @@ fn files(folder: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::chain::Check;
+    use super::super::chain::ChainVerifier;
     use super::*;
 
     fn event(who: &str) -> Event {
         Event { who: who.into(), ..Event::default() }
     }
 
-    fn read(folder: &Folder) -> (Vec<String>, Option<String>) {
-        let mut check = Check::default();
-        let who = folder.reader().lines().filter_map(|line| Some(check.line(&line)?.event.who)).collect();
+    fn read(directory: &AuditFiles) -> (Vec<String>, Option<String>) {
+        let mut check = ChainVerifier::default();
+        let who = directory.reader().lines().filter_map(|line| Some(check.line(&line)?.event.who)).collect();
         (who, check.wrong)
     }
 
     #[test]
     fn the_log_goes_on_after_a_crash_in_the_middle_of_a_line() {
         let dir = tempfile::tempdir().unwrap();
-        let mut folder = Folder::open(dir.path(), 1).unwrap();
-        folder.append(vec![event("a"), event("b")], 0).unwrap();
-        drop(folder);
+        let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+        directory.append(vec![event("a"), event("b")], 0).unwrap();
+        drop(directory);
         let path = name(dir.path(), 1);
         let whole = fs::read(&path).unwrap();
         fs::write(&path, &whole[..whole.len() - 9]).unwrap();
-        let mut folder = Folder::open(dir.path(), 1).unwrap();
-        assert_eq!(folder.mark().number, 1);
-        folder.append(vec![event("c")], 3).unwrap();
-        assert_eq!(read(&folder), (vec!["a".to_owned(), "c".to_owned()], None));
+        let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+        assert_eq!(directory.mark().number, 1);
+        directory.append(vec![event("c")], 3).unwrap();
+        assert_eq!(read(&directory), (vec!["a".to_owned(), "c".to_owned()], None));
     }
 
     #[test]
     fn the_oldest_files_go_and_the_rest_still_fits_together() {
         let dir = tempfile::tempdir().unwrap();
-        let mut folder = Folder::open(dir.path(), 1).unwrap();
+        let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
         for number in 0..FILES + 3 {
-            folder.append(vec![event(&number.to_string())], 0).unwrap();
-            folder.bytes = FILE_BYTES;
+            directory.append(vec![event(&number.to_string())], 0).unwrap();
+            directory.bytes = FILE_BYTES;
         }
-        let (who, wrong) = read(&folder);
+        let (who, wrong) = read(&directory);
         assert_eq!((who.len(), who[0].as_str(), wrong), (FILES, "3", None));
-        let again = Folder::open(dir.path(), 1).unwrap();
-        assert_eq!(again.mark(), folder.mark());
+        let again = AuditFiles::open(dir.path(), 1).unwrap();
+        assert_eq!(again.mark(), directory.mark());
         // A file that was begun, and nothing written to it.
-        fs::write(name(dir.path(), folder.mark().number + 1), "{\"num").unwrap();
-        let mut again = Folder::open(dir.path(), 1).unwrap();
-        assert_eq!(again.mark(), folder.mark());
+        fs::write(name(dir.path(), directory.mark().number + 1), "{\"num").unwrap();
+        let mut again = AuditFiles::open(dir.path(), 1).unwrap();
+        assert_eq!(again.mark(), directory.mark());
         again.append(vec![event("next")], 0).unwrap();
         let (who, wrong) = read(&again);
         assert_eq!((who.last().map(String::as_str), wrong), (Some("next"), None));

@@ -12,24 +12,24 @@ const ADVICE: &str = "or name a bucket: s3://BUCKET/PREFIX";
 ///
 /// # Errors
 /// Returns a message that includes the remedy.
-pub fn check_mounted(target: &str, folder: &Path) -> Result<(), String> {
-    if target.starts_with("s3://") || folder.is_dir() {
+pub fn check_mounted(target: &str, directory: &Path) -> Result<(), String> {
+    if target.starts_with("s3://") || directory.is_dir() {
         return Ok(());
     }
-    Err(format!("{} (backup_folder) does not exist on this node: mount or create it", folder.display()))
+    Err(format!("{} (backup_folder) does not exist on this node: mount or create it", directory.display()))
 }
 
-/// Checks a target and, for a bucket, this node's `AWS_` variables. `folder` is the `backup_folder` setting, which is
+/// Checks a target and, for a bucket, this node's `AWS_` variables. `directory` is the `backup_folder` setting, which is
 /// empty if unset.
 ///
 /// # Errors
 /// Returns a message that includes the remedy.
-pub fn check(target: &str, folder: &Path) -> Result<(), String> {
+pub fn check(target: &str, directory: &Path) -> Result<(), String> {
     Target::check(target).map_err(|error| error.to_string())?;
     if target.starts_with("s3://") {
         return Ok(());
     }
-    if folder.as_os_str().is_empty() {
+    if directory.as_os_str().is_empty() {
         return Err(format!(
             "backup_folder is not set on the nodes: set it to a directory that all nodes share, restart them \
              one by one and retry, {ADVICE}"
@@ -37,10 +37,10 @@ pub fn check(target: &str, folder: &Path) -> Result<(), String> {
     }
     let path = Path::new(target.strip_prefix("file://").unwrap_or(target));
     let is_plain = path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-    if !is_plain || !path.starts_with(folder) {
+    if !is_plain || !path.starts_with(directory) {
         return Err(format!(
             "nodes write backups only below {} (backup_folder): choose a directory there, {ADVICE}",
-            folder.display()
+            directory.display()
         ));
     }
     Ok(())
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn only_buckets_and_what_is_below_the_folder_are_written_to() {
-        let is_allowed = |target, folder| check(target, Path::new(folder)).is_ok();
+        let is_allowed = |target, directory| check(target, Path::new(directory)).is_ok();
         assert!(is_allowed("s3://b/x", "") && is_allowed("/mnt/b", "/mnt/b") && is_allowed("/mnt/b/daily", "/mnt/b"));
         assert!(is_allowed("file:///mnt/b/daily", "/mnt/b"));
         for target in ["/mnt/b", "b", ""] {

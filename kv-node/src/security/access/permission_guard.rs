@@ -14,21 +14,21 @@ use crate::catalog::{Change, RecordKey, Records};
 
 /// The permission under which a request was admitted. The catalog leader checks it again when it commits the change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Warrant {
+pub struct PermissionGuard {
     /// The user that sent the request.
     pub user_id: u64,
     /// The required cluster-wide permission.
     pub verb: Verb,
 }
 
-/// Formats the value of the `kv-warrant` header of a forwarded request.
-impl fmt::Display for Warrant {
+/// Formats the value of the `kv-guard` header of a forwarded request.
+impl fmt::Display for PermissionGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.user_id, i32::from(self.verb))
     }
 }
 
-impl FromStr for Warrant {
+impl FromStr for PermissionGuard {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -38,7 +38,7 @@ impl FromStr for Warrant {
     }
 }
 
-impl Warrant {
+impl PermissionGuard {
     /// Fails if the permission was revoked. Otherwise makes `change` conditional on the user and its roles staying
     /// unchanged.
     pub fn bind(&self, records: &Records, change: &mut Change) -> Result<(), ServiceError> {
@@ -62,8 +62,8 @@ mod tests {
 
     #[test]
     fn a_change_depends_on_the_right_to_make_it_until_it_is_made() {
-        let warrant = Warrant { user_id: 7, verb: Verb::Manage };
-        assert_eq!(warrant.to_string().parse(), Ok(warrant));
+        let guard = PermissionGuard { user_id: 7, verb: Verb::Manage };
+        assert_eq!(guard.to_string().parse(), Ok(guard));
         let grant = |verb: Verb| Grant { verbs: vec![verb.into()], ..Grant::default() };
         let role = |verb| Role { name: "chief".into(), role_id: 2, grants: vec![grant(verb)] };
         let user = User { user_id: 7, roles: vec!["chief".into()], ..User::default() };
@@ -71,9 +71,9 @@ mod tests {
         records.users.insert(7, user);
         records.roles.insert(2, role(Verb::Manage));
         let mut change = Change::default();
-        warrant.bind(&records, &mut change).unwrap();
+        guard.bind(&records, &mut change).unwrap();
         assert_ne!(change, Change::default(), "whoever changes user or role meanwhile makes it fail");
-        let refusal = |records: &Records| warrant.bind(records, &mut Change::default()).unwrap_err();
+        let refusal = |records: &Records| guard.bind(records, &mut Change::default()).unwrap_err();
         records.roles.insert(2, role(Verb::Operate));
         assert!(matches!(refusal(&records), ServiceError::PermissionDenied { .. }));
         records.users.clear();

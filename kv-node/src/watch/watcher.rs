@@ -25,7 +25,7 @@ use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse, WatchStarted};
-use kv_proto::positions::{Positions, position};
+use kv_proto::positions::{Positions, position as encode_position};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::Change;
@@ -35,34 +35,34 @@ use tokio::time::{Instant, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Feeds;
-use super::index::Which;
-use super::marker::{self, FIRST_PLACE};
-use super::part::{Far, Left, Part, Source};
+use super::index::KeySelector;
+use super::marker::{self, FIRST_POSITION};
+use super::part::{Remote, ResumePoints, Source, WatchPart};
 use crate::catalog::ShardInfo;
 use crate::errors;
 use crate::requests::scan::ranges::below;
 use crate::router::{Space, no_leader};
-use crate::security::access::caller::{Caller, Reach};
+use crate::security::access::caller::{Caller, KeyScope};
 
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(50);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const OPEN_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Number of further nodes to try when a position is compacted on the first. This normally covers all replicas.
 const OTHERS_MAX: usize = 2;
 
 /// Timeout for connecting to another node.
-const REACH_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards that are opened concurrently.
 const SHARDS_AT_ONCE: usize = 32;
 
 /// Interval between rechecks of the caller's read permission.
-const CHECK: Duration = Duration::from_secs(30);
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Selects the changes and fields that a watch receives.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wants {
+pub(super) struct WatchOptions {
     pub(super) keys_only: bool,
     /// Whether to include each key's previous value.
     pub(super) previous: bool,
@@ -70,14 +70,14 @@ pub(super) struct Wants {
     pub(super) deletes: bool,
 }
 
-impl Wants {
+impl WatchOptions {
     pub(super) fn takes(self, change: &Change) -> bool {
         if change.version.is_some() { self.puts } else { self.deletes }
     }
 }
 
 /// The server-side state of one watch.
-pub(super) struct Watching {
+pub(super) struct Watcher {
     pub(super) id: u64,
     pub(super) feeds: Arc<Feeds>,
     pub(super) caller: Caller,
@@ -87,45 +87,45 @@ pub(super) struct Watching {
     pub(super) generation: u64,
     /// Whether the client has yet to receive the marker of its position.
     pub(super) needs_marker: AtomicBool,
-    pub(super) which: Which,
+    pub(super) selector: KeySelector,
     /// Restricts the watch to these hash slots, unless its encoded ranges already do.
     pub(super) slots: Option<Slots>,
-    pub(super) wants: Wants,
+    pub(super) options: WatchOptions,
     /// Keeps the messages of one batch consecutive.
-    pub(super) telling: Mutex<()>,
+    pub(super) send_lock: Mutex<()>,
     pub(super) out: mpsc::Sender<WatchResponse>,
 }
 
 /// Returns a range of encoded keys that includes all watched keys, and possibly others.
-pub(super) fn span(space: &Space, which: &Which) -> KeyRange {
+pub(super) fn span(space: &Space, selector: &KeySelector) -> KeyRange {
     let whole = || keys::keyspace_range(space.id);
-    match which {
-        Which::Key(key) => {
+    match selector {
+        KeySelector::Key(key) => {
             let first = space.encode(key);
             let next = [&first[..], &[0]].concat();
             KeyRange::new(first, next).unwrap_or_else(whole)
         }
-        Which::Prefix(prefix) => {
+        KeySelector::Prefix(prefix) => {
             let (start, end) = below(prefix.clone());
             keys::range(space.id, space.layout, &start, &end).unwrap_or_else(whole)
         }
-        Which::Range(start, end) => keys::range(space.id, space.layout, start, end).unwrap_or_else(whole),
+        KeySelector::Range(start, end) => keys::range(space.id, space.layout, start, end).unwrap_or_else(whole),
     }
 }
 
 /// Returns the ranges to watch with their start positions, where 0 means now. Empty if no watched key lies in `slots`.
-pub(super) fn begin(space: &Space, which: &Which, slots: Option<Slots>, after: &Positions) -> Left {
-    let all: Left = if after.is_empty() {
-        vec![(span(space, which), Timestamp(0))]
+pub(super) fn begin(space: &Space, selector: &KeySelector, slots: Option<Slots>, after: &Positions) -> ResumePoints {
+    let all: ResumePoints = if after.is_empty() {
+        vec![(span(space, selector), Timestamp(0))]
     } else {
-        after.iter().map(|(range, place)| (range.clone(), place)).collect()
+        after.iter().map(|(range, position)| (range.clone(), position)).collect()
     };
     let Some(slots) = slots.filter(|_| space.layout == Layout::Hash) else { return all };
     let own = keys::slots_range(space.id, slots);
-    all.into_iter().filter_map(|(range, place)| Some((range.intersection(&own)?, place))).collect()
+    all.into_iter().filter_map(|(range, position)| Some((range.intersection(&own)?, position))).collect()
 }
 
-impl Watching {
+impl Watcher {
     /// Checks that the keyspace still exists and that the caller may read the watched keys.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
@@ -136,11 +136,11 @@ impl Watching {
         if space.id != self.space.id {
             return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() }.into());
         }
-        let range = |(start, end): (Bytes, Bytes)| KeyRange::new(start, end).map_or(Reach::Some, Reach::Range);
-        let reach = match &self.which {
-            Which::Key(key) => Reach::Key(key),
-            Which::Prefix(prefix) => range(below(prefix.clone())),
-            Which::Range(start, end) => range((start.clone(), end.clone())),
+        let range = |(start, end): (Bytes, Bytes)| KeyRange::new(start, end).map_or(KeyScope::Some, KeyScope::Range);
+        let reach = match &self.selector {
+            KeySelector::Key(key) => KeyScope::Key(key),
+            KeySelector::Prefix(prefix) => range(below(prefix.clone())),
+            KeySelector::Range(start, end) => range((start.clone(), end.clone())),
         };
         standing.may_touch(Verb::Read, (space.id.0, name), &reach)?;
         // A node that forwards a watch ends it by its own catalog.
@@ -159,18 +159,18 @@ impl Watching {
     }
 
     /// Runs the watch until it fails or the node stops.
-    pub(super) async fn run(&self, from: Left) -> Result<(), Explained> {
+    pub(super) async fn run(&self, from: ResumePoints) -> Result<(), Explained> {
         let mut version = self.feeds.shared.current.watch();
-        let mut checks = interval(CHECK);
+        let mut checks = interval(ACCESS_CHECK_INTERVAL);
         let opened = self.open(from).await?;
         let mut positions = Positions::default();
-        opened.iter().for_each(|part| positions.reach(&part.range, part.place));
+        opened.iter().for_each(|part| positions.reach(&part.range, part.position));
         let positions = positions.to_pb().into_iter().chain(self.take_marker()).collect();
         self.send(Response::Started(WatchStarted { positions })).await;
-        let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.go_on(part)).collect();
+        let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.follow_part(part)).collect();
         loop {
             tokio::select! {
-                Some(opened) = parts.next() => parts.extend(opened?.into_iter().map(|part| self.go_on(part))),
+                Some(opened) = parts.next() => parts.extend(opened?.into_iter().map(|part| self.follow_part(part))),
                 changed = version.changed() => match changed {
                     Ok(()) => self.check()?,
                     Err(_) => return Ok(()),
@@ -182,55 +182,56 @@ impl Watching {
     }
 
     /// Follows a part until it ends, then opens the parts that replace it.
-    async fn go_on(&self, part: Part) -> Result<Vec<Part>, ServiceError> {
+    async fn follow_part(&self, part: WatchPart) -> Result<Vec<WatchPart>, ServiceError> {
         let left = part.follow(self).await?;
         self.open(left).await
     }
 
     /// Opens one part per shard of each range, after the range's position. Position 0 means now.
-    async fn open(&self, from: Left) -> Result<Vec<Part>, ServiceError> {
+    async fn open(&self, from: ResumePoints) -> Result<Vec<WatchPart>, ServiceError> {
         let view = self.feeds.shared.view.load_full();
-        let pieces = from.into_iter().flat_map(|(range, place)| {
+        let pieces = from.into_iter().flat_map(|(range, position)| {
             let held: Vec<KeyRange> =
                 view.shards_in(&range).iter().filter_map(|shard| shard.range.intersection(&range)).collect();
             // Keep a range without a shard, because one will own it soon.
             let pieces = if held.is_empty() { vec![range] } else { held };
-            pieces.into_iter().map(move |piece| (piece, place))
+            pieces.into_iter().map(move |piece| (piece, position))
         });
-        let opened = stream::iter(pieces).map(|(piece, place)| self.open_piece(piece, place)).buffered(SHARDS_AT_ONCE);
+        let opened =
+            stream::iter(pieces).map(|(piece, position)| self.open_piece(piece, position)).buffered(SHARDS_AT_ONCE);
         opened.try_concat().await
     }
 
-    async fn open_piece(&self, piece: KeyRange, place: Timestamp) -> Result<Vec<Part>, ServiceError> {
-        let mut until = Instant::now() + OPEN_WITHIN;
+    async fn open_piece(&self, piece: KeyRange, position: Timestamp) -> Result<Vec<WatchPart>, ServiceError> {
+        let mut until = Instant::now() + OPEN_TIMEOUT;
         let mut tries = 0;
-        let mut ignorant = 0;
+        let mut compacted_nodes = 0;
         let mut parts = Vec::new();
         let mut left = Some(piece);
         while let Some(rest) = left.take() {
-            match self.open_first(&rest, place, tries).await {
+            match self.open_first(&rest, position, tries).await {
                 Ok(part) => {
                     // The shard's range may have shrunk in the meantime.
                     let end = part.range.end().clone();
                     left = KeyRange::new(end.clone(), rest.end().clone())
                         .filter(|_| !end.is_empty() && end != *rest.end());
                     parts.push(part);
-                    until = Instant::now() + OPEN_WITHIN;
+                    until = Instant::now() + OPEN_TIMEOUT;
                 }
                 Err(error) => {
                     // A forwarding node does its own retries.
                     if Instant::now() >= until || self.header.hops > 0 {
                         return Err(error);
                     }
-                    if matches!(error, ServiceError::PositionCollected { .. }) && ignorant < OTHERS_MAX {
+                    if matches!(error, ServiceError::PositionCollected { .. }) && compacted_nodes < OTHERS_MAX {
                         // Other replicas may retain older changes.
-                        ignorant += 1;
+                        compacted_nodes += 1;
                     } else if !error.retry().helps() {
                         return Err(error);
                     }
                     left = Some(rest);
                     tries = tries + 1;
-                    sleep(PAUSE).await;
+                    sleep(OPEN_BACKOFF).await;
                 }
             }
         }
@@ -238,10 +239,10 @@ impl Watching {
     }
 
     /// Opens the part of `keys` that lies in their first shard.
-    async fn open_first(&self, keys: &KeyRange, place: Timestamp, tries: usize) -> Result<Part, ServiceError> {
+    async fn open_first(&self, keys: &KeyRange, position: Timestamp, tries: usize) -> Result<WatchPart, ServiceError> {
         let shared = &self.feeds.shared;
         let view = shared.view.load_full();
-        let not_ready = |why: &str| ServiceError::NotReady { why: why.to_owned(), retry_after: PAUSE };
+        let not_ready = |why: &str| ServiceError::NotReady { why: why.to_owned(), retry_after: OPEN_BACKOFF };
         let shard = view.shard_of_key(keys.start()).ok_or_else(|| not_ready("no shard holds the keys yet"))?;
         let range = keys.intersection(&shard.range).ok_or_else(|| not_ready("its shards are changing"))?;
         let replica = shared.host.replica(shard.id()).filter(|replica| {
@@ -259,28 +260,28 @@ impl Watching {
         let Some(replica) = replica.filter(|_| turn == 0) else {
             let other = others.get(turn - own).filter(|_| self.header.hops == 0);
             let (_, address) = other.ok_or_else(|| no_leader(shard))?;
-            return self.open_far(shard, address, range, place).await;
+            return self.open_remote(shard, address, range, position).await;
         };
         // From here on, the replica buffers its changes.
         let feed = self.feeds.of(&replica, self.space.layout).await?;
-        if self.wants.previous && !feed.view().is_some_and(|view| view.has_retention()) {
+        if self.options.previous && !feed.view().is_some_and(|view| view.has_retention()) {
             return Err(not_ready("its shards are about to keep old versions"));
         }
-        let place = if place == Timestamp(0) {
+        let position = if position == Timestamp(0) {
             let read = replica.read(self.start_mode());
-            let read = tokio::time::timeout(OPEN_WITHIN, read).await.map_err(|_| no_leader(shard))?;
+            let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;
             let read = read.map_err(|error| errors::read(error, &shared.situation(&view), shard, 0))?;
             if !read.range().covers(&range) {
                 return Err(not_ready("its shards are changing"));
             }
             // Never issue position 0, which would mean "now" when the client resumes.
-            read.last_commit().max(FIRST_PLACE)
+            read.last_commit().max(FIRST_POSITION)
         } else {
-            let known = feed.knows(place, &range);
+            let known = feed.knows(position, &range);
             known.map_err(|since| ServiceError::PositionCollected { since: since.0 })?;
-            place
+            position
         };
-        Ok(Part { range, place, source: Source::Near(feed) })
+        Ok(WatchPart { range, position, source: Source::Local(feed) })
     }
 
     /// How a watch without a position finds its start position in a shard.
@@ -295,24 +296,24 @@ impl Watching {
     }
 
     /// Opens a part at another node that has a replica.
-    async fn open_far(
+    async fn open_remote(
         &self,
         shard: &ShardInfo,
         address: &str,
         range: KeyRange,
-        place: Timestamp,
-    ) -> Result<Part, ServiceError> {
+        position: Timestamp,
+    ) -> Result<WatchPart, ServiceError> {
         let shared = &self.feeds.shared;
-        let channel = shared.peers.channel(address, REACH_WITHIN).await?;
+        let channel = shared.peers.channel(address, CONNECT_TIMEOUT).await?;
         let mut client = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let start = StartWatch {
             header: Some(RequestHeader { hops: 1, cluster_id: shared.cluster_id().to_owned(), ..self.header.clone() }),
-            keys: Some(self.which.to_pb()),
-            after: vec![position(&range, place)],
-            keys_only: self.wants.keys_only,
-            previous: self.wants.previous,
-            without_puts: !self.wants.puts,
-            without_deletes: !self.wants.deletes,
+            keys: Some(self.selector.to_pb()),
+            after: vec![encode_position(&range, position)],
+            keys_only: self.options.keys_only,
+            previous: self.options.previous,
+            without_puts: !self.options.puts,
+            without_deletes: !self.options.deletes,
             slots: self.slots.map(Slots::to_pb),
         };
         let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
@@ -320,8 +321,8 @@ impl Watching {
         // The new channel has capacity for this message.
         let _ = requests.try_send(start);
         let status = |status: tonic::Status| {
-            let told = ServiceError::from_status(&status);
-            if told.is_broken_connection() { no_leader(shard) } else { told }
+            let reported = ServiceError::from_status(&status);
+            if reported.is_broken_connection() { no_leader(shard) } else { reported }
         };
         let begun = async {
             let mut answers = client.watch(ReceiverStream::new(sent)).await.map_err(status)?.into_inner();
@@ -333,12 +334,12 @@ impl Watching {
             }
         };
         let (answers, started) =
-            tokio::time::timeout(OPEN_WITHIN, begun).await.map_err(|_| no_leader(shard)).and_then(|begun| begun)?;
+            tokio::time::timeout(OPEN_TIMEOUT, begun).await.map_err(|_| no_leader(shard)).and_then(|begun| begun)?;
         // A barrier asks the leader of every shard. Streams that stayed open would fill the connection that forwarded requests share.
-        let is_barrier = self.header.began != 0 && place == Timestamp(0);
-        let source = if is_barrier { Source::Pending } else { Source::Far(Box::new(Far { answers, requests })) };
-        let place = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(place);
-        Ok(Part { range, place, source })
+        let is_barrier = self.header.began != 0 && position == Timestamp(0);
+        let source = if is_barrier { Source::Pending } else { Source::Remote(Box::new(Remote { answers, requests })) };
+        let position = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(position);
+        Ok(WatchPart { range, position, source })
     }
 
     pub(super) async fn send(&self, response: Response) {

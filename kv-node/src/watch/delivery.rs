@@ -19,8 +19,8 @@ use kv_raft::blocking::spawn_blocking;
 use kv_raft::command::{Ends, Versioned};
 use kv_raft::data_engine::{Change, DataError, ReadView};
 
-use super::feed::Portion;
-use super::watching::Watching;
+use super::feed::ChangeBatch;
+use super::watcher::Watcher;
 use crate::errors::internal;
 use crate::security::tenants::sealer::Sealer;
 
@@ -28,46 +28,46 @@ use crate::security::tenants::sealer::Sealer;
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// Maximum number of previous values per lookup.
-const LOOKED_UP: usize = 256;
+const LOOKUP_BATCH_MAX: usize = 256;
 
-impl Watching {
+impl Watcher {
     /// Sends the changes that match this watch. Returns whether there were any.
-    pub(super) async fn tell(
+    pub(super) async fn send_matching(
         &self,
         range: &KeyRange,
-        mut portion: Portion,
-        past: Option<ReadView>,
+        mut batch: ChangeBatch,
+        history: Option<ReadView>,
     ) -> Result<bool, ServiceError> {
         let layout = self.space.layout;
-        let takes = |key: Bytes| self.which.takes(&key) && self.slots.is_none_or(|slots| slots.hold(&key));
-        portion
+        let takes = |key: Bytes| self.selector.takes(&key) && self.slots.is_none_or(|slots| slots.hold(&key));
+        batch
             .changes
-            .retain(|change| self.wants.takes(change) && keys::decode(layout, &change.key).is_some_and(takes));
-        let has_news = !portion.changes.is_empty();
-        if has_news {
-            self.tell_all(range, portion, past).await?;
+            .retain(|change| self.options.takes(change) && keys::decode(layout, &change.key).is_some_and(takes));
+        let has_changes = !batch.changes.is_empty();
+        if has_changes {
+            self.send_batch(range, batch, history).await?;
         }
-        Ok(has_news)
+        Ok(has_changes)
     }
 
-    /// Sends changes and the new position. Previous values are read from `past`.
-    pub(super) async fn tell_all(
+    /// Sends changes and the new position. Previous values are read from `history`.
+    pub(super) async fn send_batch(
         &self,
         range: &KeyRange,
-        Portion { changes, reached }: Portion,
-        past: Option<ReadView>,
+        ChangeBatch { changes, reached }: ChangeBatch,
+        history: Option<ReadView>,
     ) -> Result<(), ServiceError> {
         let sealer = self.sealer()?;
-        let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.wants.takes(change)).collect();
+        let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.options.takes(change)).collect();
         let mut message = WatchChanges::default();
         let mut bytes = 0;
         let mut last = None;
         // Exclude the watch's other parts, because the client reassembles consecutive messages.
-        let _alone = self.telling.lock().await;
+        let _alone = self.send_lock.lock().await;
         self.send_late_marker().await;
         while !left.is_empty() {
-            let before = match &past {
-                Some(past) => replaced(past, &left).await?,
+            let before = match &history {
+                Some(history) => replaced(history, &left).await?,
                 None => vec![None; left.len()],
             };
             for (change, before) in left.drain(..before.len()).zip(before) {
@@ -90,17 +90,17 @@ impl Watching {
     }
 
     /// Decrypts and relays the messages that another node sent for one part.
-    pub(super) async fn pass_on(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
+    pub(super) async fn relay(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
         if let Some(sealer) = self.sealer()? {
             let told = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
                 let is_there = !change.deleted;
                 change.entry.iter_mut().filter(move |_| is_there).chain(&mut change.previous)
             });
             for entry in told {
-                entry.value = opened(&sealer, &entry.key, &entry.value)?;
+                entry.value = decrypt(&sealer, &entry.key, &entry.value)?;
             }
         }
-        let _alone = self.telling.lock().await;
+        let _alone = self.send_lock.lock().await;
         self.send_late_marker().await;
         for message in messages {
             self.send(Response::Changes(message)).await;
@@ -108,7 +108,7 @@ impl Watching {
         Ok(())
     }
 
-    /// Marks the position of a watch that began before the upgrade was finished. The caller holds `telling`.
+    /// Marks the position of a watch that began before the upgrade was finished. The caller holds `send_lock`.
     async fn send_late_marker(&self) {
         if let Some(marker) = self.take_marker() {
             self.send(Response::Changes(WatchChanges { position: Some(marker), ..WatchChanges::default() })).await;
@@ -117,7 +117,11 @@ impl Watching {
 
     /// Returns the cipher if values must be decrypted. A forwarding node receives them encrypted.
     fn sealer(&self) -> Result<Option<Arc<Sealer>>, ServiceError> {
-        if self.wants.keys_only || self.header.hops > 0 { Ok(None) } else { self.feeds.shared.sealer(self.space.id.0) }
+        if self.options.keys_only || self.header.hops > 0 {
+            Ok(None)
+        } else {
+            self.feeds.shared.sealer(self.space.id.0)
+        }
     }
 
     fn to_pb(
@@ -138,8 +142,8 @@ impl Watching {
 
     fn entry(&self, key: Bytes, version: Versioned, sealer: Option<&Sealer>) -> Result<KeyValue, ServiceError> {
         let value = match sealer {
-            _ if self.wants.keys_only => Bytes::new(),
-            Some(sealer) => opened(sealer, &key, &version.value)?,
+            _ if self.options.keys_only => Bytes::new(),
+            Some(sealer) => decrypt(sealer, &key, &version.value)?,
             None => version.value,
         };
         let now_ms = || self.feeds.shared.clock.millis_or_wall();
@@ -152,10 +156,10 @@ impl Watching {
 }
 
 /// Reads the previous values of the first changes, as many as fit in a message.
-async fn replaced(past: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Option<Versioned>>, ServiceError> {
-    let past = past.clone();
-    let changes = changes.iter().take(LOOKED_UP).cloned().collect::<Vec<_>>();
-    match spawn_blocking(move || past.replaced(&changes, MESSAGE_BYTES)).await {
+async fn replaced(history: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Option<Versioned>>, ServiceError> {
+    let history = history.clone();
+    let changes = changes.iter().take(LOOKUP_BATCH_MAX).cloned().collect::<Vec<_>>();
+    match spawn_blocking(move || history.replaced(&changes, MESSAGE_BYTES)).await {
         Ok(Ok(before)) => Ok(before),
         Ok(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
         Ok(Err(error)) => Err(internal(&error.to_string(), Outcome::NotApplied)),
@@ -163,8 +167,8 @@ async fn replaced(past: &ReadView, changes: &VecDeque<Change>) -> Result<Vec<Opt
     }
 }
 
-fn opened(sealer: &Sealer, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
-    sealer.open(key, value).ok_or_else(|| {
+fn decrypt(sealer: &Sealer, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
+    sealer.decrypt(key, value).ok_or_else(|| {
         let why =
             format!("key {:?} was encrypted with a tenant key that no longer exists", key.escape_ascii().to_string());
         ServiceError::Refused { why, force: String::new() }
