@@ -1,8 +1,9 @@
-//! What every command works with: the client, the options, the output; and the reads many commands share.
+//! The state that every command runs with (client, global options and output), and cluster queries that many commands
+//! share.
 //!
-//! Invariants: whoever ends a command before its end learns what may have become of it.
+//! Invariants: the error of an interrupted command says whether it may have taken effect.
 //!
-//! Not here: retries and routes (kv-client).
+//! Not here: retries and routing (kv-client).
 
 pub(crate) mod trust;
 pub(crate) mod logins;
@@ -18,40 +19,41 @@ use kv_client::tls::connector::Connector;
 use kv_client::{Client, Consistency, Keyspace};
 use kv_proto::address;
 use kv_proto::pb::admin::v1::{
-    Action, ListActionsRequest, ListNodesRequest, ListShardsRequest, NodeListing, ShardListing,
+    Action, KeyspaceListing, ListActionsRequest, ListKeyspacesRequest, ListNodesRequest, ListShardsRequest,
+    NodeListing, ShardListing,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::shards::{Kinds, kinds};
 
-use crate::context::options::{Global, Promise};
+use crate::context::options::{ConsistencyArg, GlobalOptions};
 use crate::context::signals::{JobSignals, Session};
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::Output;
 
-/// How long a snapshot of now can be read: a scan of much data takes its time.
-const SNAPSHOT_KEPT: Duration = Duration::from_secs(600);
+/// How long `--consistency snapshot:now` pins its snapshot. A large scan can take minutes.
+const SNAPSHOT_PIN_DURATION: Duration = Duration::from_secs(600);
 
-/// What every command works with.
+/// The state that a command runs with.
 pub(crate) struct Context {
     /// Connects when first used.
     pub(crate) client: Client,
-    /// As given.
-    pub(crate) global: Global,
-    /// What secures its connections.
+    /// The global options.
+    pub(crate) global: GlobalOptions,
+    /// The TLS configuration of all connections.
     pub(crate) tls: Connector,
-    /// Who it is.
+    /// The credentials sent with each request.
     pub(crate) credentials: Credentials,
-    /// Where results go.
+    /// The printer for results and notes.
     pub(crate) output: Output,
-    /// Whether this command is one of many.
+    /// Whether the command runs alone, in a script or in the interactive shell.
     pub(crate) session: Session,
-    /// What to say if the command is ended now; None where nothing was changed.
+    /// The failure to report if a signal arrives now; `None` if nothing was changed.
     if_stopped: RefCell<Option<Failure>>,
 }
 
-/// Of the cluster that is meant.
-pub(crate) fn client(global: &Global, tls: &Connector, credentials: Credentials) -> Result<Client, Failure> {
+/// Creates a client for the endpoints in `global`. It connects on first use.
+pub(crate) fn client(global: &GlobalOptions, tls: &Connector, credentials: Credentials) -> Result<Client, Failure> {
     let mut client = Client::builder().endpoints(global.endpoints.clone()).keyspace(&global.keyspace);
     if let Some(id) = global.cluster_id.as_deref().filter(|id| !id.is_empty()) {
         client = client.cluster_id(id);
@@ -61,8 +63,8 @@ pub(crate) fn client(global: &Global, tls: &Connector, credentials: Credentials)
 }
 
 impl Context {
-    /// Fails only if an endpoint is no address.
-    pub(crate) fn new(mut global: Global, session: Session) -> Result<Self, Failure> {
+    /// Resolves the endpoints, CA and credentials, without connecting.
+    pub(crate) fn new(mut global: GlobalOptions, session: Session) -> Result<Self, Failure> {
         let output = Output::detect(global.format(), global.color);
         let known = trust::login(&global)?;
         if let Some(known) = known.as_ref().filter(|_| !global.names_endpoints) {
@@ -76,36 +78,41 @@ impl Context {
         Ok(Self { client, global, tls, credentials, output, session, if_stopped: RefCell::default() })
     }
 
-    /// For a command that contacts no cluster. It reads no CA, secret or token: these files may not exist yet.
-    pub(crate) fn offline(global: Global, session: Session) -> Result<Self, Failure> {
+    /// Creates a context for a command that contacts no cluster. Reads no CA, secret or token, since these files may
+    /// not exist yet.
+    pub(crate) fn offline(global: GlobalOptions, session: Session) -> Result<Self, Failure> {
         let output = Output::detect(global.format(), global.color);
-        let (tls, credentials) = (Connector::default(), Credentials::default());
+        let tls = Connector::default();
+        let credentials = Credentials::default();
         let client = client(&global, &tls, credentials.clone())?;
         Ok(Self { client, global, tls, credentials, output, session, if_stopped: RefCell::default() })
     }
 
-    /// The same connections with the options of another command line.
-    pub(crate) fn with(&self, global: Global) -> Result<Self, Failure> {
-        let who = |global: &Global| {
+    /// Returns a context with other options. Reuses the connections if the connection options are unchanged.
+    pub(crate) fn with(&self, global: GlobalOptions) -> Result<Self, Failure> {
+        let identity = |global: &GlobalOptions| {
             let secret = (global.cluster_secret.clone(), global.secret_use);
             (global.tls_ca.clone(), secret, global.user.clone(), global.context.clone())
         };
-        let connects =
-            |global: &Global| (global.endpoints.clone(), global.cluster_id.clone(), global.timeout, who(global));
+        let connects = |global: &GlobalOptions| {
+            (global.endpoints.clone(), global.cluster_id.clone(), global.timeout, identity(global))
+        };
         if connects(&global) != connects(&self.global) {
             return Self::new(global, self.session);
         }
         let output = Output::detect(global.format(), global.color);
-        let (client, tls, credentials) = (self.client.clone(), self.tls.clone(), self.credentials.clone());
+        let client = self.client.clone();
+        let tls = self.tls.clone();
+        let credentials = self.credentials.clone();
         Ok(Self { client, global, tls, credentials, output, session: self.session, if_stopped: RefCell::default() })
     }
 
-    /// Does the work until it is done or somebody ends it.
+    /// Runs `work` until it completes or a signal stops the command.
     pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         self.unless(signals::requested(self.session), work).await
     }
 
-    /// Does the work until it is done or `stop` is ready.
+    /// Runs `work` until it completes or `stop` is ready.
     pub(crate) async fn unless<T>(
         &self,
         stop: impl Future<Output = Exit>,
@@ -114,11 +121,12 @@ impl Context {
         tokio::select! {
             biased;
             done = work => done,
-            exit = stop => Err(self.cut_short(exit)),
+            exit = stop => Err(self.interruption(exit)),
         }
     }
 
-    /// Waits until abandoned lock claims are withdrawn, or for another signal. The shell's prompt would not drive these requests.
+    /// Waits until abandoned lock claims are withdrawn, or for another signal. The shell's prompt would not drive these
+    /// requests.
     ///
     /// Returns the command's result, unless a late signal has to end the shell.
     pub(crate) async fn finish_job(
@@ -133,16 +141,16 @@ impl Context {
         }
     }
 
-    fn cut_short(&self, exit: Exit) -> Failure {
+    fn interruption(&self, exit: Exit) -> Failure {
         self.if_stopped.borrow().clone().unwrap_or_else(|| Failure::interrupted("interrupted")).ending(exit)
     }
 
-    /// Says from now on what became of the command if somebody ends it.
+    /// Sets the failure to report if a signal stops the command from now on.
     pub(crate) fn if_stopped(&self, failure: Failure) {
         self.if_stopped.replace(Some(failure));
     }
 
-    /// Waits for the answer to a write.
+    /// Awaits the response to a write. `doing` names the operation in error messages.
     pub(crate) async fn write<T>(
         &self,
         doing: &str,
@@ -151,16 +159,16 @@ impl Context {
         self.writing(doing, call).await.map_err(|error| error.write(doing))
     }
 
-    /// Names nodes that do not know a change of rights yet.
+    /// Warns about nodes that have not confirmed a permission change.
     pub(crate) fn note_unreached(&self, nodes: &[u64]) {
         if !nodes.is_empty() {
-            let who = human::nodes(nodes);
+            let names = human::nodes(nodes);
             self.output
-                .note(&format!("{who} did not answer within a second, and may go on with the rights from before"));
+                .note(&format!("{names} did not respond within a second and may still use the previous permissions"));
         }
     }
 
-    /// Waits for something that writes: whoever interrupts it is told that it may be done all the same.
+    /// Awaits a write. If a signal interrupts it, the outcome is reported as unknown.
     pub(crate) async fn writing<T>(&self, doing: &str, call: impl IntoFuture<Output = T>) -> T {
         self.if_stopped(Failure::interrupted_write(doing));
         let done = call.await;
@@ -168,41 +176,57 @@ impl Context {
         done
     }
 
-    /// The keyspace that keys belong to.
+    /// Returns the selected keyspace.
     pub(crate) fn here(&self) -> Keyspace {
         self.client.keyspace(&self.global.keyspace)
     }
 
-    /// A key as written on the command line.
+    /// Returns the keyspaces selected by `--only` or by the global keyspace option. An empty list means all.
+    pub(crate) fn chosen(&self, only: &[String]) -> Result<Vec<String>, Failure> {
+        match (self.global.names_keyspace, only) {
+            (true, []) => Ok(vec![self.global.keyspace.clone()]),
+            (true, [one]) if *one == self.global.keyspace => Ok(only.to_vec()),
+            (true, _) => Err(Failure::usage("--only conflicts with the keyspace set by -k or KV_KEYSPACE")),
+            (false, _) => Ok(only.to_vec()),
+        }
+    }
+
+    /// Lists the cluster's keyspaces.
+    pub(crate) async fn keyspaces(&self) -> Result<Vec<KeyspaceListing>, Failure> {
+        let response = self.admin().list_keyspaces(ListKeyspacesRequest {}).await;
+        Ok(response.map_err(|error| error.read("list keyspaces"))?.keyspaces)
+    }
+
+    /// Decodes a key argument according to `--key-encoding`.
     pub(crate) fn key(&self, text: &str) -> Result<Bytes, Failure> {
         self.global.key_encoding.decode("key", text)
     }
 
-    /// A key for people.
+    /// Formats a key according to `--key-encoding`.
     pub(crate) fn show_key(&self, key: &[u8]) -> String {
         self.global.key_encoding.show(key)
     }
 
-    /// What reads promise. A snapshot of now is taken for each command.
+    /// Returns the read consistency. For `snapshot:now`, each command takes a new snapshot.
     pub(crate) async fn consistency(&self) -> Result<Consistency, Failure> {
         Ok(match self.global.consistency {
-            Promise::Linearizable => Consistency::Linearizable,
-            Promise::Lease => Consistency::Lease,
-            Promise::Stale(max) => Consistency::Stale { max: max.unwrap_or_default() },
-            Promise::Snapshot(at) => Consistency::Snapshot { at: Timestamp(at) },
-            Promise::Now => {
-                let snapshot = self.here().snapshot().keep(SNAPSHOT_KEPT).await;
+            ConsistencyArg::Linearizable => Consistency::Linearizable,
+            ConsistencyArg::Lease => Consistency::Lease,
+            ConsistencyArg::Stale(max) => Consistency::Stale { max: max.unwrap_or_default() },
+            ConsistencyArg::Snapshot(at) => Consistency::Snapshot { at: Timestamp(at) },
+            ConsistencyArg::Now => {
+                let snapshot = self.here().snapshot().keep(SNAPSHOT_PIN_DURATION).await;
                 Consistency::Snapshot { at: snapshot.map_err(|error| error.read("take a snapshot"))?.timestamp() }
             }
         })
     }
 
-    /// The admin interface at any endpoint.
+    /// Returns an admin client that uses any endpoint.
     pub(crate) fn admin(&self) -> kv_client::Admin<kv_client::latest::Latest> {
         self.client.admin().latest()
     }
 
-    /// All nodes, with what each says of itself.
+    /// Lists all nodes with their self-reported status, ordered by ID.
     pub(crate) async fn nodes(&self) -> Result<Vec<NodeListing>, Failure> {
         let response = self.admin().list_nodes(ListNodesRequest {}).await;
         let mut nodes = response.map_err(|error| error.read("list nodes"))?.nodes;
@@ -210,19 +234,19 @@ impl Context {
         Ok(nodes)
     }
 
-    /// Shards of a keyspace (empty: all), or one shard (0: all).
+    /// Lists shards, filtered by `keyspace` unless it is empty and by `shard_id` unless it is 0.
     pub(crate) async fn shards(&self, keyspace: &str, shard_id: u64) -> Result<Vec<ShardListing>, Failure> {
         let request = ListShardsRequest { keyspace: keyspace.to_owned(), shard_id };
         Ok(self.admin().list_shards(request).await.map_err(|error| error.read("list shards"))?.shards)
     }
 
-    /// Long actions.
+    /// Lists all actions, or only the running ones.
     pub(crate) async fn actions(&self, running: bool) -> Result<Vec<Action>, Failure> {
         let response = self.admin().list_actions(ListActionsRequest { running }).await;
         Ok(response.map_err(|error| error.read("list actions"))?.actions)
     }
 
-    /// Kind of each keyspace by id.
+    /// Returns the kind (hash or range) of each keyspace, by ID.
     pub(crate) async fn kinds(&self) -> Result<Kinds, Failure> {
         Ok(kinds(self.keyspaces().await?.iter().filter_map(|listing| listing.keyspace.as_ref())))
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod batch_format;
 pub(crate) mod lifetime;
+pub(crate) mod duration;
 pub(crate) mod file_format;
 pub(crate) mod words;
 pub(crate) mod values;
@@ -11,5 +12,7 @@ pub(crate) mod password;
 pub(crate) mod progress;
 pub(crate) mod output;
 pub(crate) mod exit;
+pub(crate) mod json;
+pub(crate) mod style;
 pub(crate) mod layout;
 pub(crate) mod local;

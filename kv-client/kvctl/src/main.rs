@@ -1,10 +1,10 @@
-//! kvctl: reads, writes and runs a kv cluster from a terminal or a script.
+//! kvctl, the command-line tool for reading and writing keys and administering a kv cluster.
 //!
 //! Invariants:
-//! - results go to standard output, everything else to standard error;
-//! - the exit code says what became of the command (exit).
+//! - results go to standard output, and everything else to standard error;
+//! - the exit code reports the command's outcome (`io::exit`).
 //!
-//! Not here: how requests find their shard and are retried (kv-client).
+//! Not here: routing and retrying requests (kv-client).
 
 mod cli;
 mod commands;

@@ -1,6 +1,6 @@
-//! Which build this is.
+//! The version string that `kvctl --version` prints.
 //!
-//! Not here: the formats it reads and writes, which have numbers of their own.
+//! Not here: data formats, which are versioned separately.
 
-/// The released version and, behind a `+`, the commit that was built.
+/// The release version, followed by `+` and the commit that was built.
 pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("KV_COMMIT"));

@@ -1,4 +1,4 @@
-//! The program as others run it: what it prints, where, and how it ends.
+//! Runs the kvctl binary against a fake node, and checks its standard output, standard error and exit code.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
@@ -73,6 +73,22 @@ async fn a_value_comes_back_byte_for_byte() {
         "format": 1, "key": "bin", "value_base64": "AAEb/woN", "version": "111411200000000000", "written_ms": 1_700_000_000_000_u64
     });
     assert_eq!(json, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_duration_in_months_is_accepted_with_one_warning_except_as_a_ttl() {
+    let fake = Fake::start().await;
+    let warnings = |ran: &Ran| ran.err.matches("means months").count();
+    for (consistency, expected) in [("stale:1M", 1), ("stale:1m", 0), ("stale:1month", 0)] {
+        let put = run(&fake, &["put", "a", "b", "--consistency", consistency]).await;
+        assert_eq!((put.code, warnings(&put)), (0, expected), "{put:?}");
+    }
+    let script = run_with(&fake, &["shell"], b"put a b --consistency stale:1M\nput a c\n").await;
+    assert_eq!((script.code, warnings(&script)), (0, 1), "{script:?}");
+    let json = run(&fake, &["put", "a", "b", "--consistency", "stale:1M", "-o", "json"]).await;
+    assert_eq!((json.code, json.err.as_str()), (0, ""), "scripts parse standard error as JSON");
+    let ttl = run(&fake, &["put", "a", "b", "--ttl", "1M"]).await;
+    assert!(ttl.code == 2 && ttl.err.contains("minutes or months"), "{ttl:?}");
 }
 
 /// Compose files, charts and unit files pass variables on that nobody set.
@@ -289,7 +305,7 @@ async fn a_time_to_live_is_taken_by_every_write_and_told_by_every_read() {
     run(&fake, &["del", "a", "b", "c", "d", "e"]).await;
     assert_eq!(run_with(&fake, &["batch", "-"], copy.join("\n").as_bytes()).await.code, 0);
     assert_eq!(run(&fake, &["ttl", "a"]).await.text(), "1m 30s\n");
-    assert_eq!(run(&fake, &["ttl", "c"]).await.text(), "until it is deleted\n");
+    assert_eq!(run(&fake, &["ttl", "c"]).await.text(), "no expiry\n");
     run(&fake, &["put", "a", "1"]).await;
     assert_eq!(run(&fake, &["ttl", "a", "-o", "json"]).await.json()["ttl_ms"], Value::Null);
 }
@@ -311,9 +327,9 @@ async fn a_key_may_expire_at_a_moment() {
     }
     for (arguments, part) in [
         (&["put", "a", "1", "--until", "2020-01-01T00:00:00Z"][..], "has passed"),
-        (&["put", "a", "1", "--ttl", "-1s"], "is positive"),
-        (&["expire", "a", "-1s"], "is positive"),
-        (&["expire", "a", "0s"], "is positive"),
+        (&["put", "a", "1", "--ttl", "-1s"], "must be positive"),
+        (&["expire", "a", "-1s"], "must be positive"),
+        (&["expire", "a", "0s"], "must be positive"),
         (&["expire", "a"], "--until"),
         (&["put", "a", "1", "--until", &moment, "--ttl", "1s"], "cannot be used with"),
         (&["cas", "a", "--exists", "--delete", "--ttl", "1s"], "cannot be used with"),
@@ -332,10 +348,10 @@ async fn a_condition_that_does_not_hold_is_told_with_its_line_and_the_key_as_it_
     let file = folder.path().join("pay");
     let name = file.to_str().unwrap();
     for (commands, said, line, current) in [
-        ("put bob 1\nis ann 4", "ann is 5, and must be 4", 2, Some("5")),
-        ("absent ann", "ann is 5, and must not exist", 1, Some("5")),
-        ("\nexists bob", "bob is not there, and must exist", 2, None),
-        ("put bob 1\nis bob 2", "bob is 1, and must be 2", 2, Some("1")),
+        ("put bob 1\nis ann 4", "ann is 5, but must be 4", 2, Some("5")),
+        ("absent ann", "ann is 5, but must not exist", 1, Some("5")),
+        ("\nexists bob", "bob does not exist, but must exist", 2, None),
+        ("put bob 1\nis bob 2", "bob is 1, but must be 2", 2, Some("1")),
     ] {
         std::fs::write(&file, commands).unwrap();
         let refused = run(&fake, &["txn", name]).await;
@@ -419,7 +435,7 @@ SHARD  KEYSPACE  RANGE     LEADER  NODES  STATE    LAG     SIZE  TERM  APPLIED  
 async fn doctor_finds_nothing_wrong_with_a_healthy_node() {
     let fake = Fake::start().await;
     let well = run(&fake, &["doctor"]).await;
-    assert_eq!((well.code, well.text()), (0, "nothing is wrong (1 node, 1 shard)\n"), "{well:?}");
+    assert_eq!((well.code, well.text()), (0, "no problems found (1 node, 1 shard)\n"), "{well:?}");
     // Bound without listening: it refuses connections, and no other process gets its port.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();

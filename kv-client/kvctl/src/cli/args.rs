@@ -1,8 +1,8 @@
-//! The command line: options that hold for every command, and the commands.
+//! Defines kvctl's top-level commands and parses the command line.
 //!
-//! Invariants: the same parser reads a shell's command line and a line of the interactive mode.
+//! Invariants: the process's arguments and each line of the interactive shell go through the same parser.
 //!
-//! Not here: what a command does (the module of its noun).
+//! Not here: the global options (`context::options`); the arguments and implementation of each command (`commands`).
 
 use std::ffi::{OsStr, OsString};
 
@@ -12,27 +12,28 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
+use crate::cli::help;
 use crate::commands::backup;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade};
 use crate::commands::data::{batch, cas, consumer, expiry, lease, lock, put_get_del, redis, scan, txn, watch};
 use crate::commands::diagnose::{bench, doctor, slow, status};
 use crate::commands::security::{api_key, audit, authentication, cluster_secret, login, role, tenant, user};
 use crate::commands::transfer::{export, import, mirror, replicate};
-use crate::context::options::{Global, deepest, secret_use_by_flags};
+use crate::context::options::{GlobalOptions, deepest, secret_use_by_flags};
 use crate::context::trust;
 use crate::version::VERSION;
 
-/// Reads, writes and runs a kv cluster.
+/// Read and write keys, and administer a kv cluster.
 ///
-/// Without a command on a terminal it becomes interactive.
+/// On a terminal, kvctl without a command starts an interactive shell.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "kvctl", version = VERSION, max_term_width = 100, disable_help_subcommand = true, after_help = EXIT_CODES)]
 #[command(mut_args = ignore_case, mut_subcommands = ignore_case_in_command)]
 pub(crate) struct Cli {
-    /// For every command.
+    /// Options that apply to every command.
     #[command(flatten)]
-    pub(crate) global: Global,
-    /// What to do.
+    pub(crate) global: GlobalOptions,
+    /// The command to run, or `None` for the interactive shell.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
 }
@@ -48,26 +49,28 @@ fn ignore_case_in_command(command: clap::Command) -> clap::Command {
     command.mut_args(ignore_case).mut_subcommands(ignore_case_in_command)
 }
 
-/// A word too many is most likely the rest of a value that has a blank in it.
+/// Suggests quoting: an extra argument is usually the rest of a value that contains a space.
 fn with_tip(mut error: clap::Error) -> clap::Error {
     let surplus = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     if error.kind() == ErrorKind::UnknownArgument && !surplus.starts_with('-') {
-        let tip = "a value with blanks in it needs quotes around it".to_owned();
+        let tip = "put quotes around a value that contains spaces".to_owned();
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }
 
 impl Cli {
-    /// Reads a command line that begins with the program's name.
+    /// Parses a command line that begins with the program's name.
     pub(crate) fn read(words: &[OsString]) -> Result<Self, clap::Error> {
-        let mut matches = Self::of_process().try_get_matches_from(words).map_err(|error| {
-            // Among what was typed clap lists what variables set: only without them does it say how the line should be.
+        let mut matches = Self::with_environment().try_get_matches_from(words).map_err(|error| {
+            // clap lists options set by environment variables as if they were typed. Parse again without them for an
+            // accurate usage line.
             let typed = Self::typed().try_get_matches_from(words).err();
             with_tip(typed.filter(|_| error.use_stderr()).unwrap_or(error))
         })?;
         let names = |id| deepest(&matches).value_source(id) != Some(ValueSource::DefaultValue);
-        let (names_keyspace, names_endpoints) = (names("keyspace"), names("endpoints"));
+        let names_keyspace = names("keyspace");
+        let names_endpoints = names("endpoints");
         let has_keyspace_option = deepest(&matches).value_source("keyspace") == Some(ValueSource::CommandLine);
         let secret_use = secret_use_by_flags(&matches);
         let mut cli = Self::from_arg_matches_mut(&mut matches)?;
@@ -75,7 +78,7 @@ impl Cli {
         cli.global.has_keyspace_option = has_keyspace_option;
         cli.global.names_endpoints = names_endpoints;
         if let Some(Command::Login(login)) = &mut cli.command {
-            // Who it is from now on, not before.
+            // For `login`, `--user` names the new identity, not the one to connect with.
             let user = cli.global.user.take();
             login.name = login.name.take().or(user);
             cli.global.logs_in = true;
@@ -84,36 +87,36 @@ impl Cli {
         Ok(cli)
     }
 
-    /// The parser of what is typed and of what variables say. Those that are empty say nothing: what starts containers passes on
-    /// those that nobody set.
-    fn of_process() -> clap::Command {
+    /// Returns a parser that also reads environment variables. It ignores empty ones, because container tools pass
+    /// unset variables as empty.
+    fn with_environment() -> clap::Command {
         let is_empty =
             |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.to_string_lossy().trim().is_empty());
-        Self::command().mut_args(|argument| {
-            let says_nothing = argument.get_env().is_some_and(is_empty);
-            if says_nothing { argument.env(Resettable::Reset) } else { argument }
+        help::with_groups(Self::command()).mut_args(|argument| {
+            let is_unset = argument.get_env().is_some_and(is_empty);
+            if is_unset { argument.env(Resettable::Reset) } else { argument }
         })
     }
 
-    /// The parser of what is typed, whatever the environment says.
+    /// Returns a parser that ignores the environment.
     pub(crate) fn typed() -> clap::Command {
-        Self::command().mut_args(|argument| argument.env(Resettable::Reset))
+        help::with_groups(Self::command()).mut_args(|argument| argument.env(Resettable::Reset))
     }
 }
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  the answer is no: key not found, condition not met, refused, an action that failed
-  2  the command line or the request is wrong
+  0  success
+  1  negative result: key not found, condition not met, request refused, or action failed
+  2  invalid command line or request
   3  unavailable or timed out; nothing was applied
   4  outcome unknown: the write may or may not be applied
   5  doctor, health or a check found problems; an import is incomplete
   6  a local file or stream cannot be read or written
-  130  Ctrl-C; a write under way may or may not be applied, and the message says so
-  143  the same by SIGTERM (129: SIGHUP, 131: SIGQUIT)";
+  130  interrupted by Ctrl-C; the message says whether a write in flight may have been applied
+  143  terminated by SIGTERM (129: SIGHUP, 131: SIGQUIT); otherwise like 130";
 
-/// What to do.
+/// The top-level commands. Each also needs an entry in a group of the `help` module.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Command {
     /// Write a key
@@ -122,115 +125,120 @@ pub(crate) enum Command {
     Get(put_get_del::GetArgs),
     /// Delete keys
     Del(put_get_del::DelArgs),
-    /// Write or delete a key if it is as expected
+    /// Write or delete a key if a condition holds (compare-and-set)
     Cas(cas::CasArgs),
-    /// How long a key still exists
+    /// Show a key's remaining time to live (TTL)
     Ttl(expiry::KeyArgs),
-    /// Have a key cease to exist after a time or at a moment
+    /// Set a key's TTL or expiry time
     Expire(expiry::ExpireArgs),
-    /// Have a key exist until it is deleted
+    /// Remove a key's TTL
     Persist(expiry::KeyArgs),
-    /// List keys
+    /// List keys by prefix, range or pattern
     Scan(scan::ScanArgs),
-    /// Run a command of Redis, show keys with their types, or check another server
+    /// Run a Redis command, list Redis keys, or check compatibility
     Redis(redis::RedisArgs),
-    /// Print changes of keys as they are committed
+    /// Print changes to keys as they are committed
     Watch(watch::WatchArgs),
-    /// Programs that share changes and go on where they were
+    /// Manage change stream consumer groups
     #[command(subcommand, visible_alias = "consumers")]
     Consumer(consumer::ConsumerCommand),
-    /// Run a command while a lock is held, or show who holds it
+    /// Run a command under a distributed lock, or show the holder
     Lock(lock::LockArgs),
-    /// Run a command once this process is elected, or show the leader
+    /// Run a command as the elected leader, or show the leader
     Elect(lock::ElectArgs),
-    /// Leases: keys that live as long as somebody renews them
+    /// Grant, renew and revoke leases
     #[command(subcommand, visible_alias = "leases")]
     Lease(lease::LeaseCommand),
-    /// Run many writes from a file
+    /// Apply many writes from a file
     Batch(batch::BatchArgs),
-    /// Write a keyspace, as it is at one moment, to a file: JSON lines, CSV or SQLite
+    /// Export a keyspace snapshot to JSON Lines, CSV or SQLite
     Export(export::ExportArgs),
-    /// Write the entries of a file: JSON lines, CSV of any kind, SQLite, or a dump of Redis or etcd; or the keys of a running Redis, or a PostgreSQL table
+    /// Import data from a file, Redis, etcd or PostgreSQL
+    ///
+    /// Reads JSON Lines, CSV, SQLite, a Redis or etcd dump, a running Redis server, or a PostgreSQL table.
     Import(Box<import::ImportArgs>),
-    /// Run the commands of a file as one transaction: all at one moment, or none
+    /// Run the commands in a file as one atomic transaction
     Txn(txn::TxnArgs),
-    /// Copies of the cluster in a folder or an S3-compatible store, and back
+    /// Back up and restore data
+    ///
+    /// Backups are stored in a directory or an S3-compatible store. Archiving changes adds point-in-time recovery.
     #[command(subcommand, visible_alias = "backups")]
     Backup(backup::BackupCommand),
-    /// Have a table in PostgreSQL follow a keyspace
+    /// Mirror a keyspace to a PostgreSQL table
     ///
-    /// The table is what the keyspace was at one moment, and soon after at the next. This goes on until it is stopped, and the next one from there.
+    /// The table advances from one consistent snapshot of the keyspace to the next. The command runs until it is
+    /// stopped, and resumes from the same position when restarted.
     Mirror(mirror::MirrorArgs),
-    /// Keyspaces that follow those of another cluster, and take over from it
+    /// Replicate to a standby cluster for disaster recovery
     #[command(subcommand)]
     Replicate(replicate::ReplicateCommand),
-    /// Keyspaces
+    /// Manage keyspaces
     #[command(subcommand, visible_alias = "keyspaces")]
     Keyspace(keyspace::KeyspaceCommand),
-    /// Nodes
+    /// List, drain and remove nodes
     #[command(subcommand, visible_alias = "nodes")]
     Node(node::NodeCommand),
-    /// Shards, their replicas and leaders
+    /// Manage shards, replicas and leaders
     #[command(subcommand, visible_alias = "shards")]
     Shard(shard::ShardCommand),
-    /// How the load is spread over the nodes, and what the cluster does about it
+    /// Show, pause or resume automatic load balancing
     #[command(subcommand)]
     Balance(balance::BalanceCommand),
-    /// Long actions, such as moving a replica
+    /// Track replica moves and other long actions
     #[command(subcommand, visible_alias = "actions")]
     Action(action::ActionCommand),
-    /// Log in to a cluster that asks who you are, and keep that for the next commands
+    /// Log in to a secure cluster and save the login
     Login(login::LoginArgs),
-    /// Forget a login
+    /// Delete a saved login
     Logout,
-    /// Who you are to the cluster, and what you may do
+    /// Show your identity and permissions
     Whoami,
-    /// Users of the cluster
+    /// Manage users
     #[command(subcommand, visible_alias = "users")]
     User(user::UserCommand),
-    /// Roles, which say what users may do
+    /// Manage roles and their permissions
     #[command(subcommand, visible_alias = "roles")]
     Role(role::RoleCommand),
-    /// Keys by which programs act as users
-    #[command(subcommand)]
-    Key(api_key::KeyCommand),
-    /// Whether the cluster asks callers who they are
+    /// Manage API keys
+    #[command(subcommand, visible_alias = "key")]
+    ApiKey(api_key::ApiKeyCommand),
+    /// Show or change whether authentication is required
     #[command(subcommand)]
     Security(authentication::SecurityCommand),
-    /// Groups of keyspaces with limits, and keys of their own
+    /// Manage tenants, quotas and encryption
     #[command(subcommand, visible_alias = "tenants")]
     Tenant(tenant::TenantCommand),
-    /// Who did what, and whether that record was changed
+    /// Query or verify the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Make the secret of a new cluster, or show what others may know of one
+    /// Generate a cluster secret, or show its CA
     ClusterSecret(cluster_secret::SecretArgs),
-    /// The feature level, and finishing an upgrade
+    /// Show the feature level, or finish a rolling upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// The cluster at a glance, and what a replica costs
+    /// Show a cluster summary and resource usage per replica
     Status(status::StatusArgs),
-    /// Whether requests can be served (exit code 0 or 5)
+    /// Check whether requests can be served (exit code 0 or 5)
     Health,
-    /// What is wrong and what to do about it (exit code 0 or 5)
+    /// Diagnose problems and suggest fixes (exit code 0 or 5)
     Doctor(doctor::DoctorArgs),
-    /// The slowest requests of the last hour
+    /// List the slowest requests of the last hour
     Slow(slow::SlowArgs),
-    /// Why a request took as long as it did
+    /// Show where a request spent its time
     Explain(slow::ExplainArgs),
-    /// Settings, and changing them while nodes run
+    /// Show settings, or change them at runtime
     Settings(settings::SettingsArgs),
-    /// Measure throughput and latency under a load
+    /// Measure throughput and latency under load
     Bench(Box<bench::BenchArgs>),
     /// Print a completion script for a shell
     Completions {
-        /// Which shell
+        /// The shell to generate the script for
         shell: Shell,
     },
-    /// Interactive mode with history and completion
+    /// Start an interactive shell with history and completion
     ///
-    /// Lines are kept with their values in ~/.local/state/kvctl/history, but for those that begin with a blank. KVCTL_HISTORY names another
-    /// file, or off.
+    /// Commands, including their values, are saved in ~/.local/state/kvctl/history unless they begin with a space. Set
+    /// KVCTL_HISTORY to another file, or to off.
     Shell,
 }
 
@@ -239,7 +247,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::context::options::{Promise, TIMEOUT_MAX};
+    use crate::context::options::{ConsistencyArg, TIMEOUT_MAX};
     use crate::io::output::Format;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -249,6 +257,47 @@ mod tests {
     #[test]
     fn the_definition_contradicts_itself_nowhere() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_is_in_exactly_one_help_group() {
+        let root = Cli::command();
+        let mut defined: Vec<&str> = root.get_subcommands().map(clap::Command::get_name).collect();
+        let mut grouped: Vec<&str> = help::GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        defined.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn short_and_long_help_list_the_groups_within_80_columns() {
+        for flag in ["-h", "--help"] {
+            let text = Cli::read(&["kvctl".into(), flag.into()]).unwrap_err().to_string();
+            let (_, list) = text.split_once("\nCommands:\n").unwrap();
+            let (list, rest) = list.split_once("\n\n").unwrap();
+            for (heading, names) in help::GROUPS {
+                assert!(list.contains(&format!("{heading}\n  {} ", names[0])), "{list}");
+                assert!(names.iter().all(|name| list.contains(&format!("\n  {name} "))), "{list}");
+            }
+            assert!(list.lines().all(|line| line.len() <= 80), "{list}");
+            assert!(["--endpoints", "--version", "\nExit codes:\n"].iter().all(|part| rest.contains(part)), "{rest}");
+        }
+    }
+
+    #[test]
+    fn old_names_are_visible_aliases() {
+        for (parent, new, old, arguments) in [
+            ("kvctl", "api-key", "key", "list"),
+            ("kvctl security", "enable", "require", ""),
+            ("kvctl security", "disable", "open", ""),
+            ("kvctl tenant create", "--encrypted", "--sealed", "acme"),
+            ("kvctl replicate", "switchover", "switch", "--from a:1"),
+        ] {
+            let parsed = |name: &str| format!("{:?}", parse(&format!("{parent} {name} {arguments}")).unwrap());
+            assert_eq!(parsed(old), parsed(new));
+            let help = Cli::typed().try_get_matches_from(parent.split(' ').chain(["--help"])).unwrap_err().to_string();
+            assert!(help.contains(&format!("[alias: {old}]")), "{help}");
+        }
     }
 
     #[test]
@@ -330,11 +379,11 @@ mod tests {
     #[test]
     fn consistency_is_read_with_its_argument() {
         let promises = [
-            ("lease", Promise::Lease),
-            ("stale", Promise::Stale(None)),
-            ("stale:500ms", Promise::Stale(Some(Duration::from_millis(500)))),
-            ("snapshot:77", Promise::Snapshot(77)),
-            ("snapshot:now", Promise::Now),
+            ("lease", ConsistencyArg::Lease),
+            ("stale", ConsistencyArg::Stale(None)),
+            ("stale:500ms", ConsistencyArg::Stale(Some(Duration::from_millis(500)))),
+            ("snapshot:77", ConsistencyArg::Snapshot(77)),
+            ("snapshot:now", ConsistencyArg::Now),
         ];
         for (text, promise) in promises {
             assert_eq!(parse(&format!("kvctl get a --consistency {text}")).unwrap().global.consistency, promise);

@@ -1,17 +1,17 @@
-//! What may stand at a place of a line in the interactive mode: commands, options, their values, keyspace names.
+//! Tab completion for the interactive shell: commands, options, option values and keyspace names.
 //!
-//! Invariants: pure; the definition of the command line is the only source of words.
+//! Invariants: does no I/O; commands and options come only from the clap definition.
 //!
-//! Not here: the line editor (shell), completion scripts for other shells (clap_complete).
+//! Not here: the line editor (`prompt`), completion scripts for bash and other shells (`clap_complete`).
 
 use clap::{Arg, CommandFactory as _};
 
 use crate::cli::args::Cli;
 
-/// Words of the interactive mode that are no commands of the program.
+/// Commands that exist only in the interactive shell.
 pub(crate) const SHELL_WORDS: [&str; 4] = ["use", "help", "exit", "quit"];
 
-/// The start of the word under the cursor, and the words that it may become.
+/// Returns the offset of the word under the cursor, and its possible completions.
 pub(crate) fn complete(line: &str, keyspaces: &[String]) -> (usize, Vec<String>) {
     let start = line.rfind(char::is_whitespace).map_or(0, |blank| blank + 1);
     let (before, word) = line.split_at(start);
@@ -54,7 +54,7 @@ fn candidates(before: &[&str], word: &str, keyspaces: &[String]) -> Vec<String> 
     positional.map(|argument| values_of(argument, keyspaces)).unwrap_or_default()
 }
 
-/// The option a word names, if it takes a value.
+/// Returns the option that `word` names, if that option takes a value.
 fn option_named<'a>(arguments: &[&'a Arg], word: &str) -> Option<&'a Arg> {
     let is_it = |argument: &&&Arg| match (word.strip_prefix("--"), word.strip_prefix('-')) {
         (Some(long), _) => argument.get_long() == Some(long),

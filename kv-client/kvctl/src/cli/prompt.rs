@@ -1,8 +1,8 @@
-//! The interactive mode: a prompt with history and completion.
+//! The line editor of the interactive shell, with history and tab completion.
 //!
-//! Invariants: Ctrl-C ends a command or clears the line, never the session.
+//! Invariants: Ctrl-C interrupts a command or clears the line, but never ends the session.
 //!
-//! Not here: what a line does (shell), what may be completed (completion).
+//! Not here: running a line (`shell`), finding completions (`completion`).
 
 use std::ops::ControlFlow;
 
@@ -14,28 +14,28 @@ use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Config, Editor, Helper, Highlighter, Hinter, Validator};
 
 use crate::cli::completion::complete;
-use crate::cli::run::report;
+use crate::cli::report::report;
 use crate::cli::shell::Shell;
 use crate::io::exit::{Exit, Failure};
 use crate::io::local::history_file;
 use crate::io::values;
 
-/// Lines kept between sessions.
+/// Maximum number of lines in the history file.
 const HISTORY_LINES: usize = 10_000;
 
 const WELCOME: &str = "\
-Commands are those of kvctl, without the kvctl. `help` lists them, Tab
-completes, `use KEYSPACE` switches, `exit` or Ctrl-D leaves.";
+Enter commands without the leading `kvctl`. `help` lists them, Tab completes,
+`use KEYSPACE` switches keyspace, `exit` or Ctrl-D quits.";
 
-/// Completes with what the cluster last said.
+/// Provides hints from the history, and completions that use the most recently fetched keyspace names.
 #[derive(Helper, Highlighter, Hinter, Validator)]
-struct Assistant {
+struct EditorHelper {
     keyspaces: Vec<String>,
     #[rustyline(Hinter)]
     hinter: HistoryHinter,
 }
 
-impl Completer for Assistant {
+impl Completer for EditorHelper {
     type Candidate = String;
 
     fn complete(&self, line: &str, pos: usize, _: &rustyline::Context<'_>) -> rustyline::Result<(usize, Vec<String>)> {
@@ -50,31 +50,31 @@ impl Completer for Assistant {
     }
 }
 
-/// Reads and runs lines until somebody leaves.
-pub(crate) fn converse(shell: &mut Shell<'_>) -> Exit {
+/// Reads and runs lines until the user quits.
+pub(crate) fn run(shell: &mut Shell<'_>) -> Exit {
     let output = shell.context.output;
     let config = Config::builder()
         .completion_type(CompletionType::List)
         .max_history_size(HISTORY_LINES)
         .and_then(|config| config.history_ignore_dups(true))
         .map(|config| config.history_ignore_space(true).build());
-    let editor = config.and_then(Editor::<Assistant, FileHistory>::with_config);
+    let editor = config.and_then(Editor::<EditorHelper, FileHistory>::with_config);
     let mut editor = match editor {
         Ok(editor) => editor,
         Err(error) => return report(&terminal(&error), &output),
     };
-    editor.set_helper(Some(Assistant { keyspaces: Vec::new(), hinter: HistoryHinter {} }));
+    editor.set_helper(Some(EditorHelper { keyspaces: Vec::new(), hinter: HistoryHinter {} }));
     let history = history_file();
     if let Some(file) = &history {
-        // A first session has neither.
+        // In the first session, neither the directory nor the file exists.
         drop(file.parent().map(create_directory));
         drop(editor.load_history(file));
     }
     output.note(WELCOME);
-    shell.learn_keyspaces();
+    shell.refresh_keyspaces();
     loop {
-        if let Some(assistant) = editor.helper_mut() {
-            assistant.keyspaces.clone_from(&shell.keyspaces);
+        if let Some(helper) = editor.helper_mut() {
+            helper.keyspaces.clone_from(&shell.keyspaces);
         }
         let line = match editor.readline(&prompt(&shell.context.global.keyspace)) {
             Ok(line) => line,
@@ -83,7 +83,7 @@ pub(crate) fn converse(shell: &mut Shell<'_>) -> Exit {
             Err(error) => return report(&terminal(&error), &output),
         };
         if !line.trim().is_empty() {
-            // A blank in front says that it is not to be kept.
+            // Keep a leading space: it excludes the line from the history.
             drop(editor.add_history_entry(line.trim_end()));
         }
         let done = shell.run_line(&line, None);
@@ -114,9 +114,9 @@ mod tests {
     use super::*;
 
     fn completed(line: &str, pos: usize) -> Vec<String> {
-        let assistant = Assistant { keyspaces: Vec::new(), hinter: HistoryHinter {} };
+        let helper = EditorHelper { keyspaces: Vec::new(), hinter: HistoryHinter {} };
         let history = DefaultHistory::new();
-        assistant.complete(line, pos, &rustyline::Context::new(&history)).unwrap().1
+        helper.complete(line, pos, &rustyline::Context::new(&history)).unwrap().1
     }
 
     #[test]

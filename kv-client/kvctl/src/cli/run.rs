@@ -1,26 +1,25 @@
-//! From the arguments to the exit code: parses, runs one command or the interactive mode, reports a failure.
+//! kvctl's entry point: parses the arguments, runs one command or the shell, and returns the exit code.
 //!
-//! Invariants: a failure is printed exactly once, as JSON where the result would have been JSON.
+//! Invariants: a failure is printed exactly once, as JSON if the result would have been JSON.
 //!
-//! Not here: the commands (the module of each noun).
+//! Not here: selecting a command's implementation (`dispatch`), printing errors (`report`).
 
 use std::ffi::OsString;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 
-use clap::CommandFactory as _;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::args::{Cli, Command};
-use crate::cli::shell;
+use crate::cli::prompt;
+use crate::cli::report::{refuse, report};
+use crate::cli::shell::Shell;
 use crate::cli::suggestions::translated;
-use crate::commands::backup::BackupCommand;
-use crate::commands::data::consumer::ConsumerCommand;
 use crate::commands::data::job::supervisor;
-use crate::commands::transfer::replicate::ReplicateCommand;
 use crate::context::Context;
-use crate::context::signals::Session;
+use crate::context::signals::{Session, outlive_ctrl_c};
+use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
-use crate::io::output::{Format, Output, When};
+use crate::io::output::Output;
 
 /// Runs the process's command line.
 pub(crate) fn main() -> Exit {
@@ -42,16 +41,18 @@ pub(crate) fn main() -> Exit {
         }
     };
     let exit = run(&runtime, cli);
-    // What still looks up a name, say, must not hold up whoever pressed Ctrl-C.
+    // A blocking task, such as a DNS lookup, must not delay the exit after Ctrl-C.
     runtime.shutdown_background();
     exit
 }
 
 fn run(runtime: &Runtime, cli: Cli) -> Exit {
     let output = Output::detect(cli.global.format(), cli.global.color);
-    let (reads, shows) = (std::io::stdin().is_terminal(), std::io::stdout().is_terminal());
+    duration::print_warnings(&output);
+    let stdin_is_terminal = std::io::stdin().is_terminal();
+    let stdout_is_terminal = std::io::stdout().is_terminal();
     let session = match cli.command {
-        Some(Command::Shell) | None if reads => Session::Conversation,
+        Some(Command::Shell) | None if stdin_is_terminal => Session::Interactive,
         Some(Command::Shell) | None => Session::Script,
         Some(_) => Session::None,
     };
@@ -61,11 +62,13 @@ fn run(runtime: &Runtime, cli: Cli) -> Exit {
         Context::new(cli.global, session)
     };
     let done = context.and_then(|context| match cli.command {
-        None if !(reads && shows) => Err(Failure::usage("no command given").advise("kvctl --help lists the commands")),
-        None | Some(Command::Shell) => Ok(shell::run(runtime, context)),
+        None if !(stdin_is_terminal && stdout_is_terminal) => {
+            Err(Failure::usage("no command given").advise("kvctl --help lists the commands"))
+        }
+        None | Some(Command::Shell) => Ok(run_shell(runtime, context)),
         Some(command) => runtime.block_on(async {
             let done = context.run(&command).await;
-            if !done.as_ref().is_err_and(|failure| failure.exit.is_cut_short()) {
+            if !done.as_ref().is_err_and(|failure| failure.exit.is_signal()) {
                 context.client.close().await;
             }
             done
@@ -74,141 +77,20 @@ fn run(runtime: &Runtime, cli: Cli) -> Exit {
     done.unwrap_or_else(|failure| report(&failure, &output))
 }
 
-impl Context {
-    /// Runs one command, until it is done or somebody ends it.
-    pub(crate) async fn run(&self, command: &Command) -> Result<Exit, Failure> {
-        if self.output.format == Format::Value && !matches!(command, Command::Get(_)) {
-            return Err(Failure::usage("-o value is for get; the others know table and json"));
-        }
-        let work = self.traced(Box::pin(self.command(command)));
-        // These end by themselves: a bench tidies up, a watch says where it was, locks and parts of consumers are given back.
-        let is_tidy = matches!(
-            command,
-            Command::Bench(_)
-                | Command::Watch(_)
-                | Command::Lease(_)
-                | Command::Backup(BackupCommand::Archive(_))
-                | Command::Mirror(_)
-                | Command::Replicate(ReplicateCommand::Run(_))
-                | Command::Consumer(ConsumerCommand::Read(_))
-                | Command::Lock(_)
-                | Command::Elect(_)
-        );
-        let done = if is_tidy { work.await } else { self.unless_stopped(work).await };
-        done.map_err(|failure| failure.near(&self.global.endpoints))
+/// Runs the script on standard input, or the interactive shell.
+fn run_shell(runtime: &Runtime, context: Context) -> Exit {
+    let session = context.session;
+    let mut shell = Shell::new(runtime, context);
+    if session == Session::Script {
+        return shell.run_script();
     }
-
-    async fn command(&self, command: &Command) -> Result<Exit, Failure> {
-        match command {
-            Command::Put(args) => self.put(args).await,
-            Command::Get(args) => self.get(args).await,
-            Command::Del(args) => self.del(args).await,
-            Command::Cas(args) => self.cas(args).await,
-            Command::Ttl(args) => self.ttl(args).await,
-            Command::Expire(args) => self.expire(args).await,
-            Command::Persist(args) => self.persist(args).await,
-            Command::Scan(args) => self.scan(args).await,
-            Command::Redis(args) => self.redis(args).await,
-            Command::Watch(args) => self.watch(args).await,
-            Command::Consumer(command) => self.consumer(command).await,
-            Command::Lock(args) => self.lock(args).await,
-            Command::Elect(args) => self.elect(args).await,
-            Command::Lease(command) => self.lease(command).await,
-            Command::Batch(args) => self.batch(args).await,
-            Command::Export(args) => self.export(args).await,
-            Command::Import(args) => self.import(args).await,
-            Command::Txn(args) => self.txn(args).await,
-            Command::Backup(command) => self.backup(command).await,
-            Command::Mirror(args) => self.mirror(args).await,
-            Command::Replicate(command) => self.replicate(command).await,
-            Command::Keyspace(command) => self.keyspace(command).await,
-            Command::Node(command) => self.node(command).await,
-            Command::Shard(command) => self.shard(command).await,
-            Command::Balance(command) => self.balance(*command).await,
-            Command::Action(command) => self.action(command).await,
-            Command::Login(args) => self.login(args).await,
-            Command::Logout => self.logout(),
-            Command::Whoami => self.whoami().await,
-            Command::User(command) => self.user(command).await,
-            Command::Role(command) => self.role(command).await,
-            Command::Key(command) => self.program_key(command).await,
-            Command::Security(command) => self.security(command).await,
-            Command::Tenant(command) => self.tenant(command).await,
-            Command::Audit(command) => self.audit(command).await,
-            Command::ClusterSecret(args) => self.cluster_secret(args),
-            Command::Upgrade(command) => self.upgrade(command).await,
-            Command::Status(args) => self.status(args).await,
-            Command::Health => self.health().await,
-            Command::Doctor(args) => self.doctor(args).await,
-            Command::Slow(args) => self.slow(args).await,
-            Command::Explain(args) => self.explain(args).await,
-            Command::Settings(args) => self.settings(args).await,
-            Command::Bench(args) => self.bench(args).await,
-            Command::Completions { shell } => {
-                let mut script = Vec::new();
-                clap_complete::generate(*shell, &mut Cli::command(), "kvctl", &mut script);
-                self.output.raw(&script)?;
-                Ok(Exit::Ok)
-            }
-            Command::Shell => Err(Failure::usage("this is the interactive mode already")),
-        }
-    }
+    let entered = runtime.enter();
+    outlive_ctrl_c();
+    drop(entered);
+    prompt::run(&mut shell)
 }
 
-/// Prints a failure for whoever reads it; its exit code.
-pub(crate) fn report(failure: &Failure, output: &Output) -> Exit {
-    if failure.is_closed_pipe() {
-        return failure.exit;
-    }
-    let text = if output.is_json() { failure.json().to_string() } else { failure.render(output.error_look) };
-    // A terminal has written ^C where the cursor was.
-    let below = if failure.exit == Exit::Interrupted && output.error_look.width.is_some() { "\n" } else { "" };
-    // Nothing is left to tell if standard error is gone.
-    drop(writeln!(std::io::stderr().lock(), "{below}{text}"));
-    failure.exit
-}
-
-/// What clap says about a command line: help and version are answers, the rest is the caller's fault.
-pub(crate) fn refuse(error: &clap::Error, json: bool) -> Exit {
-    if !error.use_stderr() {
-        drop(error.print());
-        return Exit::Ok;
-    }
-    if json {
-        return report(&usage(error), &Output::detect(Format::Json, When::Never));
-    }
-    let look = Output::detect(Format::Table, When::Auto).error_look;
-    let text = error.render();
-    let text = if look.colour { text.ansi().to_string() } else { text.to_string() };
-    drop(write!(std::io::stderr().lock(), "{}", in_words(&text)));
-    Exit::Usage
-}
-
-/// Rewrites an error of clap: the message of the number parser in plain words, and URLs without their passwords.
-fn in_words(text: &str) -> String {
-    let text = text.replace("invalid digit found in string", "it is not a whole number");
-    text.split_inclusive('\n').map(without_password).collect()
-}
-
-/// Shortens a quoted URL to its scheme if the URL may hold a password.
-fn without_password(line: &str) -> String {
-    let parts = line.split_once("://").and_then(|(before, rest)| Some((before, rest.rsplit_once('\'')?)));
-    match parts {
-        Some((before, (url, after))) if url.contains('@') || url.contains("password=") => {
-            format!("{before}://...'{after}")
-        }
-        Some(_) | None => line.to_owned(),
-    }
-}
-
-/// What clap says is wrong, in one line.
-pub(crate) fn usage(error: &clap::Error) -> Failure {
-    let text = in_words(&error.to_string());
-    let words = text.split("\n\nUsage:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>();
-    Failure::usage(words.join(" ").trim_start_matches("error: "))
-}
-
-/// Whether the command line that could not be parsed asks for JSON.
+/// Returns whether the command line that could not be parsed asks for JSON.
 fn wants_json(words: &[OsString]) -> bool {
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy().to_ascii_lowercase()).collect();
     let pairs = words.iter().zip(words.iter().skip(1));

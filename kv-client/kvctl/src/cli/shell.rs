@@ -1,11 +1,12 @@
-//! Many commands over one connection, a line each: typed by a person or read from a file or another program.
+//! Runs a sequence of commands over one connection, one per line, from the interactive prompt or a script on standard
+//! input.
 //!
 //! Invariants:
-//! - every line is parsed as a command line is; options given at the start hold for every line;
-//! - a list of commands is run to its end, and its exit code is not 0 if one of them was not done;
-//! - nothing runs in another keyspace than the lines before it chose.
+//! - each line is parsed like a command line, and inherits the options that the shell was started with;
+//! - a script continues after a failed command, and then exits with a non-zero code;
+//! - a failed `use` ends a script, so that no command runs in the wrong keyspace.
 //!
-//! Not here: the prompt (prompt), the commands (run).
+//! Not here: line editing (`prompt`), running a parsed command (`dispatch`).
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::Path;
@@ -15,31 +16,31 @@ use clap::FromArgMatches as _;
 use tokio::runtime::Runtime;
 
 use crate::cli::args::{Cli, Command};
-use crate::cli::prompt::converse;
-use crate::cli::run::{refuse, report, usage};
+use crate::cli::report::{refuse, report, usage};
 use crate::cli::suggestions::translated;
 use crate::context::Context;
-use crate::context::options::Global;
-use crate::context::signals::{Session, outlive_ctrl_c};
+use crate::context::options::GlobalOptions;
+use crate::context::signals::Session;
+use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 use crate::io::lines::Lines;
 use crate::io::local::{self, HISTORY};
 use crate::io::output::Output;
 use crate::io::words;
 
-/// How long the names of the keyspaces are waited for.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for fetching the keyspace names.
+const LIST_KEYSPACES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the lines have in common.
+/// The state shared by all lines of a session.
 pub(crate) struct Shell<'a> {
     runtime: &'a Runtime,
     /// Connections and options.
     pub(crate) context: Context,
-    /// As the cluster last listed them.
+    /// The most recently fetched keyspace names.
     pub(crate) keyspaces: Vec<String>,
 }
 
-/// What a line asks for.
+/// A parsed input line.
 enum Line {
     Nothing,
     Leave,
@@ -48,21 +49,13 @@ enum Line {
     Run(Box<Cli>),
 }
 
-/// Reads and runs lines until the end.
-pub(crate) fn run(runtime: &Runtime, context: Context) -> Exit {
-    let session = context.session;
-    let mut shell = Shell { runtime, context, keyspaces: Vec::new() };
-    if session == Session::Script {
-        return shell.run_script();
+impl<'a> Shell<'a> {
+    pub(crate) fn new(runtime: &'a Runtime, context: Context) -> Self {
+        Self { runtime, context, keyspaces: Vec::new() }
     }
-    let entered = runtime.enter();
-    outlive_ctrl_c();
-    drop(entered);
-    converse(&mut shell)
-}
 
-impl Shell<'_> {
-    fn run_script(&mut self) -> Exit {
+    /// Runs the lines on standard input and returns their combined exit code.
+    pub(crate) fn run_script(&mut self) -> Exit {
         let mut lines = match self.runtime.block_on(Lines::open(Path::new("-"))) {
             Ok(lines) => lines,
             Err(failure) => return report(&failure, &self.context.output),
@@ -74,26 +67,29 @@ impl Shell<'_> {
                 Ok(None) => return exit,
                 Err(failure) => return exit.then(report(&failure, &self.context.output)),
             };
-            match self.run_line(&line, Some(&lines.place())) {
+            match self.run_line(&line, Some(&lines.location())) {
                 Continue(next) => exit = exit.then(next),
                 Break(last) => return exit.then(last),
             }
         }
     }
 
-    /// Runs a line and reports what went wrong, at its place in a list; breaks where no other line may follow.
-    pub(crate) fn run_line(&mut self, line: &str, place: Option<&str>) -> ControlFlow<Exit, Exit> {
-        let tell = |failure: Failure, output: &Output| {
-            report(&place.map_or_else(|| failure.clone(), |place| failure.clone().at(place)), output)
+    /// Runs a line and reports any failure, prefixed with its location in a script. Returns `Break` if the session must
+    /// end.
+    pub(crate) fn run_line(&mut self, line: &str, location: Option<&str>) -> ControlFlow<Exit, Exit> {
+        let report_failure = |failure: Failure, output: &Output| {
+            report(&location.map_or_else(|| failure.clone(), |location| failure.clone().at(location)), output)
         };
         let output = self.context.output;
-        match read(line, &self.context.global) {
+        let parsed = read(line, &self.context.global);
+        duration::print_warnings(&output);
+        match parsed {
             Ok(Line::Nothing) => Continue(Exit::Ok),
             Ok(Line::Leave) => Break(Exit::Ok),
             Ok(Line::Help) => {
                 drop(Cli::typed().print_help());
-                output.note("Here also: use KEYSPACE, exit.");
-                if self.context.session == Session::Conversation {
+                output.note("Shell commands: use KEYSPACE, exit.");
+                if self.context.session == Session::Interactive {
                     output.note(&about_history(local::history_file().as_deref()));
                 }
                 Continue(Exit::Ok)
@@ -101,24 +97,24 @@ impl Shell<'_> {
             Ok(Line::Use(keyspace)) => match self.choose(keyspace) {
                 Ok(()) => Continue(Exit::Ok),
                 // The lines that follow are meant for that keyspace.
-                Err(failure) if place.is_some() => Break(tell(failure, &output)),
-                Err(failure) => Continue(tell(failure, &output)),
+                Err(failure) if location.is_some() => Break(report_failure(failure, &output)),
+                Err(failure) => Continue(report_failure(failure, &output)),
             },
             Ok(Line::Run(cli)) => match self.run_command(*cli) {
-                // Ctrl-C ends a list of commands, but not an interactive session; other signals end both.
-                Ok(exit) if exit.is_cut_short() && (place.is_some() || exit != Exit::Interrupted) => Break(exit),
+                // Ctrl-C ends a script, but not an interactive session; other signals end both.
+                Ok(exit) if exit.is_signal() && (location.is_some() || exit != Exit::Interrupted) => Break(exit),
                 Ok(exit) => Continue(exit),
                 Err((failure, output)) => {
-                    let is_over = failure.exit.is_cut_short() || failure.is_closed_pipe();
-                    let exit = tell(failure, &output);
-                    if is_over && place.is_some() { Break(exit) } else { Continue(exit) }
+                    let is_over = failure.exit.is_signal() || failure.is_closed_pipe();
+                    let exit = report_failure(failure, &output);
+                    if is_over && location.is_some() { Break(exit) } else { Continue(exit) }
                 }
             },
-            Err(Refusal::Words(why)) => Continue(tell(Failure::usage(why), &output)),
-            Err(Refusal::Arguments(error)) if place.is_some() && error.use_stderr() => {
-                Continue(tell(usage(&error), &output))
+            Err(ParseError::Words(why)) => Continue(report_failure(Failure::usage(why), &output)),
+            Err(ParseError::Arguments(error)) if location.is_some() && error.use_stderr() => {
+                Continue(report_failure(usage(&error), &output))
             }
-            Err(Refusal::Arguments(error)) => Continue(refuse(&error, false)),
+            Err(ParseError::Arguments(error)) => Continue(refuse(&error, false)),
         }
     }
 
@@ -126,52 +122,54 @@ impl Shell<'_> {
         let Some(command) = cli.command else { return Ok(Exit::Ok) };
         let context = self.context.with(cli.global).map_err(|failure| (failure, self.context.output))?;
         let done = self.runtime.block_on(context.run(&command)).map_err(|failure| (failure, context.output));
-        if matches!(command, Command::Keyspace(_)) && self.context.session == Session::Conversation {
-            self.learn_keyspaces();
+        if matches!(command, Command::Keyspace(_)) && self.context.session == Session::Interactive {
+            self.refresh_keyspaces();
         }
         done
     }
 
     fn choose(&mut self, keyspace: String) -> Result<(), Failure> {
-        self.learn_keyspaces();
+        self.refresh_keyspaces();
         known(&keyspace, &self.keyspaces)?;
         self.context.global.keyspace = keyspace;
         self.context.global.names_keyspace = true;
         Ok(())
     }
 
-    /// Without an answer the old names stay.
-    pub(crate) fn learn_keyspaces(&mut self) {
+    /// Fetches the keyspace names. Keeps the previous names if the cluster does not respond.
+    pub(crate) fn refresh_keyspaces(&mut self) {
         let context = &self.context;
-        let asked = context.unless_stopped(async { Ok(tokio::time::timeout(PATIENCE, context.keyspaces()).await) });
+        let asked = context
+            .unless_stopped(async { Ok(tokio::time::timeout(LIST_KEYSPACES_TIMEOUT, context.keyspaces()).await) });
         if let Ok(Ok(Ok(keyspaces))) = self.runtime.block_on(asked) {
             self.keyspaces = keyspaces.into_iter().filter_map(|listing| Some(listing.keyspace?.name)).collect();
         }
     }
 }
 
-/// What is kept of a conversation, and how to keep nothing.
+/// Describes where the history is saved and how to disable it.
 fn about_history(file: Option<&Path>) -> String {
     match file {
         Some(file) => format!(
-            "Lines are kept with their values in {}, but for those that begin with a blank; {HISTORY}=off keeps none.",
+            "Commands and their values are saved in {}, unless they begin with a space; {HISTORY}=off \
+             disables this.",
             file.display()
         ),
-        None => "Lines are kept only as long as this lasts.".to_owned(),
+        None => "History is kept only for this session.".to_owned(),
     }
 }
 
-enum Refusal {
+enum ParseError {
     Words(String),
     Arguments(clap::Error),
 }
 
-/// A line as a command line, with the session's options where it names none.
-fn read(line: &str, session: &Global) -> Result<Line, Refusal> {
+/// Parses a line. Options that it omits are inherited from the session.
+fn read(line: &str, session: &GlobalOptions) -> Result<Line, ParseError> {
     if line.trim_start().starts_with('#') {
         return Ok(Line::Nothing);
     }
-    let mut words = words::split(line).map_err(Refusal::Words)?;
+    let mut words = words::split(line).map_err(ParseError::Words)?;
     if words.first().is_some_and(|word| word == "kvctl") {
         words.remove(0);
     }
@@ -183,20 +181,20 @@ fn read(line: &str, session: &Global) -> Result<Line, Refusal> {
             words = rest.iter().map(ToString::to_string).chain(["--help".to_owned()]).collect();
         }
         ["use", keyspace] => return Ok(Line::Use((*keyspace).to_owned())),
-        ["use", ..] => return Err(Refusal::Words("use takes the name of a keyspace".to_owned())),
+        ["use", ..] => return Err(ParseError::Words("use takes the name of a keyspace".to_owned())),
         _ => {}
     }
     let matches = Cli::typed()
         .no_binary_name(true)
         .subcommand_required(true)
         .try_get_matches_from(words)
-        .map_err(|error| Refusal::Arguments(translated(error)))?;
-    let mut cli = Cli::from_arg_matches(&matches).map_err(Refusal::Arguments)?;
+        .map_err(|error| ParseError::Arguments(translated(error)))?;
+    let mut cli = Cli::from_arg_matches(&matches).map_err(ParseError::Arguments)?;
     cli.global.inherit(session, &matches);
     Ok(Line::Run(Box::new(cli)))
 }
 
-/// Refuses a keyspace that the cluster does not list; while it does not answer any name will do.
+/// Checks that the keyspace exists. Accepts any name if the list could not be fetched.
 fn known(keyspace: &str, keyspaces: &[String]) -> Result<(), Failure> {
     if keyspaces.is_empty() || keyspaces.iter().any(|known| known == keyspace) {
         return Ok(());
@@ -204,7 +202,7 @@ fn known(keyspace: &str, keyspaces: &[String]) -> Result<(), Failure> {
     let shown = crate::io::values::show(keyspace.as_bytes());
     let names: Vec<_> = keyspaces.iter().map(|name| crate::io::values::show(name.as_bytes())).collect();
     let failure = Failure::no("KEYSPACE_NOT_FOUND", format!("there is no keyspace {shown}"));
-    Err(failure.advise(format!("there are {}", kv_view::human::list(&names))))
+    Err(failure.advise(format!("existing keyspaces: {}", kv_view::human::list(&names))))
 }
 
 #[cfg(test)]
@@ -213,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    fn session() -> Global {
+    fn session() -> GlobalOptions {
         Cli::try_parse_from(["kvctl", "-k", "users", "-o", "json"]).unwrap().global
     }
 
@@ -247,8 +245,8 @@ mod tests {
         assert!(matches!(read("", &session()), Ok(Line::Nothing)));
         assert!(matches!(read("exit", &session()), Ok(Line::Leave)));
         assert!(matches!(read("use orders", &session()), Ok(Line::Use(name)) if name == "orders"));
-        assert!(matches!(read("use", &session()), Err(Refusal::Words(_))));
-        assert!(matches!(read("get 'a", &session()), Err(Refusal::Words(_))));
-        assert!(matches!(read("frobnicate", &session()), Err(Refusal::Arguments(_))));
+        assert!(matches!(read("use", &session()), Err(ParseError::Words(_))));
+        assert!(matches!(read("get 'a", &session()), Err(ParseError::Words(_))));
+        assert!(matches!(read("frobnicate", &session()), Err(ParseError::Arguments(_))));
     }
 }

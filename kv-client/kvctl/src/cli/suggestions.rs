@@ -1,11 +1,11 @@
-//! Words of Redis and etcdctl, and what does the same here.
+//! Suggests the kvctl equivalent when the user types a Redis or etcdctl command.
 //!
-//! Not here: commands of this tool that are misspelt, which clap finds by itself.
+//! Not here: suggestions for misspelt kvctl commands, which clap provides.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Each word begins a command there.
-const WORDS: &[(&[&str], &str)] = &[
+/// Commands of other tools, each with its kvctl equivalent.
+const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["set", "write"], "put KEY VALUE"),
     (&["setex", "psetex"], "put KEY VALUE --ttl 10s"),
     (&["setnx"], "cas KEY --absent --set VALUE"),
@@ -21,7 +21,7 @@ const WORDS: &[(&[&str], &str)] = &[
     (&["pttl", "expiretime"], "ttl KEY"),
     (&["pexpire", "expireat", "pexpireat"], "expire KEY 10s"),
     (&["multi", "exec", "eval"], "txn FILE"),
-    (&["select", "use"], "-k KEYSPACE before or behind any command; in the interactive mode also use KEYSPACE"),
+    (&["select", "use"], "-k KEYSPACE before or after any command, or use KEYSPACE in the interactive shell"),
     (&["flushdb", "flushall"], "keyspace delete NAME"),
     (&["save", "bgsave", "snapshot"], "backup create TARGET"),
     (&["restore"], "backup restore TARGET"),
@@ -35,18 +35,18 @@ const WORDS: &[(&[&str], &str)] = &[
     (&["redis-benchmark", "benchmark"], "bench put"),
 ];
 
-/// Names the command that was most likely meant, instead of those that are spelt alike.
+/// Replaces clap's spelling suggestions with the equivalent kvctl command, if there is one.
 pub(crate) fn translated(mut error: clap::Error) -> clap::Error {
-    let said = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
-    let is_first = said(ContextKind::Usage).contains("kvctl [OPTIONS]");
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let is_first = context(ContextKind::Usage).contains("kvctl [OPTIONS]");
     if error.kind() != ErrorKind::InvalidSubcommand || !is_first {
         return error;
     }
-    let typed = said(ContextKind::InvalidSubcommand);
+    let typed = context(ContextKind::InvalidSubcommand);
     let word = typed.to_lowercase();
-    let tip = match here(&word) {
-        Some(ours) => format!("here that is: {ours}"),
-        None if word != typed => "commands are written in small letters".to_owned(),
+    let tip = match equivalent(&word) {
+        Some(ours) => format!("the kvctl equivalent is: {ours}"),
+        None if word != typed => "commands are lowercase".to_owned(),
         None => return error,
     };
     error.remove(ContextKind::SuggestedSubcommand);
@@ -54,8 +54,8 @@ pub(crate) fn translated(mut error: clap::Error) -> clap::Error {
     error
 }
 
-fn here(word: &str) -> Option<&'static str> {
-    WORDS.iter().find(|(words, _)| words.contains(&word)).map(|(_, ours)| *ours)
+fn equivalent(word: &str) -> Option<&'static str> {
+    EQUIVALENTS.iter().find(|(words, _)| words.contains(&word)).map(|(_, ours)| *ours)
 }
 
 #[cfg(test)]
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use crate::cli::args::Cli;
 
-    fn said(line: &str) -> String {
+    fn context(line: &str) -> String {
         let error = Cli::typed().try_get_matches_from(line.split(' ')).unwrap_err();
         translated(error).to_string()
     }
@@ -71,19 +71,19 @@ mod tests {
     #[test]
     fn words_of_other_stores_lead_to_the_command_that_does_the_same() {
         for line in ["kvctl set a b", "kvctl SET a b", "kvctl -k users set a b"] {
-            let text = said(line);
-            assert!(text.contains("here that is: put KEY VALUE\n") && !text.contains("'get'"), "{text}");
+            let text = context(line);
+            assert!(text.contains("the kvctl equivalent is: put KEY VALUE\n") && !text.contains("'get'"), "{text}");
         }
-        assert!(said("kvctl keys *").contains("scan --keys-only"));
-        assert!(said("kvctl GET a").contains("small letters"));
-        assert!(said("kvctl stauts").contains("'status'"), "a misspelt word of ours");
-        assert!(!said("kvctl node members").contains("here that is"), "it is about nodes");
+        assert!(context("kvctl keys *").contains("scan --keys-only"));
+        assert!(context("kvctl GET a").contains("lowercase"));
+        assert!(context("kvctl stauts").contains("'status'"), "a misspelt word of ours");
+        assert!(!context("kvctl node members").contains("the kvctl equivalent is"), "it is about nodes");
     }
 
     #[test]
     fn no_word_is_one_of_ours_and_what_it_leads_to_is() {
         let ours: Vec<String> = Cli::typed().get_subcommands().map(|command| command.get_name().to_owned()).collect();
-        for (words, command) in WORDS {
+        for (words, command) in EQUIVALENTS {
             assert!(words.iter().all(|word| !ours.iter().any(|ours| ours == word)), "{words:?}");
             let first = command.split([' ', ',']).next().unwrap();
             assert!(first == "-k" || ours.iter().any(|ours| ours == first), "{command}");

@@ -1,17 +1,15 @@
-//! `backup`: copies of the cluster in a folder or an S3-compatible store, and back.
+//! `kvctl backup`: creates, lists, verifies, restores and deletes backups in a directory or an S3-compatible store.
 //!
-//! Not here: how they are made and read (kv-backup); changes as they come (archive).
+//! Not here: reading and writing backup files (kv-backup); continuous archiving for point-in-time recovery (`archive`).
 
-pub(crate) mod archive;
-pub(crate) mod schedule;
-pub(crate) mod restore_report;
+mod archive;
+mod schedule;
+mod restore_report;
+mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal as _;
-use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytesize::ByteSize;
 use clap::Subcommand;
 use kv_backup::create::{self, create};
 use kv_backup::error::BackupError;
@@ -24,6 +22,7 @@ use kv_backup::restore::{self, At, Report, restore_with_report};
 use kv_backup::target::{Startup, Target};
 use kv_backup::users::{Returned, Users};
 use kv_backup::verify::verify;
+use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use serde_json::{Value, json};
@@ -31,65 +30,56 @@ use serde_json::{Value, json};
 use crate::commands::backup::archive::ArchiveArgs;
 use crate::commands::backup::restore_report::{restored_json, restored_table, statement};
 use crate::commands::backup::schedule::ScheduleCommand;
+use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
 use crate::context::Context;
-use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Output, Text, Tone, toned};
+use crate::io::duration;
+use crate::io::exit::{Exit, Failure};
+use crate::io::output::{Grid, Output, Text, toned};
 use crate::io::progress;
+use crate::io::style::Tone;
 use crate::io::values;
 
-/// Between two looks at how far it is.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval between updates of the progress bar.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// `backup`.
+/// Subcommands of `backup`.
 #[derive(Clone, Debug, Subcommand)]
 #[command(after_help = TARGETS)]
 pub(crate) enum BackupCommand {
-    /// Copy the cluster, or some keyspaces, as they are at this moment
+    /// Back up a consistent snapshot of the cluster or of selected keyspaces
     Create(CreateArgs),
-    /// Show the backups of a target
+    /// List the backups in a target
     List(TargetArg),
-    /// Read all files of a backup and check them
+    /// Read all files of a backup and check their integrity
     Verify(VerifyArgs),
-    /// Write a backup into the cluster
+    /// Restore a backup, or a point in time, into the cluster
     Restore(RestoreArgs),
-    /// Copy every change as it comes, until stopped, so that any moment can be restored
+    /// Archive changes continuously for point-in-time recovery, until stopped
     Archive(ArchiveArgs),
-    /// Delete backups and archived changes that only older moments need
+    /// Delete backups and archived changes that are older than a recovery window
     Prune {
         #[command(flatten)]
         target: TargetArg,
-        /// Every moment since then can still be restored; the latest backup stays
-        #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+        /// How far back restores must remain possible; the latest backup is always kept
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         keep: Duration,
     },
-    /// Have the cluster make backups by itself
+    /// Manage scheduled backups
     #[command(subcommand)]
     Schedule(ScheduleCommand),
-    /// Delete a backup; later ones that complete it are of no use then
+    /// Delete a backup; incremental backups based on it become unusable
     Delete {
         #[command(flatten)]
         target: TargetArg,
-        /// Its name, as the list shows it
+        /// Backup ID, from `backup list`
         id: String,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
     },
 }
 
-pub(crate) const TARGETS: &str = "\
-A TARGET is a directory, or s3://BUCKET/PREFIX with the settings of the AWS tools: AWS_ACCESS_KEY_ID and
-AWS_SECRET_ACCESS_KEY, AWS_PROFILE or a role; AWS_REGION; AWS_ENDPOINT_URL for stores other than Amazon's.";
-
-/// Where backups lie.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct TargetArg {
-    /// A folder, or s3://BUCKET/PREFIX
-    #[arg(value_name = "TARGET")]
-    pub(crate) target: String,
-}
-
-/// `backup create`.
+/// Arguments of `backup create`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
@@ -97,73 +87,66 @@ pub(crate) struct CreateArgs {
     /// Only these keyspaces
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Only what changed since the last backup, of keyspaces with retention; of others everything
+    /// Copy only changes since the last backup; keyspaces without retention are copied in full
     #[arg(long)]
     incremental: bool,
-    /// Also users with the hashes of their passwords and keys, roles and tenants: whoever can read the target can read them
+    /// Include users, roles and tenants. Anyone who can read the target can then read the password and API key hashes
     #[arg(long)]
     users: bool,
-    /// Go on with the last backup, which was cut short
+    /// Resume the last backup after an interruption
     #[arg(long, conflicts_with_all = ["only", "incremental", "users"])]
     resume: bool,
-    /// Copy no more than this each second, such as 20MiB
+    /// Maximum bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
 }
 
-/// `backup verify`.
+/// Arguments of `backup verify`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
     target: TargetArg,
-    /// Its name, as the list shows it; the latest unless named
+    /// Backup ID, from `backup list`. Default: the latest
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// The latest that has these keyspaces
+    /// Verify the latest backup that contains these keyspaces
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "backup")]
     only: Vec<String>,
 }
 
-/// `backup restore`.
+/// Arguments of `backup restore`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     target: TargetArg,
-    /// Its name, as the list shows it; the latest unless named
+    /// Backup ID, from `backup list`. Default: the latest
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// The moment to restore by the archive: 2026-03-01T14:05:00Z, 10m (ago), or latest
-    #[arg(long, value_name = "TIME", value_parser = moment, default_value = "backup", hide_default_value = true)]
+    /// Point in time to restore from the archive: 2026-03-01T14:05:00Z, 10m (ago), or latest
+    #[arg(long, value_name = "TIME", value_parser = parse_restore_time, default_value = "backup", hide_default_value = true)]
     at: At,
-    /// Only these keyspaces, as the backup calls them
+    /// Restore only these keyspaces, by their names in the backup
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Give a keyspace another name; repeatable
+    /// Restore a keyspace under another name; repeatable
     #[arg(long, value_name = "OLD=NEW", value_parser = renaming)]
     rename: Vec<(String, String)>,
-    /// Also users, roles and tenants; those that are there stay, unless --overwrite
+    /// Also restore users, roles and tenants; existing ones are kept unless --overwrite is set
     #[arg(long)]
     users: bool,
-    /// Write over keys that are there; others stay
+    /// Overwrite existing keys; keys that are not in the backup are kept
     #[arg(long)]
     overwrite: bool,
     /// Check all files and names, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// Write no more than this each second, such as 20MiB
+    /// Maximum bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
 }
 
-/// Bytes alone would be taken for what they are not.
-pub(crate) fn rate(text: &str) -> Result<u64, String> {
-    let is_bare = text.trim().bytes().all(|byte| byte.is_ascii_digit());
-    let size = text.parse::<ByteSize>().ok().filter(|size| !is_bare && size.as_u64() >= 1000);
-    size.map(|size| size.as_u64()).ok_or_else(|| "a size with its unit, such as 20MiB".to_owned())
-}
-
-/// All that was committed in that millisecond, or second, is in it.
-fn moment(text: &str) -> Result<At, String> {
+/// Parses `--at`. The result includes every commit within the given millisecond, or second if there is no fraction.
+fn parse_restore_time(text: &str) -> Result<At, String> {
     match text.trim().to_ascii_lowercase().as_str() {
         "backup" => return Ok(At::Backup),
         "latest" => return Ok(At::Latest),
@@ -171,13 +154,15 @@ fn moment(text: &str) -> Result<At, String> {
     }
     let now = SystemTime::now();
     let time = time(text.trim(), now).ok_or_else(|| {
-        "a time such as 2026-03-01T14:05:00Z or 2026-03-01T15:05:00+01:00, how long ago, such as 10m, or latest"
+        "expected a time such as 2026-03-01T14:05:00Z or 2026-03-01T15:05:00+01:00, an age such as 10m, or \
+         latest"
             .to_owned()
     })?;
     if time > now + Duration::from_secs(1) {
         let now = humantime::format_rfc3339_seconds(now);
         return Err(format!(
-            "that moment is still to come: it is {now}. Times are in UTC unless they end as in +01:00"
+            "that time is in the future: it is now {now}. Times are in UTC unless they have an offset such as \
+             +01:00"
         ));
     }
     let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
@@ -186,10 +171,10 @@ fn moment(text: &str) -> Result<At, String> {
 }
 
 fn time(text: &str, now: SystemTime) -> Option<SystemTime> {
-    if let Ok(ago) = kv_proto::duration::parse(text.trim_end_matches(" ago")) {
+    if let Ok(ago) = duration::parse(text.trim_end_matches(" ago")) {
         return now.checked_sub(ago);
     }
-    // An offset stands at the end, as in +01:00.
+    // The text may end with a UTC offset such as +01:00.
     let offset = text.len().checked_sub(6).and_then(|at| text.split_at_checked(at));
     let (text, ahead) = match offset {
         Some((time, offset)) if offset.starts_with(['+', '-']) && time.contains(':') => {
@@ -211,21 +196,21 @@ fn renaming(text: &str) -> Result<(String, String), String> {
 }
 
 impl Context {
-    /// `backup ...`.
+    /// Runs `backup`.
     pub(crate) async fn backup(&self, command: &BackupCommand) -> Result<Exit, Failure> {
         match command {
             BackupCommand::Create(args) => self.create_backup(args).await,
             BackupCommand::List(target) => {
-                let target = self.open_target_with(target, false, Startup::FailFast, Output::note_wait)?;
+                let target = self.open_target_with(target, false, Startup::FailFast, Output::alert)?;
                 let (listed, counts): (Vec<Listed>, Vec<KeyCounts>) =
                     KeyCounts::list(&target).await.map_err(failed)?.into_iter().unzip();
                 let hint = if listed.is_empty() { elsewhere(&target).await.map_err(failed)? } else { None };
                 let backups = listed.iter().zip(&counts).map(|(one, counts)| listed_json(one, counts));
                 let json = json!({ "backups": backups.collect::<Vec<_>>() });
-                self.output.show(json, |look| {
+                self.output.show(json, |style| {
                     let nothing =
                         hint.map_or_else(|| "no backups".to_owned(), |hint| format!("no backups here; {hint}"));
-                    if listed.is_empty() { nothing } else { table(&listed, &counts).render(look) }
+                    if listed.is_empty() { nothing } else { table(&listed, &counts).render(style) }
                 })?;
                 Ok(Exit::Ok)
             }
@@ -235,7 +220,7 @@ impl Context {
             BackupCommand::Schedule(command) => self.schedule(command).await,
             BackupCommand::Prune { target, keep } => {
                 let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
-                let from = Timestamp::from_millis(human::now_ms().saturating_sub(keep_ms));
+                let from = Timestamp::from_millis(timestamp::now_ms().saturating_sub(keep_ms));
                 let pruned = prune(&self.open_target(target, false)?, from, None).await.map_err(failed)?;
                 let json = json!({ "deleted": pruned.backups, "archive_files_deleted": pruned.files });
                 self.output.show(json, |_| {
@@ -251,9 +236,9 @@ impl Context {
                     return Err(Failure::no("NOT_FOUND", format!("{target} has no backup {id}")));
                 }
                 if !yes {
-                    let completes = listed.iter().filter(|listed| base(listed) == Some(id)).map(name);
+                    let dependents = listed.iter().filter(|listed| base(listed) == Some(id)).map(name);
                     let lost: Vec<_> =
-                        completes.map(|name| format!(" Backup {name} is of no use without it.")).collect();
+                        dependents.map(|name| format!(" Backup {name} cannot be restored without it.")).collect();
                     self.confirm(&format!("Delete backup {id}?{} Type yes:", lost.concat())).await?;
                 }
                 listing::delete(&target, id).await.map_err(failed)?;
@@ -263,45 +248,20 @@ impl Context {
         }
     }
 
-    fn open_target(&self, target: &TargetArg, is_written: bool) -> Result<Target, Failure> {
-        self.open_target_with(target, is_written, job_startup(), Output::note_wait)
-    }
-
-    /// Opens a target that calls `report` while it waits for its store.
-    pub(crate) fn open_target_with(
-        &self,
-        target: &TargetArg,
-        is_written: bool,
-        startup: Startup,
-        report: fn(&Output, &str),
-    ) -> Result<Target, Failure> {
-        let output = self.output;
-        Target::open_with_reporter(&target.target, is_written, startup, move |message| report(&output, message))
-            .map_err(failed)
-    }
-
-    /// The keyspaces that a command is of: those it names, or the one chosen for all commands.
-    pub(crate) fn chosen(&self, only: &[String]) -> Result<Vec<String>, Failure> {
-        match (self.global.names_keyspace, only) {
-            (true, []) => Ok(vec![self.global.keyspace.clone()]),
-            (true, [one]) if *one == self.global.keyspace => Ok(only.to_vec()),
-            (true, _) => Err(Failure::usage("either --only, or a keyspace chosen by -k or KV_KEYSPACE")),
-            (false, _) => Ok(only.to_vec()),
-        }
-    }
-
     async fn create_backup(&self, args: &CreateArgs) -> Result<Exit, Failure> {
         let target = self.open_target(&args.target, true)?;
         let progress = Progress::new(args.rate);
         let keyspaces = self.chosen(&args.only)?;
-        let (is_incremental, resume, users) = (args.incremental, args.resume, args.users);
+        let is_incremental = args.incremental;
+        let resume = args.resume;
+        let users = args.users;
         let options = create::Options { keyspaces, is_incremental, resume, users, ..create::Options::default() };
-        self.if_stopped(Failure::interrupted("interrupted").advise(GO_ON));
-        let made = self.showing(&progress, "copied", create(&self.client, &target, &options, &progress)).await;
+        self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
+        let made = self.with_progress(&progress, "copied", create(&self.client, &target, &options, &progress)).await;
         let manifest = made.map_err(|error| {
-            let may_go_on = matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. });
+            let is_resumable = matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. });
             let failure = failed(error);
-            if may_go_on && !progress.is_new() { failure.advise(GO_ON) } else { failure }
+            if is_resumable && !progress.is_new() { failure.advise(RESUME_HINT) } else { failure }
         })?;
         let counts = key_counts(&target, &manifest.id).await;
         self.output.show(json!({ "backup": manifest_json(&manifest, &counts) }), |_| {
@@ -314,16 +274,17 @@ impl Context {
     }
 
     async fn verify_backup(&self, args: &VerifyArgs) -> Result<Exit, Failure> {
-        let (target, progress) = (self.open_target(&args.target, false)?, Progress::new(None));
+        let target = self.open_target(&args.target, false)?;
+        let progress = Progress::new(None);
         let keyspaces = self.chosen(&args.only)?;
         let wanted =
             Wanted { id: args.backup.as_deref(), keyspaces: &keyspaces, of_any_cluster: true, ..Wanted::default() };
         let manifest = find(&target, wanted).await.map_err(failed)?;
         let id = manifest.id.clone();
         let chain = chain(&target, manifest).await.map_err(failed)?;
-        self.showing(&progress, "checked", verify(&target, &chain, |_| true, &progress)).await.map_err(failed)?;
+        self.with_progress(&progress, "checked", verify(&target, &chain, |_| true, &progress)).await.map_err(failed)?;
         let json = json!({ "backup": id, "is_whole": true, "entries": progress.entries(), "bytes": progress.bytes() });
-        self.output.show(json, |_| format!("backup {id} is whole"))?;
+        self.output.show(json, |_| format!("backup {id} is intact"))?;
         Ok(Exit::Ok)
     }
 
@@ -344,11 +305,11 @@ impl Context {
             is_dry_run: args.dry_run,
             users,
         };
-        self.if_stopped(Failure::interrupted("interrupted").advise(AGAIN));
+        self.if_stopped(Failure::interrupted("interrupted").advise(OVERWRITE_HINT));
         let done = restore_with_report(&self.client, &target, manifest, &options, &progress);
-        let report = self.showing(&progress, "restored", done).await.map_err(|error| {
+        let report = self.with_progress(&progress, "restored", done).await.map_err(|error| {
             let failure = failed(error);
-            if progress.has_written() && !failure.is_about_the_caller() { failure.advise(AGAIN) } else { failure }
+            if progress.has_written() && !failure.is_access_denied() { failure.advise(OVERWRITE_HINT) } else { failure }
         })?;
         let Report { keyspaces: restored, warnings, recreated, .. } = &report;
         let returned = match options.users.filter(|_| !args.dry_run) {
@@ -356,7 +317,7 @@ impl Context {
                 let original = restored.iter().filter(|one| !recreated.contains(&one.from));
                 let names = original.map(|one| (one.from.clone(), one.to.clone())).collect();
                 let returned = users.restore(&self.client, &names, args.overwrite).await;
-                returned.map_err(|error| failed(error).or_advise(AGAIN))?
+                returned.map_err(|error| failed(error).or_advise(OVERWRITE_HINT))?
             }
             None => Returned::default(),
         };
@@ -369,9 +330,9 @@ impl Context {
             "kept": returned.kept,
             "warnings": warnings,
         });
-        self.output.show(json, |look| {
+        self.output.show(json, |style| {
             let would = if args.dry_run { "would be restored" } else { "is restored" };
-            format!("backup {id} {would}\n\n{}{}", restored_table(&report).render(look), statement(&returned))
+            format!("backup {id} {would}\n\n{}{}", restored_table(&report).render(style), statement(&returned))
         })?;
         for warning in warnings {
             self.output.note(&format!("warning: {warning}"));
@@ -379,47 +340,30 @@ impl Context {
         Ok(self.report_unrestored(&progress.incomplete_keys()))
     }
 
-    /// Shows how far some work is until it is done.
-    async fn showing<T>(&self, progress: &Progress, done: &str, work: impl Future<Output = T>) -> T {
+    /// Awaits `work` while showing a progress bar.
+    async fn with_progress<T>(&self, progress: &Progress, done: &str, work: impl Future<Output = T>) -> T {
         let bar = progress::Progress::share(&self.output, 100);
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
                 result = &mut work => return result,
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             }
-            let (bytes, entries) = (progress.bytes(), human::entries(progress.entries()));
-            // How much there is was only estimated.
+            let bytes = progress.bytes();
+            let entries = human::entries(progress.entries());
+            // The total is an estimate, so stop at 99%.
             let percent = (bytes * 100).checked_div(progress.whole()).unwrap_or(0).min(99);
             bar.set(percent, format!("{entries} {done}, {}", human::size(bytes)));
         }
     }
 }
 
-const GO_ON: &str = "kvctl backup create TARGET --resume goes on with it, as long as the cluster keeps its moment";
+const RESUME_HINT: &str =
+    "kvctl backup create TARGET --resume continues the backup while the cluster retains its snapshot";
 
-const AGAIN: &str = "some keys may be there already: the same command with --overwrite completes it";
+const OVERWRITE_HINT: &str = "some keys may already be restored: rerun the command with --overwrite to finish";
 
-/// Unless a user watches it, a job waits for a store that is down at its start.
-pub(crate) fn job_startup() -> Startup {
-    if std::io::stderr().is_terminal() { Startup::FailFast } else { Startup::Wait }
-}
-
-pub(crate) fn failed(error: BackupError) -> Failure {
-    let text = error.to_string();
-    match error {
-        BackupError::Cluster { doing, error } => error.read(&doing),
-        BackupError::Store { .. } => Failure::local("use", Path::new("the target"), &std::io::Error::other(text)),
-        BackupError::Target(why) => Failure::usage(why),
-        BackupError::Damaged { .. } => Failure::no("DAMAGED", text).ending(Exit::Problems),
-        BackupError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
-        BackupError::TooSlow(_) => Failure::no("SNAPSHOT_UNAVAILABLE", text).advise(
-            "a keyspace with more retention keeps it longer; or back up fewer keyspaces at a time, without --rate",
-        ),
-    }
-}
-
-/// That a backup is of.
+/// Returns the ID of the cluster that a backup was taken from.
 fn cluster(listed: &Listed) -> Option<&str> {
     match listed {
         Listed::Done(manifest) => Some(&manifest.cluster_id),
@@ -427,7 +371,7 @@ fn cluster(listed: &Listed) -> Option<&str> {
     }
 }
 
-/// What a backup completes.
+/// Returns the ID of the backup that an incremental backup is based on.
 fn base(listed: &Listed) -> Option<&str> {
     match listed {
         Listed::Done(manifest) => manifest.base.as_deref(),
@@ -442,7 +386,7 @@ fn name(listed: &Listed) -> &str {
     }
 }
 
-/// Of its keyspaces.
+/// Returns the backup's keyspace names, separated by commas.
 fn names(manifest: &Manifest) -> String {
     manifest.keyspaces.keys().map(|name| values::show(name.as_bytes())).collect::<Vec<_>>().join(", ")
 }
@@ -452,7 +396,7 @@ async fn key_counts(target: &Target, id: &str) -> KeyCounts {
     KeyCounts::read(target, id).await.unwrap_or_default()
 }
 
-/// The number of users' keys, or the number of all rows as an upper bound if the backup has no count.
+/// Returns the number of users' keys, or the number of all rows as an upper bound if the backup has no count.
 fn key_count(manifest: &Manifest, counts: &KeyCounts) -> String {
     counts.total(manifest).map_or_else(|| format!("at most {}", human::grouped(manifest.entries())), human::grouped)
 }
@@ -494,7 +438,7 @@ fn listed_json(listed: &Listed, counts: &KeyCounts) -> Value {
 
 fn table(listed: &[Listed], counts: &[KeyCounts]) -> Grid {
     let clusters = listed.iter().filter_map(cluster).collect::<BTreeSet<_>>().len();
-    let mut grid = Grid::new(&["BACKUP", "STATE", ">KEYS", ">SIZE", "CLUSTER=-", "_COMPLETES=-", "_KEYSPACES=-"]);
+    let mut grid = Grid::new(&["BACKUP", "STATE", ">KEYS", ">SIZE", "CLUSTER=-", "_BASED ON=-", "_KEYSPACES=-"]);
     for (listed, counts) in listed.iter().zip(counts) {
         let nothing = || Text::from(human::NOTHING);
         let rest = |state, tone| {
@@ -523,7 +467,7 @@ mod tests {
 
     #[test]
     fn a_moment_is_read_as_people_write_it() {
-        let ms = |text| match moment(text) {
+        let ms = |text| match parse_restore_time(text) {
             Ok(At::Moment(at)) => at.millis(),
             other => panic!("{text}: {other:?}"),
         };
@@ -534,9 +478,9 @@ mod tests {
         }
         assert_eq!(ms("2026-03-01T14:05:00.123Z") + 876, second);
         assert!(ms("10m") < ms("9m ago"));
-        assert_eq!((moment("latest"), moment("backup")), (Ok(At::Latest), Ok(At::Backup)));
-        assert!(moment("9999-01-01T00:00:00Z").unwrap_err().contains("still to come"));
-        assert!(moment("yesterday").is_err() && moment("14:05").is_err());
+        assert_eq!((parse_restore_time("latest"), parse_restore_time("backup")), (Ok(At::Latest), Ok(At::Backup)));
+        assert!(parse_restore_time("9999-01-01T00:00:00Z").unwrap_err().contains("in the future"));
+        assert!(parse_restore_time("yesterday").is_err() && parse_restore_time("14:05").is_err());
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! The file that keeps logins for the next commands.
+//! Reads and writes `logins.json`, where `kvctl login` saves tokens for later commands.
 //!
-//! Invariants: only the user can read it; it holds tokens, which end, and no passwords; a login is for its endpoints alone.
+//! Invariants: only the user can read the file; it holds expiring tokens and no passwords; each login applies only to
+//! its own endpoints.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -13,27 +14,27 @@ use kv_backup::local::create_directory;
 use kv_proto::address;
 use serde::{Deserialize, Serialize};
 
-use crate::context::options::Global;
+use crate::context::options::GlobalOptions;
 use crate::io::exit::Failure;
 use crate::io::local;
 
-/// What is kept of one login.
+/// A saved login.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Login {
     pub(crate) endpoints: Vec<String>,
-    /// A fingerprint, or certificates as PEM.
+    /// The trusted CA: a fingerprint, or PEM certificates.
     pub(crate) trusts: Option<String>,
     pub(crate) user: String,
     pub(crate) token: String,
     pub(crate) expires_ms: u64,
 }
 
-/// The file.
+/// The contents of `logins.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Logins {
-    /// The last one.
+    /// The name of the most recent login.
     pub(crate) current: Option<String>,
-    /// By name.
+    /// All logins, by name.
     pub(crate) logins: BTreeMap<String, Login>,
 }
 
@@ -42,7 +43,7 @@ impl Logins {
         local::config_file("logins.json")
     }
 
-    /// As it is kept; empty if nothing is.
+    /// Reads the saved logins. A missing file counts as empty.
     pub(crate) fn load() -> Result<Self, Failure> {
         let Some(path) = Self::file() else { return Ok(Self::default()) };
         match fs::read(&path) {
@@ -54,10 +55,10 @@ impl Logins {
         }
     }
 
-    /// Keeps it.
+    /// Replaces the file atomically.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let path =
-            Self::file().ok_or_else(|| Failure::usage("there is no home folder to keep the login in: set HOME"))?;
+            Self::file().ok_or_else(|| Failure::usage("cannot save the login without a home directory: set HOME"))?;
         write(&path, &serde_json::to_vec_pretty(self).unwrap_or_default())
             .map_err(|error| Failure::local("write", &path, &error))
     }
@@ -65,8 +66,8 @@ impl Logins {
 
 /// Replaces a file that only the user can read.
 fn write(path: &Path, text: &[u8]) -> std::io::Result<()> {
-    if let Some(folder) = path.parent() {
-        create_directory(folder)?;
+    if let Some(directory) = path.parent() {
+        create_directory(directory)?;
     }
     let new = path.with_extension(format!("new{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
@@ -76,25 +77,26 @@ fn write(path: &Path, text: &[u8]) -> std::io::Result<()> {
 }
 
 impl Login {
-    /// Whether every one of these endpoints was named when the login was made.
+    /// Returns whether every one of these endpoints was named when the login was made.
     pub(crate) fn is_for(&self, endpoints: &[String]) -> bool {
         let is_saved = |endpoint: &String| self.endpoints.iter().any(|saved| saved.eq_ignore_ascii_case(endpoint));
         address::list(endpoints.iter().map(String::as_str)).is_ok_and(|named| named.iter().all(is_saved))
     }
 
-    /// Whether the token has not expired at this time.
+    /// Returns whether the token has not expired at this time.
     pub(crate) fn is_valid_at(&self, time: SystemTime) -> bool {
         time.duration_since(UNIX_EPOCH).unwrap_or_default() < Duration::from_millis(self.expires_ms)
     }
 
-    /// The login that `--context` names, or else the last one. The module trust decides whether the command may use it.
-    pub(crate) fn chosen(global: &Global) -> Result<Option<Self>, Failure> {
-        let mut kept = Logins::load()?;
-        let Some(name) = global.context.clone().or(kept.current) else { return Ok(None) };
-        let login = kept.logins.remove(&name);
+    /// Returns the login that `--context` names, or else the last one. The module trust decides whether the command may
+    /// use it.
+    pub(crate) fn chosen(global: &GlobalOptions) -> Result<Option<Self>, Failure> {
+        let mut saved = Logins::load()?;
+        let Some(name) = global.context.clone().or(saved.current) else { return Ok(None) };
+        let login = saved.logins.remove(&name);
         match (login, &global.context) {
             (None, Some(name)) if !global.logs_in => Err(Failure::usage(format!("there is no login {name:?}"))
-                .advise(format!("kvctl --context {name} --endpoints ... login makes one"))),
+                .advise(format!("create it with kvctl --context {name} --endpoints ... login"))),
             (login, _) => Ok(login),
         }
     }

@@ -6,27 +6,27 @@ use std::time::Duration;
 use clap::Args;
 use clap::parser::ValueSource;
 
-use crate::context::trust::SecretUse;
-use crate::io::output::{Format, When};
+use crate::io::duration;
+use crate::io::output::{ColorMode, Format};
 use crate::io::values::Encoding;
 
 /// The endpoints of the cluster that scripts/cluster starts.
 const LOCAL_CLUSTER: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
-/// A node gives up a request after a minute at the latest.
+/// The longest request timeout that nodes accept: one minute.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_millis(kv_proto::limits::TIMEOUT_MS_MAX as u64);
 
-/// Blanks around an address or a name are nobody's wish.
+/// Removes accidental whitespace around an address or a name.
 #[expect(clippy::unnecessary_wraps, reason = "clap takes parsers that may refuse")]
 fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.trim().to_owned())
 }
 
-/// For every command.
+/// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
-    /// Addresses of nodes; any of them will do
+pub(crate) struct GlobalOptions {
+    /// Addresses of one or more nodes
     #[arg(
         long,
         global = true,
@@ -39,15 +39,15 @@ pub(crate) struct Global {
     )]
     pub(crate) endpoints: Vec<String>,
 
-    /// Id of the cluster that is meant: nodes of another one are refused, whatever their address
+    /// Expected cluster ID; nodes of any other cluster are refused
     #[arg(long, global = true, env = "KV_CLUSTER_ID", hide_env_values = true, value_name = "ID")]
     pub(crate) cluster_id: Option<String>,
 
-    /// Whom to trust over TLS: a file with certificates of authorities, or fingerprints of a cluster's (sha256:...)
+    /// CA to trust for TLS: a certificate file, or fingerprints of the cluster's CA (sha256:...)
     #[arg(long, global = true, env = "KV_TLS_CA", hide_env_values = true, value_name = "FILE|SHA256,...", value_parser = trimmed)]
     pub(crate) tls_ca: Option<String>,
 
-    /// The file with the cluster's secret, which grants all rights. A user, token or login overrides the variable
+    /// File with the cluster secret, which grants all permissions. A user, token or login overrides the variable
     #[arg(long, global = true, env = "KV_CLUSTER_SECRET_FILE", hide_env_values = true, value_name = "FILE")]
     pub(crate) cluster_secret: Option<PathBuf>,
 
@@ -59,19 +59,19 @@ pub(crate) struct Global {
     #[arg(skip)]
     pub(crate) logs_in: bool,
 
-    /// Who you are, with KV_PASSWORD_FILE; or KV_TOKEN_FILE with a key or a token alone
+    /// User name, with the password in KV_PASSWORD_FILE. For an API key or token, set only KV_TOKEN_FILE
     #[arg(long, global = true, env = "KV_USER", hide_env_values = true, value_name = "NAME", value_parser = trimmed)]
     pub(crate) user: Option<String>,
 
-    /// A login kept by `kvctl login`; without it the last one counts, at the endpoints that it was made for
+    /// A login saved by `kvctl login`. Default: the most recent login, at its own endpoints
     #[arg(long, global = true, env = "KV_CONTEXT", hide_env_values = true, value_name = "NAME", value_parser = trimmed)]
     pub(crate) context: Option<String>,
 
-    /// The keyspace that keys belong to
+    /// The keyspace to read and write
     #[arg(long, short, global = true, env = "KV_KEYSPACE", hide_env_values = true, default_value = "default", value_parser = trimmed)]
     pub(crate) keyspace: String,
 
-    /// Whether somebody chose it.
+    /// Whether the keyspace was set explicitly.
     #[arg(skip)]
     pub(crate) names_keyspace: bool,
 
@@ -79,46 +79,47 @@ pub(crate) struct Global {
     #[arg(skip)]
     pub(crate) has_keyspace_option: bool,
 
-    /// Whether somebody chose the endpoints.
+    /// Whether the endpoints were set explicitly.
     #[arg(skip)]
     pub(crate) names_endpoints: bool,
 
-    /// How long a request may take, retries included
+    /// Request timeout, including retries
     #[arg(long, global = true, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
 
-    /// What to print: table (default) or json; get also knows value, which is its default
+    /// Output format: table (default) or json; get also accepts value, which is its default
     #[arg(long, short, global = true, value_name = "FORMAT", hide_possible_values = true)]
     pub(crate) output: Option<Format>,
 
-    /// What reads promise: linearizable, lease, stale[:MAX_AGE], snapshot:now or snapshot:TIMESTAMP
-    #[arg(long, global = true, value_name = "PROMISE", default_value = "linearizable", value_parser = parse_promise)]
-    pub(crate) consistency: Promise,
+    /// Read consistency: linearizable, lease, stale[:MAX_AGE], snapshot:now or snapshot:TIMESTAMP
+    #[arg(long, global = true, value_name = "LEVEL", default_value = "linearizable", value_parser = parse_consistency)]
+    pub(crate) consistency: ConsistencyArg,
 
-    /// How keys are written on the command line and in tables: utf8, hex or base64
+    /// Encoding of keys in arguments and tables: utf8, hex or base64
     #[arg(long, global = true, value_name = "ENCODING", hide_possible_values = true, default_value = "utf8")]
     pub(crate) key_encoding: Encoding,
 
-    /// How values are written on the command line and in tables: utf8, hex or base64
+    /// Encoding of values in arguments and tables: utf8, hex or base64
     #[arg(long, global = true, value_name = "ENCODING", hide_possible_values = true, default_value = "utf8")]
     pub(crate) value_encoding: Encoding,
 
-    /// Name the command's reads and writes, and print that id for `kvctl explain`; below the span in TRACEPARENT, if that is set
+    /// Trace the command's reads and writes, and print the trace ID for `kvctl explain`; TRACEPARENT sets the parent
+    /// span
     #[arg(long, global = true)]
     pub(crate) trace: bool,
 
     /// When to use colour: auto (on a terminal, unless NO_COLOR is set), always or never
     #[arg(long, global = true, value_name = "WHEN", hide_possible_values = true, default_value = "auto")]
-    pub(crate) color: When,
+    pub(crate) color: ColorMode,
 }
 
-impl Global {
-    /// What to print where a command has no preference of its own.
+impl GlobalOptions {
+    /// Returns the output format for commands that have no default of their own.
     pub(crate) fn format(&self) -> Format {
         self.output.unwrap_or_default()
     }
 
-    /// Takes from a session what this command line does not name.
+    /// Copies from the shell session every option that this line does not set.
     pub(crate) fn inherit(&mut self, session: &Self, matches: &clap::ArgMatches) {
         let named = |id: &str| deepest(matches).value_source(id) == Some(ValueSource::CommandLine);
         let given = self.clone();
@@ -170,7 +171,19 @@ impl Global {
     }
 }
 
-/// None if no flag names an identity.
+/// How a command uses the cluster secret, if it has one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SecretUse {
+    /// A flag names it, so the command acts as an operator.
+    #[default]
+    Identity,
+    /// A variable names it, so the command acts as an operator unless the last login is for the same cluster.
+    Fallback,
+    /// Another identity is named, so the secret only supplies the CA.
+    TrustOnly,
+}
+
+/// Returns how the flags use the cluster secret, or `None` if no flag names an identity.
 pub(crate) fn secret_use_by_flags(matches: &clap::ArgMatches) -> Option<SecretUse> {
     let is_flag = |id: &str| deepest(matches).value_source(id) == Some(ValueSource::CommandLine);
     if is_flag("user") || is_flag("context") {
@@ -179,52 +192,57 @@ pub(crate) fn secret_use_by_flags(matches: &clap::ArgMatches) -> Option<SecretUs
     is_flag("cluster_secret").then_some(SecretUse::Identity)
 }
 
-/// Options for every command are found at the innermost one.
+/// Returns the matches of the innermost subcommand, which include all global options.
 pub(crate) fn deepest(matches: &clap::ArgMatches) -> &clap::ArgMatches {
     matches.subcommand().map_or(matches, |(_, inner)| deepest(inner))
 }
 
-/// What a read promises.
+/// The value of `--consistency`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Promise {
+pub(crate) enum ConsistencyArg {
     /// Sees every write acknowledged before.
     Linearizable,
-    /// The same while clocks drift within the bound.
+    /// Linearizable as long as clock drift stays within its bound.
     Lease,
-    /// At most so old; None: however old.
+    /// May be stale by this duration, or by any amount if `None`.
     Stale(Option<Duration>),
     /// The state at a commit timestamp.
     Snapshot(u64),
-    /// The state of all shards at one moment, which is now.
+    /// A snapshot of all shards, taken when the command starts.
     Now,
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = kv_proto::duration::parse(text)?;
+    let timeout = duration::parse(text)?;
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
         return Err(format!("must be more than 0 and at most {}", humantime::format_duration(TIMEOUT_MAX)));
     }
     Ok(timeout)
 }
 
-fn parse_promise(text: &str) -> Result<Promise, String> {
+fn parse_consistency(text: &str) -> Result<ConsistencyArg, String> {
     // The argument keeps its letter case, which distinguishes minutes from months.
     let (level, argument) = text.split_once(':').map_or((text, None), |(level, argument)| (level, Some(argument)));
     match (level.to_ascii_lowercase().as_str(), argument) {
-        ("linearizable", None) => Ok(Promise::Linearizable),
-        ("lease", None) => Ok(Promise::Lease),
-        ("stale", None) => Ok(Promise::Stale(None)),
-        ("stale", Some(age)) => match kv_proto::duration::parse(age) {
+        ("linearizable", None) => Ok(ConsistencyArg::Linearizable),
+        ("lease", None) => Ok(ConsistencyArg::Lease),
+        ("stale", None) => Ok(ConsistencyArg::Stale(None)),
+        ("stale", Some(age)) => match duration::parse(age) {
             Ok(age) if age.is_zero() => {
-                Err("a state of age 0 is linearizable; stale alone means however old".to_owned())
+                Err("the maximum age must be positive: use linearizable for current data, or stale for any age"
+                    .to_owned())
             }
-            Ok(age) => Ok(Promise::Stale(Some(age))),
+            Ok(age) => Ok(ConsistencyArg::Stale(Some(age))),
             Err(error) => Err(error),
         },
-        ("snapshot", Some(time)) if time.eq_ignore_ascii_case("now") => Ok(Promise::Now),
-        ("snapshot", Some(timestamp)) => {
-            timestamp.parse().map(Promise::Snapshot).map_err(|error| format!("a version as get shows it: {error}"))
+        ("snapshot", Some(time)) if time.eq_ignore_ascii_case("now") => Ok(ConsistencyArg::Now),
+        ("snapshot", Some(timestamp)) => timestamp
+            .parse()
+            .map(ConsistencyArg::Snapshot)
+            .map_err(|error| format!("expected a version, as shown by get: {error}")),
+        _ => {
+            Err("expected one of linearizable, lease, stale, stale:MAX_AGE, snapshot:now, snapshot:TIMESTAMP"
+                .to_owned())
         }
-        _ => Err("one of linearizable, lease, stale, stale:MAX_AGE, snapshot:now, snapshot:TIMESTAMP".to_owned()),
     }
 }

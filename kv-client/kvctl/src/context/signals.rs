@@ -1,6 +1,6 @@
-//! How a command is ended from outside: by Ctrl-C or SIGTERM, and a command that holds a lock also by SIGHUP or SIGQUIT.
+//! Signal handling. SIGINT and SIGTERM stop any command; commands that hold a lock also handle SIGHUP and SIGQUIT.
 //!
-//! Not here: what is said of a command that was cut short (context, exit).
+//! Not here: the error message of an interrupted command (`context`, `exit`).
 
 use std::future::{pending, poll_fn};
 use std::sync::Once;
@@ -12,28 +12,28 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::io::exit::Exit;
 
-/// Who ends with a command.
+/// How commands are being run, which determines what a signal ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Session {
-    /// The process: it runs this one command.
+    /// A single command; a signal ends the process.
     None,
-    /// A list of commands that is read from a file or another program.
+    /// Commands from a file or pipe; a signal ends the script.
     Script,
-    /// Nobody: a person types the next one.
-    Conversation,
+    /// The interactive shell; Ctrl-C ends only the current command.
+    Interactive,
 }
 
-/// From here on Ctrl-C ends commands, never the process.
+/// Installs a SIGINT handler, so that Ctrl-C no longer kills the process.
 pub(crate) fn outlive_ctrl_c() {
-    // Where signals cannot be had, Ctrl-C goes on as the system has it.
+    // If the handler cannot be installed, Ctrl-C keeps its default action.
     drop(signal(SignalKind::interrupt()));
 }
 
-/// Ready once somebody, from now on, wants the command to end; the exit code that says so.
+/// Starts listening for stop signals. The returned future yields the exit code of the first one.
 pub(crate) fn requested(session: Session) -> impl Future<Output = Exit> + 'static {
     let interrupt = signal(SignalKind::interrupt()).ok();
-    // Once asked for it no longer ends the process by itself, as it has to while a prompt waits.
-    let terminate = (session != Session::Conversation).then(|| signal(SignalKind::terminate()).ok()).flatten();
+    // A handler would permanently replace SIGTERM's default action, which must still end the process at the prompt.
+    let terminate = (session != Session::Interactive).then(|| signal(SignalKind::terminate()).ok()).flatten();
     async {
         tokio::select! {
             () = next(interrupt) => Exit::Interrupted,
@@ -52,7 +52,8 @@ async fn next(signal: Option<Signal>) {
 /// Whether a [`JobSignals`] exists.
 static IS_JOB_LISTENING: AtomicBool = AtomicBool::new(false);
 
-/// While this exists, SIGINT, SIGTERM, SIGHUP and SIGQUIT do not end the process, so that it can end its job and release its lock.
+/// While this exists, SIGINT, SIGTERM, SIGHUP and SIGQUIT do not end the process, so that it can end its job and
+/// release its lock.
 pub(crate) struct JobSignals(Listeners);
 
 impl JobSignals {
@@ -66,13 +67,13 @@ impl JobSignals {
         match session {
             Session::None => {}
             Session::Script => exit_between_jobs(kinds.clone()),
-            Session::Conversation => exit_between_jobs([kinds.as_slice(), &[terminate]].concat()),
+            Session::Interactive => exit_between_jobs([kinds.as_slice(), &[terminate]].concat()),
         }
         kinds.extend([terminate, (SignalKind::interrupt(), Exit::Interrupted)]);
         Self(Listeners::new(&kinds))
     }
 
-    /// The exit code for the next signal. Cancelling it loses no signal.
+    /// Returns the exit code for the next signal. Cancelling it loses no signal.
     pub(crate) async fn next(&mut self) -> Exit {
         self.0.next().await
     }

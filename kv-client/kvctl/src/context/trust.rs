@@ -1,10 +1,10 @@
-//! Whom this tool trusts, and how it says who it is: from options, variables and kept logins.
+//! Chooses the trusted CA and the credentials from flags, environment variables and saved logins.
 //!
 //! Invariants:
 //! - a saved login is sent only to its own endpoints, unless `--context` names it;
-//! - flags override variables, and among either a user, token or login overrides the cluster secret.
+//! - flags override variables, and within each of the two, a user, token or login overrides the cluster secret.
 //!
-//! Not here: keeping logins (login).
+//! Not here: storing logins (`logins`).
 
 mod ca;
 
@@ -22,32 +22,20 @@ use kv_proto::words::looks_like_token;
 use tokio::task::spawn_blocking;
 
 use crate::context::logins::{Login, Logins};
-use crate::context::options::Global;
+use crate::context::options::{GlobalOptions, SecretUse};
 use crate::io::exit::Failure;
 use crate::io::lines;
 
-/// The validity of the certificate that is made from the secret. It must outlast services such as `backup archive`; its key never leaves
-/// the process, and replacing the secret ends it.
-const OPERATOR: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// The validity of the certificate that is made from the secret. It must outlast services such as `backup archive`; its
+/// key never leaves the process, and replacing the secret ends it.
+const OPERATOR_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The variables that name files, so that no secret stands in a command line.
+/// These variables name files, which keeps secrets off the command line.
 const PASSWORD_FILE: &str = "KV_PASSWORD_FILE";
 const TOKEN_FILE: &str = "KV_TOKEN_FILE";
 
-/// What a command uses the cluster secret for, if it has one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum SecretUse {
-    /// A flag names it, so the command acts as an operator.
-    #[default]
-    Identity,
-    /// A variable names it, so the command acts as an operator unless the last login is for the same cluster.
-    Fallback,
-    /// Another identity is named, so the secret only supplies the CA.
-    TrustOnly,
-}
-
-/// The use of the secret when no flag names an identity.
-pub(crate) fn secret_use_by_variables(global: &Global) -> SecretUse {
+/// Returns the use of the secret when no flag names an identity.
+pub(crate) fn secret_use_by_variables(global: &GlobalOptions) -> SecretUse {
     let has_token = std::env::var_os(TOKEN_FILE).is_some_and(|path| !path.is_empty());
     if has_token || global.user.is_some() || global.context.is_some() {
         SecretUse::TrustOnly
@@ -56,8 +44,8 @@ pub(crate) fn secret_use_by_variables(global: &Global) -> SecretUse {
     }
 }
 
-/// The saved login that a command uses.
-pub(crate) fn login(global: &Global) -> Result<Option<Login>, Failure> {
+/// Returns the saved login that a command uses.
+pub(crate) fn login(global: &GlobalOptions) -> Result<Option<Login>, Failure> {
     if global.cluster_secret.is_some() && global.secret_use == SecretUse::Identity {
         return Ok(None);
     }
@@ -79,8 +67,9 @@ pub(crate) fn login(global: &Global) -> Result<Option<Login>, Failure> {
     Ok(is_same_cluster.then_some(last))
 }
 
-/// The last login, if it was made at the named endpoints with the same CA, has not expired, and no other identity is named.
-fn last_login_at_endpoints(global: &Global) -> Option<Login> {
+/// Returns the last login, if it was made at the named endpoints with the same CA, has not expired, and no other
+/// identity is named.
+fn last_login_at_endpoints(global: &GlobalOptions) -> Option<Login> {
     if global.secret_use != SecretUse::Fallback || global.cluster_secret.is_some() || global.logs_in {
         return None;
     }
@@ -92,13 +81,13 @@ fn last_login_at_endpoints(global: &Global) -> Option<Login> {
     is_usable.then_some(login)
 }
 
-/// The file with the cluster secret, if the command acts as an operator.
-fn operator_secret<'a>(global: &'a Global, login: Option<&Login>) -> Option<&'a Path> {
+/// Returns the file with the cluster secret, if the command acts as an operator.
+fn operator_secret<'a>(global: &'a GlobalOptions, login: Option<&Login>) -> Option<&'a Path> {
     global.cluster_secret.as_deref().filter(|_| global.secret_use != SecretUse::TrustOnly && login.is_none())
 }
 
-/// What secures the connections.
-pub(crate) fn connector(global: &Global, login: Option<&Login>) -> Result<Connector, Failure> {
+/// Builds the TLS configuration.
+pub(crate) fn connector(global: &GlobalOptions, login: Option<&Login>) -> Result<Connector, Failure> {
     if let Some(path) = operator_secret(global, login) {
         return operator(path);
     }
@@ -113,18 +102,18 @@ pub(crate) fn connector(global: &Global, login: Option<&Login>) -> Result<Connec
     Connector::new(trust, None).map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// A password is sent to nobody if others could read it on the way.
-pub(crate) fn check_secured(global: &Global) -> Result<(), Failure> {
+/// Fails if a password would be sent to another machine without TLS.
+pub(crate) fn check_secured(global: &GlobalOptions) -> Result<(), Failure> {
     let is_secured = connector(global, login(global)?.as_ref())?.is_set();
     if is_secured || global.endpoints.iter().all(|address| is_here(address)) {
         return Ok(());
     }
-    Err(Failure::usage("others could read the password on its way: say whom to trust by --tls-ca or KV_TLS_CA")
-        .advise("`kvctl cluster-secret --show FILE` on a node tells it"))
+    Err(Failure::usage("refusing to send a password without TLS: set the CA with --tls-ca or KV_TLS_CA")
+        .advise("`kvctl cluster-secret --show FILE` on a node prints the CA fingerprint"))
 }
 
-/// What is trusted, as a login keeps it: files may move.
-pub(crate) fn kept(global: &Global) -> Result<Option<String>, Failure> {
+/// Returns the trusted CA to save with a login, as content rather than a path, because files may move.
+pub(crate) fn ca_to_save(global: &GlobalOptions) -> Result<Option<String>, Failure> {
     let Some(trusted) = &global.tls_ca else {
         return match login(global)?.and_then(|login| login.trusts) {
             Some(saved) => Ok(Some(saved)),
@@ -142,29 +131,31 @@ fn operator(path: &Path) -> Result<Connector, Failure> {
 }
 
 fn operator_certificate(authority: &Authority) -> Result<Certified, Failure> {
-    authority.issue(Holder::Operator, &[], OPERATOR).map_err(|error| Failure::usage(error.to_string()))
+    authority
+        .issue(Holder::Operator, &[], OPERATOR_CERTIFICATE_VALIDITY)
+        .map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// The CAs of the secrets in a file.
+/// Returns the CAs of the secrets in a file.
 fn authorities(path: &Path) -> Result<Vec<Authority>, Failure> {
     let authorities: Result<Vec<_>, _> = secrets(path)?.iter().map(Authority::of).collect();
     authorities.map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// The same CAs, as a value of `--tls-ca`.
+/// Returns the CA fingerprints of the secrets in a file, in the format of `--tls-ca`.
 fn fingerprints(path: &Path) -> Result<String, Failure> {
     let each: Vec<String> = authorities(path)?.iter().map(|authority| authority.fingerprint().to_string()).collect();
     Ok(each.join(","))
 }
 
-/// The secrets in a file.
+/// Returns the secrets in a file.
 pub(crate) fn secrets(path: &Path) -> Result<Vec<ClusterSecret>, Failure> {
     let text = text_of(path)?;
     ClusterSecret::parse_all(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
-/// How it says who it is.
-pub(crate) fn credentials(global: &Global, login: Option<&Login>) -> Result<Credentials, Failure> {
+/// Returns the credentials to send. An operator needs none, because its client certificate authenticates it.
+pub(crate) fn credentials(global: &GlobalOptions, login: Option<&Login>) -> Result<Credentials, Failure> {
     if operator_secret(global, login).is_some() {
         return Ok(Credentials::default());
     }
@@ -172,7 +163,7 @@ pub(crate) fn credentials(global: &Global, login: Option<&Login>) -> Result<Cred
         let password = from_file(PASSWORD_FILE)?;
         let password = password.ok_or_else(|| {
             Failure::usage(format!("--user or KV_USER needs {PASSWORD_FILE}, a file with the password"))
-                .advise("kvctl login asks for a password and keeps the login")
+                .advise("kvctl login prompts for a password and saves the login")
         })?;
         return Ok(Credentials::password(user, password));
     }
@@ -182,7 +173,7 @@ pub(crate) fn credentials(global: &Global, login: Option<&Login>) -> Result<Cred
     }
 }
 
-/// The same by a token alone: that of a file, or of a login.
+/// Returns bearer credentials from a token file or, without one, from a saved login.
 pub(crate) fn bearer(file: Option<&Path>, login: Option<&Login>) -> Result<Credentials, Failure> {
     match (file, login) {
         (Some(file), _) => token_of_file(file).map_err(|failure| failure.at("the token")),
@@ -216,8 +207,8 @@ fn token_of_login(login: &Login) -> Result<Credentials, Failure> {
     }))
 }
 
-/// Credentials that begin with a token that was already read, since its file may be gone by the first request. Later tokens come from
-/// a blocking read.
+/// Credentials that begin with a token that was already read, since its file may be gone by the first request. Later
+/// tokens come from a blocking read.
 fn rotating(first: String, read: impl Fn() -> Result<String, Failure> + Clone + Send + Sync + 'static) -> Credentials {
     let first = Mutex::new(Some(first));
     Credentials::token_provider(move || {
@@ -232,20 +223,20 @@ fn rotating(first: String, read: impl Fn() -> Result<String, Failure> + Clone + 
     })
 }
 
-/// The first line of the file that a variable names.
+/// Returns the first line of the file that a variable names.
 pub(crate) fn from_file(variable: &str) -> Result<Option<String>, Failure> {
     let Some(path) = std::env::var_os(variable).filter(|path| !path.is_empty()) else { return Ok(None) };
     first_line(Path::new(&path)).map_err(|failure| failure.at(variable)).map(Some)
 }
 
-/// The first line of a file that holds a secret.
+/// Returns the first line of a file that holds a secret.
 pub(crate) fn first_line(path: &Path) -> Result<String, Failure> {
     let text = text_of(path)?;
     let line = text.lines().find(|line| !line.trim().is_empty());
     line.map(str::to_owned).ok_or_else(|| Failure::usage(format!("{} is empty", path.display())))
 }
 
-/// The password that a variable names the file of, if one does.
+/// Reads the password from `KV_PASSWORD_FILE`, if that is set.
 pub(crate) fn password_from_file() -> Result<Option<String>, Failure> {
     from_file(PASSWORD_FILE)
 }

@@ -1,4 +1,4 @@
-//! The lines of a batch file: words or JSON, one write each.
+//! Parses the input of `kvctl batch`: one put or delete per line, as words or as JSON.
 //!
 //! ```text
 //! # comment
@@ -13,7 +13,7 @@
 //! {"op": "del", "key_base64": "/w=="}
 //! ```
 //!
-//! Invariants: what `scan -o json` prints as an entry is a line that writes that entry.
+//! Invariants: each entry printed by `scan -o json` is a valid line that writes that entry.
 //!
 //! Not here: running the writes (batch), splitting into words (words).
 
@@ -27,32 +27,27 @@ use crate::io::lifetime::{self, Expiry, parse_ttl};
 use crate::io::values::{self, Encoding};
 use crate::io::words;
 
-const PUT: &str = "put takes a key and a value, and perhaps --ttl DURATION; quote what holds blanks";
+const PUT: &str = "put takes a key, a value and optionally --ttl DURATION; quote words that contain spaces";
 
-/// What to say of a line where only entries can be.
-pub(crate) const DELETES: &str = "it deletes a key: kvctl batch runs such lines";
+/// The error for a delete in a file that may contain only entries.
+pub(crate) const DELETES: &str = "the line deletes a key: use kvctl batch for such files";
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     /// Write a key.
     Put {
-        /// Which.
         key: Bytes,
-        /// What.
         value: Bytes,
         /// When the key expires.
         expiry: Option<Expiry>,
     },
     /// Delete a key.
-    Delete {
-        /// Which.
-        key: Bytes,
-    },
+    Delete { key: Bytes },
 }
 
 impl Operation {
-    /// The key, and the value of a put.
+    /// Returns the key, and the value of a put.
     pub(crate) fn row(&self) -> (&[u8], Option<&[u8]>) {
         match self {
             Self::Put { key, value, .. } => (key, Some(value)),
@@ -60,7 +55,7 @@ impl Operation {
         }
     }
 
-    /// Bytes of key and value.
+    /// Returns the combined size of key and value in bytes.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Put { key, value, .. } => key.len() + value.len(),
@@ -69,22 +64,20 @@ impl Operation {
     }
 }
 
-/// How words become bytes.
+/// The encodings of keys and values on lines that are not JSON.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Encodings {
-    /// Of keys.
     pub(crate) key: Encoding,
-    /// Of values.
     pub(crate) value: Encoding,
 }
 
 impl Encodings {
-    /// The key that a word stands for.
+    /// Decodes and validates a key.
     pub(crate) fn key(self, word: &[u8]) -> Result<Bytes, String> {
         usable_key(decode(self.key, "key", word)?)
     }
 
-    /// The value that a word stands for.
+    /// Decodes and validates a value.
     pub(crate) fn value(self, word: &[u8]) -> Result<Bytes, String> {
         usable_value(decode(self.value, "value", word)?)
     }
@@ -100,7 +93,7 @@ fn decode(encoding: Encoding, what: &str, word: &[u8]) -> Result<Bytes, String> 
     }
 }
 
-/// The cluster would refuse it as well, but knows nothing of lines.
+/// Checks a key's length locally, so that the error can name the line.
 pub(crate) fn usable_key(key: Bytes) -> Result<Bytes, String> {
     if key.is_empty() {
         return Err("the key is empty".to_owned());
@@ -108,7 +101,7 @@ pub(crate) fn usable_key(key: Bytes) -> Result<Bytes, String> {
     within(KEY_BYTES_MAX, "key", key)
 }
 
-/// See [`usable_key`].
+/// Checks a value's length locally, so that the error can name the line.
 pub(crate) fn usable_value(value: Bytes) -> Result<Bytes, String> {
     within(VALUE_BYTES_MAX, "value", value)
 }
@@ -117,13 +110,13 @@ fn within(most: usize, what: &str, bytes: Bytes) -> Result<Bytes, String> {
     if bytes.len() > most { Err(format!("the {what} is {} bytes; at most {most}", bytes.len())) } else { Ok(bytes) }
 }
 
-/// A time to live that a word stands for.
+/// Parses a TTL, quoting the word in any error.
 pub(crate) fn read_ttl(word: &[u8]) -> Result<Duration, String> {
     let text = String::from_utf8_lossy(word);
     parse_ttl(&text).map_err(|why| format!("{}: {why}", values::shorten(&values::show(word), 20)))
 }
 
-/// The write on a line; None for blank lines and comments.
+/// Parses one line. Returns `None` for empty lines and comments.
 pub(crate) fn parse(line: &str, encodings: Encodings) -> Result<Option<Operation>, String> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
@@ -131,7 +124,7 @@ pub(crate) fn parse(line: &str, encodings: Encodings) -> Result<Option<Operation
     }
     let write = if line.starts_with('{') { parse_json(line) } else { parse_words(line, encodings) };
     write.map(Some).map_err(|why| {
-        let cause = if line.contains('\r') { "; carriage returns end some of the lines and not others" } else { "" };
+        let cause = if line.contains('\r') { "; the file mixes carriage returns with other line endings" } else { "" };
         why + cause
     })
 }
@@ -154,14 +147,15 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
         }
         [b"del", key] => Ok(Operation::Delete { key: encodings.key(key)? }),
         [b"put", ..] => Err(PUT.to_owned()),
-        [b"del", ..] => Err("del takes one key; quote what holds blanks".to_owned()),
+        [b"del", ..] => Err("del takes one key; quote words that contain spaces".to_owned()),
         [first, ..] if first.starts_with(b"[") => {
-            Err("a list: each object needs a line of its own, as jq -c '.[]' makes them".to_owned())
+            Err("found a JSON array: put each object on its own line, for example with jq -c '.[]'".to_owned())
         }
-        [first, ..] => {
-            Err(format!("a line begins with put, del, # or {{, not with {}", values::shorten(&values::show(first), 20)))
-        }
-        [] => Err("there is nothing on the line".to_owned()),
+        [first, ..] => Err(format!(
+            "a line must begin with put, del, # or {{, not with {}",
+            values::shorten(&values::show(first), 20)
+        )),
+        [] => Err("the line is empty".to_owned()),
     }
 }
 
@@ -176,12 +170,12 @@ fn parse_json(line: &str) -> Result<Operation, String> {
     Ok(Operation::Put { key, value, expiry: lifetime::take_json(&object)? })
 }
 
-/// The object on a line.
+/// Parses a line as a JSON object.
 pub(crate) fn parse_object(line: &str) -> Result<Map<String, Value>, String> {
     serde_json::from_str(line).map_err(|error| not_json(line, &error))
 }
 
-/// The key and the value that an object says to write.
+/// Extracts and validates the key and value of a JSON put.
 pub(crate) fn take_entry(object: &Map<String, Value>) -> Result<(Bytes, Bytes), String> {
     let key = usable_key(values::take_json(object, "key")?.ok_or("key is missing")?)?;
     match object.get("op").map_or(Some("put"), Value::as_str) {
@@ -190,22 +184,22 @@ pub(crate) fn take_entry(object: &Map<String, Value>) -> Result<(Bytes, Bytes), 
             Ok((key, usable_value(value)?))
         }
         Some("del") => Err(DELETES.to_owned()),
-        Some(_) | None => Err("op is put or del".to_owned()),
+        Some(_) | None => Err("op must be put or del".to_owned()),
     }
 }
 
-/// The parser knows nothing of the file that the line is from.
+/// Describes a JSON error. Drops the parser's line number, which does not refer to the file.
 fn not_json(line: &str, error: &serde_json::Error) -> String {
     if error.is_eof() {
-        return "the JSON does not end on its line: each object needs one of its own; of a whole scan, jq -c '.entries[]' \
-                makes them"
+        return "the JSON does not end on its line: put each object on its own line; for scan output, use jq -c \
+         '.entries[]'"
             .to_owned();
     }
     let why = error.to_string();
     let why = why.split(" at line ").next().unwrap_or_default();
     let column = error.column();
     let there = line.get(column.saturating_sub(1)..).and_then(|rest| rest.chars().next());
-    // Typographic quotes and blanks that do not break look like what belongs there.
+    // Name non-ASCII characters, because typographic quotes and non-breaking spaces look valid.
     let disguised =
         there.filter(|character| !character.is_ascii()).map(|character| format!(", which is {character:?}"));
     format!("not JSON: {why} at column {column}{}", disguised.unwrap_or_default())
@@ -225,7 +219,8 @@ mod tests {
 
     #[test]
     fn a_write_may_have_a_time_to_live() {
-        let (key, value) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
+        let key = Bytes::from_static(b"a");
+        let value = Bytes::from_static(b"b");
         let brief = Operation::Put { key, value, expiry: Some(Expiry::After(Duration::from_secs(90))) };
         for line in ["put a b --ttl '1m 30s'", "put a b --ttl=90s", r#"{"key":"a","value":"b","ttl_ms":90000}"#] {
             assert_eq!(read(line), Ok(Some(brief.clone())), "{line}");
@@ -270,7 +265,8 @@ mod tests {
 
     #[test]
     fn what_the_cluster_would_refuse_is_refused_with_its_line() {
-        let (key, value) = ("k".repeat(KEY_BYTES_MAX + 1), "v".repeat(VALUE_BYTES_MAX + 1));
+        let key = "k".repeat(KEY_BYTES_MAX + 1);
+        let value = "v".repeat(VALUE_BYTES_MAX + 1);
         for line in [format!("del {key}"), format!(r#"{{"op":"del","key":"{key}"}}"#)] {
             assert_eq!(read(&line), Err("the key is 4097 bytes; at most 4096".to_owned()));
         }
@@ -283,9 +279,9 @@ mod tests {
     fn what_is_wrong_is_named() {
         for (line, part) in [
             ("put a", "takes a key and a value"),
-            ("put a b c", "quote what holds blanks"),
+            ("put a b c", "quote words that contain spaces"),
             ("del", "one key"),
-            ("get a", "begins with put"),
+            ("get a", "must begin with put"),
             ("[{\"key\": \"a\", \"value\": \"b\"}]", "jq -c '.[]'"),
             ("put \"a b", "quote"),
             ("{\"key\":1,\"value\":\"\"}", "must be a string"),
@@ -294,9 +290,9 @@ mod tests {
             ("{\"key\":\"a\",\"value\":\"b\",\"ttl_ms\":0}", "ttl_ms is 0"),
             ("{\"key\":\"\",\"value\":\"b\"}", "the key is empty"),
             ("put '' b", "the key is empty"),
-            ("put a b --ttl -1s", "-1s: a time to live is positive"),
-            ("put a b --tll 1s", "perhaps --ttl"),
-            ("{", "one of its own"),
+            ("put a b --ttl -1s", "-1s: a TTL must be positive"),
+            ("put a b --tll 1s", "optionally --ttl"),
+            ("{", "does not end on its line"),
             ("{\"key\": a}", "not JSON: expected value at column 9"),
             ("{“key”: “a”, “value”: “b”}", "at column 2, which is '“'"),
             ("{\"key\":\u{a0}\"a\"}", "at column 8, which is '\\u{a0}'"),

@@ -1,10 +1,10 @@
-//! How a command ends: exit codes, and failures that say what failed, why, and what to do.
+//! Exit codes, and the error type of all commands, which says what failed, why, and what to do.
 //!
 //! Invariants:
-//! - a failed write never exits with a code that says "not applied" unless that is known;
-//! - the codes are part of the interface (docs/kvctl.md).
+//! - a failed write exits with a code that means "not applied" only if that outcome is certain;
+//! - the exit codes are a public interface (docs/kvctl.md).
 //!
-//! Not here: the contract of errors between client and node (kv-proto, errors).
+//! Not here: the errors exchanged between client and node (`kv_proto::errors`).
 
 use std::fmt;
 use std::path::Path;
@@ -16,25 +16,26 @@ use kv_proto::words::limit;
 use serde_json::{Map, Value, json};
 use tonic::Code;
 
+use crate::io::json::document;
 use crate::io::local;
-use crate::io::output::{Look, Tone, document};
+use crate::io::style::{Style, Tone};
 
 /// Exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// Done.
+    /// Success.
     Ok,
-    /// The cluster answered no: key not found, condition not met, refused.
+    /// A negative result: key not found, condition not met, or request refused.
     No,
-    /// The command line or the request is at fault.
+    /// The command line or the request is invalid.
     Usage,
-    /// Unavailable or too late; nothing was applied.
+    /// Unavailable or timed out; nothing was applied.
     Unavailable,
     /// A write that may or may not be applied.
     Unknown,
     /// doctor, health or a check found problems, or an import is incomplete.
     Problems,
-    /// A file or stream of this machine.
+    /// A local file or stream could not be read or written.
     Local,
     /// Ended by Ctrl-C.
     Interrupted,
@@ -44,17 +45,18 @@ pub(crate) enum Exit {
     Quit,
     /// Ended by SIGTERM.
     Terminated,
-    /// What a command that it ran ended with.
+    /// The exit code of a child process.
     Of(u8),
 }
 
 impl Exit {
-    /// Of a list of commands: the first that was not done counts, unless a later one may or may not be applied.
+    /// Combines the exit codes of a script. The first failure wins, unless a later command has an unknown outcome or is
+    /// stopped by a signal.
     pub(crate) fn then(self, next: Self) -> Self {
-        if self == Self::Ok || next == Self::Unknown || next.is_cut_short() { next } else { self }
+        if self == Self::Ok || next == Self::Unknown || next.is_signal() { next } else { self }
     }
 
-    /// As the process ends with it.
+    /// Returns the numeric exit code.
     pub(crate) fn code(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -72,8 +74,8 @@ impl Exit {
         }
     }
 
-    /// Whether somebody ended the command.
-    pub(crate) fn is_cut_short(self) -> bool {
+    /// Returns whether a signal stopped the command.
+    pub(crate) fn is_signal(self) -> bool {
         matches!(self, Self::Interrupted | Self::HungUp | Self::Quit | Self::Terminated)
     }
 }
@@ -87,22 +89,22 @@ impl From<Exit> for ExitCode {
 /// The reason of a failure that is not printed.
 const CLOSED_PIPE: &str = "CLOSED_PIPE";
 
-/// Why a command did not do what was asked.
+/// The error of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
-    /// The code to end with.
+    /// The exit code.
     pub(crate) exit: Exit,
-    /// What was attempted: "put", "drain node 3"; empty where the message says it.
+    /// The failed operation, such as "put" or "drain node 3"; empty if the message names it.
     doing: String,
-    /// What went wrong.
+    /// The cause.
     message: String,
-    /// Reason of the error contract, or of this tool.
+    /// A machine-readable reason, from the node or from kvctl.
     reason: Box<str>,
-    /// For writes: whether it may be applied.
+    /// For a write, whether it may have been applied.
     outcome: Option<Outcome>,
-    /// What to do; empty if nothing helps.
+    /// The hint for the user; empty if there is none.
     advice: String,
-    /// More for programs.
+    /// Additional fields of the JSON error.
     details: Box<Map<String, Value>>,
 }
 
@@ -129,69 +131,69 @@ impl Failure {
         }
     }
 
-    /// Says more to programs.
+    /// Sets additional fields for the JSON error.
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {
         Self { details: details.into(), ..self }
     }
 
-    /// The command line is at fault.
+    /// Creates a failure for an invalid command line.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "USAGE", message)
     }
 
-    /// A file or stream of this machine.
+    /// Creates a failure for a local I/O error.
     pub(crate) fn local(verb: &str, file: &Path, error: &std::io::Error) -> Self {
         let reason = if error.kind() == std::io::ErrorKind::BrokenPipe { CLOSED_PIPE } else { "LOCAL" };
         Self::new(Exit::Local, reason, format!("cannot {verb} {}: {error}", file.display()))
     }
 
-    /// Whoever read the output has seen enough, as `head` does: nothing to tell.
+    /// Returns whether the reader closed the output, as `head` does. Such a failure is not printed.
     pub(crate) fn is_closed_pipe(&self) -> bool {
         *self.reason == *CLOSED_PIPE
     }
 
-    /// The cluster answered no.
+    /// Creates a failure for a negative result, with exit code 1.
     pub(crate) fn no(reason: &str, message: impl Into<String>) -> Self {
         Self::new(Exit::No, reason, message)
     }
 
-    /// Nothing answered, or not in time; nothing was applied.
+    /// Creates a failure for an unreachable or slow cluster, where nothing was applied.
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(Exit::Unavailable, "UNAVAILABLE", message)
     }
 
-    /// Whether nothing is wrong but who asks.
-    pub(crate) fn is_about_the_caller(&self) -> bool {
+    /// Returns whether authentication or authorization failed.
+    pub(crate) fn is_access_denied(&self) -> bool {
         ["UNAUTHENTICATED", "PERMISSION_DENIED"].contains(&&*self.reason)
     }
 
-    /// Whether the command has no valid credentials.
+    /// Returns whether the command has no valid credentials.
     pub(crate) fn is_unauthenticated(&self) -> bool {
         *self.reason == *"UNAUTHENTICATED"
     }
 
-    /// Ctrl-C.
+    /// Creates a failure for Ctrl-C.
     pub(crate) fn interrupted(message: impl Into<String>) -> Self {
         Self::new(Exit::Interrupted, "INTERRUPTED", message)
     }
 
-    /// Ctrl-C after a write was sent and before its answer came.
+    /// Creates a failure for Ctrl-C while a write was in flight.
     pub(crate) fn interrupted_write(doing: &str) -> Self {
-        let failure = Self::interrupted("interrupted before the answer came").with_outcome(Outcome::Unknown);
+        let failure = Self::interrupted("interrupted before the response arrived").with_outcome(Outcome::Unknown);
         failure.ending(Exit::Interrupted).doing(doing)
     }
 
-    /// The same with another exit code.
+    /// Replaces the exit code.
     pub(crate) fn ending(self, exit: Exit) -> Self {
         Self { exit, ..self }
     }
 
-    /// Says where the command stands.
-    pub(crate) fn at(self, place: &str) -> Self {
-        Self { message: format!("{place}: {self}"), doing: String::new(), ..self }
+    /// Prefixes the message with a location, such as a file name and line number.
+    pub(crate) fn at(self, location: &str) -> Self {
+        Self { message: format!("{location}: {self}"), doing: String::new(), ..self }
     }
 
-    /// A read, which has no outcome.
+    /// Converts the error of a read, whose outcome is never unknown.
     fn read(error: &ServiceError) -> Self {
         let mut failure = Self::service(error);
         if failure.exit == Exit::Unknown {
@@ -200,7 +202,7 @@ impl Failure {
         failure
     }
 
-    /// A write.
+    /// Converts the error of a write.
     fn write(error: &ServiceError, outcome: Outcome) -> Self {
         Self::service(error).with_outcome(outcome)
     }
@@ -211,7 +213,7 @@ impl Failure {
             Outcome::Unknown => {
                 self.exit = Exit::Unknown;
                 if !self.is_unserved() {
-                    "look before you repeat it: it may be applied already, or a moment later"
+                    "check before retrying: the write may already be applied, or may be applied shortly"
                         .clone_into(&mut self.advice);
                 }
             }
@@ -227,56 +229,56 @@ impl Failure {
         Self::new(exit, reason, message_of(error)).advise(advice_of(error))
     }
 
-    /// Whether nothing there knows the call.
+    /// Returns whether the server does not implement the RPC.
     fn is_unserved(&self) -> bool {
-        [NOT_A_NODE, OLDER].contains(&&*self.advice)
+        [NOT_A_NODE_HINT, OLDER_BUILD_HINT].contains(&&*self.advice)
     }
 
-    /// Says the cause, if the node knows more of it than the error says.
-    fn because(mut self, told: &Explained) -> Self {
-        if !told.cause.is_empty() {
-            self.message = told.to_string();
+    /// Includes the underlying cause, if the node sent one.
+    fn because(mut self, explained: &Explained) -> Self {
+        if !explained.cause.is_empty() {
+            self.message = explained.to_string();
         }
         self
     }
 
-    /// Says what was attempted; a name that fills the screen would hide the rest.
+    /// Names the failed operation, truncated so that a long key does not hide the cause.
     pub(crate) fn doing(mut self, doing: impl Into<String>) -> Self {
         self.doing = doing.into();
-        if let Some((cut, _)) = self.doing.char_indices().nth(DOING_CHARS) {
+        if let Some((cut, _)) = self.doing.char_indices().nth(OPERATION_CHARS_MAX) {
             self.doing.truncate(cut);
             self.doing.push('…');
         }
         self
     }
 
-    /// Says what to do.
+    /// Sets the hint.
     pub(crate) fn advise(mut self, advice: impl Into<String>) -> Self {
         self.advice = advice.into();
         self
     }
 
-    /// The same, unless it says already what to do.
+    /// Sets the hint unless there already is one.
     pub(crate) fn or_advise(self, advice: &str) -> Self {
         if self.advice.is_empty() { self.advise(advice) } else { self }
     }
 
-    /// The cause, without what was attempted.
+    /// Returns the cause without the operation's name.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    /// Names the script that starts nodes again where it started them.
+    /// Suggests `scripts/cluster up` if that script started the unreachable endpoints.
     pub(crate) fn near(self, endpoints: &[String]) -> Self {
-        if self.advice == UNREACHABLE && endpoints.iter().any(|endpoint| local::script_node(endpoint).is_some()) {
+        if self.advice == UNREACHABLE_HINT && endpoints.iter().any(|endpoint| local::script_node(endpoint).is_some()) {
             return self.advise("scripts/cluster started these nodes: scripts/cluster up starts them again");
         }
         self
     }
 
-    /// For people.
-    pub(crate) fn render(&self, look: Look) -> String {
-        let mut lines = vec![format!("{} {self}", look.paint("error:", Tone::Bad))];
+    /// Formats the failure as text.
+    pub(crate) fn render(&self, style: Style) -> String {
+        let mut lines = vec![format!("{} {self}", style.paint("error:", Tone::Bad))];
         match self.outcome {
             Some(Outcome::Unknown) => {
                 lines.push("  the outcome is UNKNOWN: the write may or may not be applied".into())
@@ -287,12 +289,12 @@ impl Failure {
             Some(Outcome::NotApplied) | None => {}
         }
         if !self.advice.is_empty() {
-            lines.push(format!("  {} {}", look.paint("hint:", Tone::Strong), self.advice));
+            lines.push(format!("  {} {}", style.paint("hint:", Tone::Strong), self.advice));
         }
         lines.join("\n")
     }
 
-    /// For programs.
+    /// Formats the failure as a JSON document.
     pub(crate) fn json(&self) -> Value {
         let mut error = json!({
             "exit_code": self.exit.code(),
@@ -312,11 +314,11 @@ impl Failure {
     }
 }
 
-/// What the client reports, as the end of a command.
+/// Converts client errors to command failures. `doing` names the failed operation.
 pub(crate) trait Explain {
-    /// Of a read.
+    /// Converts the error of a read.
     fn read(&self, doing: &str) -> Failure;
-    /// Of a write.
+    /// Converts the error of a write, including its outcome.
     fn write(&self, doing: &str) -> Failure;
 }
 
@@ -324,7 +326,7 @@ impl Explain for kv_client::Error {
     fn read(&self, doing: &str) -> Failure {
         match self {
             Self::Service { error, .. } => Failure::read(&error.latest().error).because(&error.latest()),
-            Self::Connection { .. } | Self::DeadlineExceeded { .. } | Self::Usage { .. } => own(self),
+            Self::Connection { .. } | Self::DeadlineExceeded { .. } | Self::Usage { .. } => client_failure(self),
         }
         .doing(doing)
     }
@@ -335,46 +337,49 @@ impl Explain for kv_client::Error {
                 Failure::write(&error.latest().error, *outcome).because(&error.latest())
             }
             Self::Connection { outcome, .. } | Self::DeadlineExceeded { outcome, .. } => {
-                own(self).with_outcome(*outcome)
+                client_failure(self).with_outcome(*outcome)
             }
-            Self::Usage { .. } => own(self),
+            Self::Usage { .. } => client_failure(self),
         }
         .doing(doing)
     }
 }
 
-/// What the client concluded by itself.
-fn own(error: &kv_client::Error) -> Failure {
+/// Converts an error that arose in the client: a usage error, connection failure or timeout.
+fn client_failure(error: &kv_client::Error) -> Failure {
     if let kv_client::Error::Usage { why } = error {
         return Failure::usage(why);
     }
     let failure = Failure::unavailable(match error {
-        kv_client::Error::Connection { error, .. } => silent(error),
+        kv_client::Error::Connection { error, .. } => connection_message(error),
         kv_client::Error::DeadlineExceeded { timeout, last, .. } => {
             let timeout = limit(*timeout);
             match last.as_deref() {
                 Some(CallError::Connection(ConnectionError::TimedOut { address, .. })) => {
-                    format!("no answer within {timeout} from {address}")
+                    format!("no response within {timeout} from {address}")
                 }
-                Some(CallError::Connection(error)) => format!("no answer within {timeout}: {}", silent(error)),
-                Some(CallError::Service(error)) => format!("no success within {timeout}: {error}"),
-                // Only a transaction has no other reason.
-                None => format!("no success within {timeout}: each time others had changed what it had read"),
+                Some(CallError::Connection(error)) => {
+                    format!("no response within {timeout}: {}", connection_message(error))
+                }
+                Some(CallError::Service(error)) => format!("timed out after {timeout}: {error}"),
+                // Only a transaction can time out without a failed call.
+                None => format!("timed out after {timeout}: every attempt conflicted with another write"),
             }
         }
         kv_client::Error::Service { .. } | kv_client::Error::Usage { .. } => error.to_string(),
     });
     match error.service() {
         Some(service) => failure.advise(advice_of(&service.latest().error)),
-        None if failure.message.contains("it is not trusted") => failure.advise(UNTRUSTED),
-        None if is_slow(error) => failure.advise(SLOW),
-        None => failure.advise(UNREACHABLE),
+        // kv-net reports a certificate that it cannot verify only in the text of the connection error.
+        None if failure.message.contains("it is not trusted") => failure.advise(UNTRUSTED_HINT),
+        None if is_slow(error) => failure.advise(SLOW_HINT),
+        None => failure.advise(UNREACHABLE_HINT),
     }
 }
 
-/// Whether all that is known is that the time was too short: nothing says that a node is down.
+/// Returns whether the error is only a timeout, with no evidence that a node is down.
 fn is_slow(error: &kv_client::Error) -> bool {
-    let silence = match error {
+    let connection_error = match error {
         kv_client::Error::Connection { error, .. } => Some(error),
         kv_client::Error::DeadlineExceeded { last, .. } => match last.as_deref() {
             Some(CallError::Connection(error)) => Some(error),
@@ -382,13 +387,14 @@ fn is_slow(error: &kv_client::Error) -> bool {
         },
         kv_client::Error::Service { .. } | kv_client::Error::Usage { .. } => None,
     };
-    silence.is_none_or(|silence| matches!(silence, ConnectionError::TimedOut { .. }))
+    connection_error.is_none_or(|connection_error| matches!(connection_error, ConnectionError::TimedOut { .. }))
 }
 
-/// A circuit is how the client spares itself a dead node; a person wants to know which node is dead.
-fn silent(error: &ConnectionError) -> String {
+/// Describes a connection error. An open circuit breaker is reported as an unreachable node, which is what the user can
+/// act on.
+fn connection_message(error: &ConnectionError) -> String {
     match error {
-        ConnectionError::CircuitOpen { address, .. } => format!("nothing answers at {address}"),
+        ConnectionError::CircuitOpen { address, .. } => format!("{address} is unreachable"),
         ConnectionError::Unreachable { .. }
         | ConnectionError::Lost { .. }
         | ConnectionError::TimedOut { .. }
@@ -396,46 +402,46 @@ fn silent(error: &ConnectionError) -> String {
     }
 }
 
-/// A server that speaks HTTP but not gRPC is told from what a node says.
+/// Returns the error's message, with clearer text if the server does not speak gRPC or lacks the RPC.
 fn message_of(error: &ServiceError) -> String {
     if let ServiceError::Foreign { code: Code::Unimplemented, message } = error
         && message.contains("grpc-status header missing")
     {
-        return "what answers there does not speak gRPC".to_owned();
+        return "the server does not speak gRPC".to_owned();
     }
     if is_unknown_call(error) {
-        return "what answers there does not know this call".to_owned();
+        return "the server does not implement this call".to_owned();
     }
     error.to_string()
 }
 
-/// Of what was attempted, in a message.
-const DOING_CHARS: usize = 80;
+/// Maximum length of an operation's name in a message.
+const OPERATION_CHARS_MAX: usize = 80;
 
-const SLOW: &str = "kvctl doctor says what is slow or down; --timeout waits longer";
+const SLOW_HINT: &str = "kvctl doctor reports slow or unreachable nodes; --timeout waits longer";
 
-const UNREACHABLE: &str = "check that the nodes run, and that --endpoints or KV_ENDPOINTS names them";
+const UNREACHABLE_HINT: &str = "check that the nodes are running and that --endpoints or KV_ENDPOINTS names them";
 
-const UNTRUSTED: &str =
-    "KV_TLS_CA or --tls-ca says whom to trust: `kvctl cluster-secret --show FILE` on a node tells it";
+const UNTRUSTED_HINT: &str =
+    "set the CA with KV_TLS_CA or --tls-ca: `kvctl cluster-secret --show FILE` on a node prints its fingerprint";
 
-const NOT_A_NODE: &str = "no kv node serves gRPC there: check --endpoints (the HTTP port is another one)";
+const NOT_A_NODE_HINT: &str = "no kv node serves gRPC at that address: check --endpoints (the HTTP port is different)";
 
-const OLDER: &str = "an older build runs there, or no kv node: upgrade it, or check --endpoints";
+const OLDER_BUILD_HINT: &str = "the server is an older build or not a kv node: upgrade it, or check --endpoints";
 
-/// gRPC servers say no more than that.
+/// Returns whether the RPC is unknown, which gRPC servers report as `UNIMPLEMENTED` without a message.
 fn is_unknown_call(error: &ServiceError) -> bool {
     matches!(error, ServiceError::Foreign { code: Code::Unimplemented, message } if message.is_empty())
 }
 
 fn exit_of(error: &ServiceError) -> Exit {
     let is_usage = matches!(error.code(), Code::InvalidArgument | Code::Unimplemented);
-    let may_pass = error.retry_after().is_some()
+    let is_transient = error.retry_after().is_some()
         || matches!(error, ServiceError::DeadlineExceeded { .. } | ServiceError::Internal { .. });
     match error.outcome() {
         _ if is_usage => Exit::Usage,
         Outcome::Unknown => Exit::Unknown,
-        Outcome::NotApplied if may_pass => Exit::Unavailable,
+        Outcome::NotApplied if is_transient => Exit::Unavailable,
         Outcome::NotApplied => Exit::No,
     }
 }
@@ -453,39 +459,41 @@ fn advice_of(error: &ServiceError) -> &'static str {
             _ => "",
         },
         ServiceError::ClusterMismatch { .. } => {
-            "the nodes there are of another cluster: check --endpoints and --cluster-id"
+            "these nodes belong to another cluster: check --endpoints and --cluster-id"
         }
-        ServiceError::CursorMismatch => "leave --cursor out to begin again",
+        ServiceError::CursorMismatch => "omit --cursor to restart the scan",
         ServiceError::CrossShard { .. } => {
-            "once every node runs the new build, kvctl upgrade finish lets batches span shards; or leave --atomic out"
+            "once every node runs the new build, kvctl upgrade finish lets batches span shards; or omit \
+             --atomic"
         }
         ServiceError::NotLeader { .. } | ServiceError::StaleRoute { .. } | ServiceError::NoLeader { .. } => {
-            "an election takes about a second: try again; if it stays so, kvctl doctor says what to do"
+            "an election takes about a second: try again, and run kvctl doctor if the error persists"
         }
-        ServiceError::DeadlineExceeded { .. } => SLOW,
-        ServiceError::Locked { .. } => {
-            "kvctl doctor names transactions that do not end, and the shard that they wait for"
-        }
+        ServiceError::DeadlineExceeded { .. } => SLOW_HINT,
+        ServiceError::Locked { .. } => "kvctl doctor lists stuck transactions and the shards that they wait for",
         ServiceError::ClockAhead { .. } => "kvctl doctor names shards whose timestamps are ahead, and what to do",
-        ServiceError::Overloaded { .. } => "retry later or send less at once; kvctl doctor names a tenant that is full",
+        ServiceError::Overloaded { .. } => {
+            "retry later or reduce the load; kvctl doctor lists tenants that have reached a quota"
+        }
         ServiceError::ReadOnly { .. } => "free disk space on that node; kvctl doctor names it",
         ServiceError::SnapshotUnavailable { .. } => {
-            "snapshot reads need a keyspace with retention and a timestamp inside of it"
+            "snapshot reads need a keyspace with retention and a timestamp within the retention period"
         }
         ServiceError::PositionCollected { .. } => {
-            "leave --from out to watch from now on, then scan for what the keys are; `keyspace update NAME --retention 1h` keeps \
-             changes for longer than a minute"
+            "omit --from to watch from now on, then scan for the current values; `keyspace update NAME \
+             --retention 1h` retains changes for longer than a minute"
         }
-        ServiceError::Conflict { .. } => "something changed meanwhile: look again, then repeat the command",
+        ServiceError::Conflict { .. } => "the state changed concurrently: check it, then repeat the command",
         ServiceError::NotReady { .. } => "the node is starting or stopping: try again, or name other --endpoints",
         ServiceError::Unauthenticated { .. } => {
-            "kvctl login, or KV_TOKEN_FILE with a key, or --cluster-secret as an operator; KV_TLS_CA says whom to trust"
+            "use kvctl login, an API key in KV_TOKEN_FILE, or --cluster-secret as an operator; KV_TLS_CA sets \
+             the CA"
         }
-        ServiceError::PermissionDenied { .. } => "kvctl whoami shows what you may do; kvctl role grant gives more",
-        ServiceError::Internal { .. } => "the node's log says more",
-        ServiceError::Foreign { code, .. } if *code == Code::Unavailable => UNREACHABLE,
-        ServiceError::Foreign { .. } if is_unknown_call(error) => OLDER,
-        ServiceError::Foreign { code, .. } if *code == Code::Unimplemented => NOT_A_NODE,
+        ServiceError::PermissionDenied { .. } => "kvctl whoami shows your permissions; kvctl role grant adds more",
+        ServiceError::Internal { .. } => "see the node's log for details",
+        ServiceError::Foreign { code, .. } if *code == Code::Unavailable => UNREACHABLE_HINT,
+        ServiceError::Foreign { .. } if is_unknown_call(error) => OLDER_BUILD_HINT,
+        ServiceError::Foreign { code, .. } if *code == Code::Unimplemented => NOT_A_NODE_HINT,
         ServiceError::Invalid { .. }
         | ServiceError::DeadlineMissing
         | ServiceError::AlreadyExists { .. }
@@ -523,21 +531,21 @@ mod tests {
         let error = ServiceError::Foreign { code: Code::Unimplemented, message };
         let failure = Failure::write(&error, Outcome::NotApplied).doing("put a");
         let expected = "\
-error: put a failed: what answers there does not speak gRPC
+error: put a failed: the server does not speak gRPC
   nothing was applied
-  hint: no kv node serves gRPC there: check --endpoints (the HTTP port is another one)";
-        assert_eq!((failure.exit, failure.render(Look::default()).as_str()), (Exit::Usage, expected));
+  hint: no kv node serves gRPC at that address: check --endpoints (the HTTP port is different)";
+        assert_eq!((failure.exit, failure.render(Style::default()).as_str()), (Exit::Usage, expected));
     }
 
     #[test]
     fn a_node_of_an_older_build_is_not_taken_for_none() {
         let error = ServiceError::Foreign { code: Code::Unimplemented, message: String::new() };
         let expected = "\
-error: pause balancing failed: what answers there does not know this call
+error: pause balancing failed: the server does not implement this call
   nothing was applied
-  hint: an older build runs there, or no kv node: upgrade it, or check --endpoints";
+  hint: the server is an older build or not a kv node: upgrade it, or check --endpoints";
         let failure = Failure::write(&error, Outcome::NotApplied).doing("pause balancing");
-        assert_eq!(failure.render(Look::default()), expected);
+        assert_eq!(failure.render(Style::default()), expected);
     }
 
     #[test]
@@ -560,8 +568,8 @@ error: pause balancing failed: what answers there does not know this call
         let expected = "\
 error: put user:1 failed: shard 4 has no leader now
   nothing was applied
-  hint: an election takes about a second: try again; if it stays so, kvctl doctor says what to do";
-        assert_eq!(failure.render(Look::default()), expected);
+  hint: an election takes about a second: try again, and run kvctl doctor if the error persists";
+        assert_eq!(failure.render(Style::default()), expected);
         let json = failure.json();
         assert_eq!(json.pointer("/error/exit_code"), Some(&Value::from(3)));
         assert_eq!(json.pointer("/error/reason"), Some(&Value::from("NO_LEADER")));
@@ -571,20 +579,21 @@ error: put user:1 failed: shard 4 has no leader now
     #[test]
     fn that_the_time_was_short_is_no_reason_to_start_nodes() {
         let shown = |last: Option<CallError>| {
-            let (timeout, last) = (Duration::from_nanos(2_999_965_325), last.map(Box::new));
+            let timeout = Duration::from_nanos(2_999_965_325);
+            let last = last.map(Box::new);
             let outcome = Outcome::NotApplied;
             let error = kv_client::Error::DeadlineExceeded { timeout, attempts: 1, outcome, last };
-            error.write("put a").render(Look::default())
+            error.write("put a").render(Style::default())
         };
         let late = ConnectionError::TimedOut { address: "a:1 and b:1".into(), sent: false };
         let expected = "\
-error: put a failed: no answer within 3s from a:1 and b:1
+error: put a failed: no response within 3s from a:1 and b:1
   nothing was applied
-  hint: kvctl doctor says what is slow or down; --timeout waits longer";
+  hint: kvctl doctor reports slow or unreachable nodes; --timeout waits longer";
         assert_eq!(shown(Some(late.into())), expected);
-        assert!(!shown(None).contains(UNREACHABLE), "a transaction that others kept from its end");
+        assert!(!shown(None).contains(UNREACHABLE_HINT), "a transaction that others kept from its end");
         let dead = ConnectionError::Unreachable { address: "a:1".into(), why: "connection refused".into() };
-        assert!(shown(Some(dead.into())).ends_with(UNREACHABLE));
+        assert!(shown(Some(dead.into())).ends_with(UNREACHABLE_HINT));
     }
 
     #[test]

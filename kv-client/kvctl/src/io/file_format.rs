@@ -1,23 +1,23 @@
-//! The files that `export` writes and `import` reads: what they are called, and the names of what an entry has in them.
+//! The file formats of `kvctl export` and `kvctl import`: file extensions, field names and spreadsheet escaping.
 //!
-//! Invariants: what an entry has is called the same in all of them, so that one table of the manual explains them.
+//! Invariants: all formats use the same field names, so that one table in the manual documents them.
 //!
-//! Not here: writing them (export/writer), reading them (import).
+//! Not here: writing the files (`export::writer`), reading them (`import`).
 
 use std::io;
 use std::path::Path;
 
 use crate::io::exit::Failure;
 
-/// Fields of an entry: of a JSON object, or columns. A key or value that is no text has the field with `_base64` instead.
+/// The JSON field or column for a text key.
 pub(crate) const KEY: &str = "key";
-/// See [`KEY`].
+/// The JSON field or column for a text value.
 pub(crate) const VALUE: &str = "value";
-/// When the entry ceases to exist, in milliseconds since 1970; null or empty if nothing ends it by itself.
+/// The field for the expiry time in Unix milliseconds; null or empty if the key does not expire.
 pub(crate) const EXPIRES_MS: &str = "expires_ms";
-/// See [`KEY`].
+/// Replaces [`KEY`] for a binary key.
 pub(crate) const KEY_BASE64: &str = "key_base64";
-/// See [`KEY`].
+/// Replaces [`VALUE`] for a binary value.
 pub(crate) const VALUE_BASE64: &str = "value_base64";
 
 /// The table of a SQLite file that holds the entries.
@@ -25,16 +25,16 @@ pub(crate) const TABLE: &str = "entries";
 
 /// The prefix that makes a spreadsheet read a cell as text.
 ///
-/// `export` writes the value `=1+1` as `'=1+1`, and its exact bytes to `value_base64` as well. That second cell marks the apostrophe
-/// as an escape, so apostrophes in all other rows and in the files of other programs are data.
+/// `export` writes the value `=1+1` as `'=1+1`, and its exact bytes to `value_base64` as well. That second cell marks
+/// the apostrophe as an escape, so apostrophes in all other rows and in the files of other programs are data.
 pub(crate) const FORMULA_ESCAPE: char = '\'';
 
-/// Whether a spreadsheet may evaluate a cell with this content. Some skip leading tabs and line breaks.
+/// Returns whether a spreadsheet may evaluate a cell with this content. Some skip leading tabs and line breaks.
 pub(crate) fn is_formula(cell: &[u8]) -> bool {
     matches!(cell.first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r' | b'\n'))
 }
 
-/// The cell without a [`FORMULA_ESCAPE`] that precedes a formula.
+/// Returns the cell without a [`FORMULA_ESCAPE`] that precedes a formula.
 pub(crate) fn unescape_formula(cell: &[u8]) -> &[u8] {
     match cell.split_first() {
         Some((first, rest)) if char::from(*first) == FORMULA_ESCAPE && is_formula(rest) => rest,
@@ -42,21 +42,21 @@ pub(crate) fn unescape_formula(cell: &[u8]) -> &[u8] {
     }
 }
 
-/// What a file holds entries as.
+/// The format of an export file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum FileFormat {
-    /// One JSON object a line
+    /// One JSON object per line
     Jsonl,
-    /// A table with commas
+    /// Comma-separated values
     Csv,
-    /// A table with tabs
+    /// Tab-separated values
     Tsv,
     /// A SQLite file
     Sqlite,
 }
 
 impl FileFormat {
-    /// As the name ends, whatever the case; None if that says nothing.
+    /// Infers the format from the file extension, ignoring case.
     pub(crate) fn of_name(file: &Path) -> Option<Self> {
         let ending = file.extension()?.to_str()?.to_lowercase();
         Some(match ending.as_str() {
@@ -69,20 +69,21 @@ impl FileFormat {
     }
 }
 
-/// Whether a file name looks like a URL or a connection string of libpq. Either may hold a password, so errors must not print it.
+/// Returns whether a file name looks like a URL or a connection string of libpq. Either may hold a password, so errors
+/// must not print it.
 pub(crate) fn is_connection_string(file: &Path) -> bool {
     let text = file.to_string_lossy();
     text.contains("://") || text.contains("password=")
 }
 
-/// What to say where nothing tells the format.
-pub(crate) fn unclear(file: &Path) -> Failure {
+/// Returns the error for a file whose format cannot be inferred.
+pub(crate) fn unknown_format(file: &Path) -> Failure {
     let name = if file.as_os_str() == "-" { "a stream".to_owned() } else { file.display().to_string() };
-    Failure::usage(format!("the name of {name} does not tell its format"))
-        .advise("say it with --format, or end the name with .jsonl, .csv, .tsv or .sqlite")
+    Failure::usage(format!("cannot infer the format of {name} from its name"))
+        .advise("pass --format, or use the extension .jsonl, .csv, .tsv or .sqlite")
 }
 
-/// What kept a table from being read or written, so that a pipe that nobody reads any more is still known as one.
+/// Converts a CSV error, preserving the I/O error kind so that a broken pipe is still recognized.
 pub(crate) fn io_error(error: csv::Error) -> io::Error {
     let text = error.to_string();
     if let csv::ErrorKind::Io(error) = error.into_kind() { error } else { io::Error::other(text) }

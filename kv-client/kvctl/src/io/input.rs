@@ -1,8 +1,8 @@
-//! Bytes of files and of standard input, awaited, so that Ctrl-C is heard while a person or a program takes its time.
+//! Reads files and standard input asynchronously, so that Ctrl-C works while kvctl waits for input.
 //!
-//! Invariants: standard input has one buffer, so that whoever reads on begins where the last one ended.
+//! Invariants: all readers of standard input share one buffer, so each continues where the previous one stopped.
 //!
-//! Not here: what the bytes mean (lines, values).
+//! Not here: decoding the bytes (`lines`, `values`).
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
-/// Read at a time.
+/// Size of the read buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A file, pipe or terminal that is being read. Clones read on where the others ended.
+/// An open file, pipe or terminal. Clones share the read position.
 #[derive(Clone)]
 pub(crate) struct Input {
     file: Arc<File>,
@@ -24,23 +24,23 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    /// A file, or standard input where the path is `-`.
+    /// Opens a file, or standard input if the path is `-`.
     pub(crate) async fn open(path: &Path) -> io::Result<Self> {
         if path.as_os_str() == "-" {
             return Self::standard();
         }
         let path = path.to_owned();
-        // A named pipe opens only when somebody writes to it.
+        // Opening a named pipe blocks until it has a writer.
         let file = tokio::task::spawn_blocking(|| File::open(path)).await??;
         Ok(Self::new(file))
     }
 
-    /// What a path is called.
+    /// Returns the name to show for a path in messages.
     pub(crate) fn name(path: &Path) -> String {
         if path.as_os_str() == "-" { "standard input".to_owned() } else { path.display().to_string() }
     }
 
-    /// Standard input.
+    /// Returns the shared reader of standard input.
     pub(crate) fn standard() -> io::Result<Self> {
         static STANDARD: OnceLock<Input> = OnceLock::new();
         if STANDARD.get().is_none() {
@@ -56,19 +56,19 @@ impl Input {
         Self { file, buffer: Arc::new(Mutex::new(buffer)) }
     }
 
-    /// Its length, if it is a file and not a pipe.
+    /// Returns the length in bytes if the input is a regular file.
     pub(crate) fn length(&self) -> Option<u64> {
         self.file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len())
     }
 
-    /// Everything up to the end, or up to and with the byte `until`; at most `most` bytes.
-    pub(crate) async fn take(&self, until: Option<u8>, most: usize) -> io::Result<Vec<u8>> {
+    /// Reads through the byte `until` or to the end of the input, but at most `limit` bytes.
+    pub(crate) async fn take(&self, until: Option<u8>, limit: usize) -> io::Result<Vec<u8>> {
         let mut taken = Vec::new();
-        while taken.len() < most {
+        while taken.len() < limit {
             self.ready().await?;
             let mut buffer = self.buffer();
             let chunk = buffer.fill_buf()?;
-            let chunk = chunk.get(..most - taken.len()).unwrap_or(chunk);
+            let chunk = chunk.get(..limit - taken.len()).unwrap_or(chunk);
             let end = chunk.iter().position(|byte| Some(*byte) == until);
             let part = end.and_then(|end| chunk.get(..=end)).unwrap_or(chunk);
             taken.extend_from_slice(part);
@@ -81,23 +81,23 @@ impl Input {
         Ok(taken)
     }
 
-    /// What comes next, which is not taken; nothing at the end.
+    /// Returns the next buffered bytes without consuming them; empty at the end of the input.
     pub(crate) async fn peek(&self) -> io::Result<Vec<u8>> {
         self.ready().await?;
         Ok(self.buffer().fill_buf()?.to_vec())
     }
 
-    /// Waits until reading will not.
+    /// Waits until a read will not block.
     async fn ready(&self) -> io::Result<()> {
         if !self.buffer().buffer().is_empty() {
             return Ok(());
         }
         if is_readable(&self.file, Some(&Timespec::default()))? {
-            // A long file leaves others their turn.
+            // Let other tasks run while a large file is read.
             tokio::task::yield_now().await;
             return Ok(());
         }
-        // The thread only looks: whoever gives up waiting has taken nothing from those who read next.
+        // The thread only polls, so cancelling the wait consumes no input.
         let file = self.file.clone();
         tokio::task::spawn_blocking(move || is_readable(&file, None)).await??;
         Ok(())
@@ -108,8 +108,8 @@ impl Input {
     }
 }
 
-/// Whether there is something to read, or the end, within this time; None waits for ever.
-fn is_readable(file: &File, patience: Option<&Timespec>) -> io::Result<bool> {
-    let ready = retry_on_intr(|| poll(&mut [PollFd::new(file, PollFlags::IN)], patience))?;
+/// Returns whether data or the end of the input arrives within `timeout`. `None` waits indefinitely.
+fn is_readable(file: &File, timeout: Option<&Timespec>) -> io::Result<bool> {
+    let ready = retry_on_intr(|| poll(&mut [PollFd::new(file, PollFlags::IN)], timeout))?;
     Ok(ready > 0)
 }

@@ -1,61 +1,60 @@
-//! How tables and sentences fit a terminal: which columns stay, how wide they are, what of a word that is too long, where
-//! lines end.
+//! Fits tables and text to the terminal's width by dropping and sizing columns, wrapping lines and truncating words.
 //!
-//! Invariants: no word is broken; one that does not fit ends with a mark.
+//! Invariants: no word is split across lines; a word that is too wide for its column ends with an ellipsis.
 //!
-//! Not here: how it is printed (output).
+//! Not here: printing (`output`).
 
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-/// Blanks between two columns.
+/// Spaces between two columns.
 pub(crate) const GAP: u16 = 2;
 
-/// Columns that stay on any terminal: what a row is about, and the first thing to say of it.
-const KEPT: usize = 2;
+/// Number of leading columns that are never dropped: the row's subject and its first attribute.
+const COLUMNS_MIN: usize = 2;
 
-/// A sentence reads well from this width on, over several lines.
-const SENTENCE: usize = 24;
+/// Minimum width at which wrapped text is readable.
+const WRAP_WIDTH_MIN: usize = 24;
 
-/// Words up to this length, such as addresses, are worth more than the columns behind them.
-const WORD: usize = 40;
+/// Later columns are dropped rather than truncating words up to this width, such as addresses.
+const WORD_WIDTH_MAX: usize = 40;
 
-/// Stands for what does not fit.
-const MARK: char = '…';
+/// Marks a truncated word.
+const ELLIPSIS: char = '…';
 
-/// What a column holds, with its heading, in terminal columns.
+/// The display widths of a column's cells, including its heading.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Contents {
+pub(crate) struct ColumnWidths {
     /// The longest line.
     line: usize,
     /// The longest word.
     word: usize,
 }
 
-impl Contents {
-    /// Takes in one more cell.
+impl ColumnWidths {
+    /// Includes one more cell in the measurement.
     pub(crate) fn with(self, text: &str) -> Self {
         let word = text.split(' ').map(str::width).max().unwrap_or(0);
         Self { line: self.line.max(text.width()), word: self.word.max(word) }
     }
 
-    /// Its width where there is no terminal.
+    /// Returns the column's width without wrapping.
     pub(crate) fn line(&self) -> usize {
         self.line
     }
 
-    fn least(&self) -> usize {
-        self.line.min(self.word.clamp(SENTENCE, WORD))
+    fn min_width(&self) -> usize {
+        self.line.min(self.word.clamp(WRAP_WIDTH_MIN, WORD_WIDTH_MAX))
     }
 }
 
-/// Widths of the columns that stay, which are the first ones. A lone column is as wide as it wants: the terminal goes on below.
-pub(crate) fn widths(columns: &[Contents], terminal: usize) -> Vec<usize> {
+/// Returns the widths of the leading columns that fit. A single column keeps its full width, and the terminal wraps it.
+pub(crate) fn widths(columns: &[ColumnWidths], terminal: usize) -> Vec<usize> {
     if let [only] = columns {
         return vec![only.line];
     }
-    let mut widths: Vec<usize> = columns.iter().map(Contents::least).collect();
+    let mut widths: Vec<usize> = columns.iter().map(ColumnWidths::min_width).collect();
     let taken = |widths: &[usize]| widths.iter().sum::<usize>() + usize::from(GAP) * widths.len().saturating_sub(1);
-    while widths.len() > KEPT && taken(&widths) > terminal {
+    while widths.len() > COLUMNS_MIN && taken(&widths) > terminal {
         widths.pop();
     }
     while taken(&widths) > terminal
@@ -72,8 +71,8 @@ pub(crate) fn widths(columns: &[Contents], terminal: usize) -> Vec<usize> {
     widths
 }
 
-/// The text with a mark in each word that is wider than the column.
-pub(crate) fn cut(text: &str, width: usize) -> String {
+/// Truncates each word that is wider than `width`, ending it with an ellipsis.
+pub(crate) fn truncate_words(text: &str, width: usize) -> String {
     let fitting = |word: &str| {
         if word.width() <= width {
             return word.to_owned();
@@ -83,12 +82,12 @@ pub(crate) fn cut(text: &str, width: usize) -> String {
             taken += letter.width().unwrap_or(0);
             taken <= width
         };
-        word.chars().take_while(fits).chain([MARK]).collect()
+        word.chars().take_while(fits).chain([ELLIPSIS]).collect()
     };
     text.split(' ').map(fitting).collect::<Vec<_>>().join(" ")
 }
 
-/// Cuts at blanks so that lines after an indent fit; at pipes nothing is cut.
+/// Wraps text at spaces to fit the terminal after `indent`. Does not wrap if there is no terminal.
 pub(crate) fn wrap(text: &str, terminal: Option<u16>, indent: usize) -> Vec<String> {
     let Some(terminal) = terminal.map(usize::from) else { return vec![text.to_owned()] };
     let width = terminal.saturating_sub(indent).max(20);
@@ -113,7 +112,7 @@ mod tests {
     use super::*;
 
     fn fitted(cells: &[&str], terminal: usize) -> Vec<usize> {
-        let columns: Vec<Contents> = cells.iter().map(|cell| Contents::default().with(cell)).collect();
+        let columns: Vec<ColumnWidths> = cells.iter().map(|cell| ColumnWidths::default().with(cell)).collect();
         widths(&columns, terminal)
     }
 
@@ -136,8 +135,8 @@ mod tests {
 
     #[test]
     fn a_word_that_is_too_long_ends_with_a_mark() {
-        assert_eq!(cut("see 127.0.0.1:7001 there", 8), "see 127.0.0… there");
-        assert_eq!(cut("漢字漢字", 5), "漢字…");
-        assert_eq!(cut("fits", 4), "fits");
+        assert_eq!(truncate_words("see 127.0.0.1:7001 there", 8), "see 127.0.0… there");
+        assert_eq!(truncate_words("漢字漢字", 5), "漢字…");
+        assert_eq!(truncate_words("fits", 4), "fits");
     }
 }

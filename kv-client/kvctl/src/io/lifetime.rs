@@ -1,20 +1,22 @@
-//! How long keys exist: reading it from people and from JSON, and telling it.
+//! Parses and formats TTLs and expiry times in arguments, JSON and table cells.
 //!
-//! Invariants: [`take_json`] reads what [`put_json`] writes.
+//! Invariants: [`take_json`] reads the output of [`put_json`].
 //!
-//! Not here: the commands that change it (expiry).
+//! Not here: the commands that change a key's TTL (`expiry`).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kv_client::{LeaseId, TimeToLive};
+use kv_proto::duration;
 use kv_proto::limits::{EXPIRES_MS_MAX, TTL_MS_MAX};
+use kv_proto::timestamp;
 use kv_view::human;
 use serde_json::{Map, Value};
 
 use crate::io::file_format::EXPIRES_MS;
 use crate::io::values;
 
-/// Times that can be read.
+/// Example durations for error messages.
 const EXAMPLES: &str = "as in 10s, 5m or 1h 30m";
 
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
@@ -29,7 +31,7 @@ pub(crate) enum Expiry {
 }
 
 impl Expiry {
-    /// The remaining TTL of a key that is written now.
+    /// Returns the remaining TTL of a key that is written now.
     pub(crate) fn ttl(self) -> Duration {
         match self {
             Self::After(ttl) => ttl,
@@ -38,30 +40,30 @@ impl Expiry {
     }
 }
 
-/// When a key that is written ceases to exist by itself.
+/// The options that make a written key expire.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[group(multiple = false)]
 pub(crate) struct Lifetime {
-    /// The key ceases to exist after this time, as in 10s, 5m or 1h 30m; without it, it exists until it is deleted
+    /// Time to live, such as 10s, 5m or 1h 30m. Default: the key does not expire
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl, allow_hyphen_values = true)]
     pub(crate) ttl: Option<Duration>,
-    /// The key ceases to exist at this moment, as in 2030-12-31T00:00:00Z
-    #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
+    /// Expiry time, such as 2030-12-31T00:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_expiry_time)]
     pub(crate) until: Option<SystemTime>,
-    /// The key lives as long as this lease; `kvctl lease grant` begins one
+    /// Attach the key to this lease, from `kvctl lease grant`; the key is deleted when the lease ends
     #[arg(long, value_name = "ID")]
     pub(crate) lease: Option<LeaseId>,
 }
 
-/// A time after which a key may cease to exist.
+/// Parses a TTL from 1 ms to a century.
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    if text.contains('M') {
-        return Err("M could be minutes or months: write 1m or 30d".to_owned());
-    }
-    let ttl = if text.starts_with('-') { Ok(Duration::ZERO) } else { kv_proto::duration::parse(text) };
-    let ttl = ttl.map_err(|_| format!("write it {EXAMPLES}"))?;
+    let ttl = if text.starts_with('-') { Ok(Duration::ZERO) } else { duration::parse_ttl(text) };
+    // Examples help more than the parser's message, except for the ambiguous unit `M`.
+    let ttl = ttl.map_err(|error| {
+        if duration::months_warning(text).is_some() { error } else { format!("expected a duration, {EXAMPLES}") }
+    })?;
     if ttl.is_zero() {
-        return Err(format!("a time to live is positive, {EXAMPLES}"));
+        return Err(format!("a TTL must be positive, {EXAMPLES}"));
     }
     if ttl < Duration::from_millis(1) || ttl > TTL_MAX {
         return Err("must be at least 1ms and at most a century".to_owned());
@@ -69,24 +71,24 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     Ok(ttl)
 }
 
-/// How long something lasts without being renewed.
+/// Parses the TTL of a lease, which is at least one second.
 pub(crate) fn parse_lease(text: &str) -> Result<Duration, String> {
     let lease = parse_ttl(text)?;
     if lease < Duration::from_secs(1) { Err("must be at least 1s".to_owned()) } else { Ok(lease) }
 }
 
-/// A moment at which a key may cease to exist. One that has passed is a mistake: it would delete the key.
-pub(crate) fn parse_moment(text: &str) -> Result<SystemTime, String> {
-    let moment = humantime::parse_rfc3339(text)
-        .map_err(|_| "write it in UTC and with its time, as in 2030-12-31T00:00:00Z".to_owned())?;
-    match moment.duration_since(SystemTime::now()) {
+/// Parses an expiry time. Refuses a time in the past, which would delete the key.
+pub(crate) fn parse_expiry_time(text: &str) -> Result<SystemTime, String> {
+    let time = humantime::parse_rfc3339(text)
+        .map_err(|_| "expected a date and time in UTC, as in 2030-12-31T00:00:00Z".to_owned())?;
+    match time.duration_since(SystemTime::now()) {
         Ok(left) if left > TTL_MAX => Err("must be within a century".to_owned()),
-        Ok(_) => Ok(moment),
-        Err(_) => Err("it has passed; del deletes a key now".to_owned()),
+        Ok(_) => Ok(time),
+        Err(_) => Err("that time has passed; use del to delete a key now".to_owned()),
     }
 }
 
-/// What is left, for people; None of a key that exists until it is deleted.
+/// Formats the remaining TTL, or returns `None` if the key does not expire.
 pub(crate) fn left(ttl: TimeToLive) -> Option<String> {
     match ttl {
         TimeToLive::Forever => None,
@@ -94,28 +96,28 @@ pub(crate) fn left(ttl: TimeToLive) -> Option<String> {
     }
 }
 
-/// Adds `ttl_ms`, if something ends the key by itself.
+/// Adds the field `ttl_ms` if the key expires.
 pub(crate) fn put_json(object: &mut Map<String, Value>, ttl: TimeToLive) {
     if let TimeToLive::Left(left) = ttl {
         object.insert("ttl_ms".into(), millis(left).into());
     }
 }
 
-/// The inverse of [`put_json`]; null is as good as nothing. A file that was exported says the moment instead.
+/// Reads `ttl_ms`, or the `expires_ms` of an exported file. A null field counts as absent.
 pub(crate) fn take_json(object: &Map<String, Value>) -> Result<Option<Expiry>, String> {
-    let now = human::now_ms();
+    let now = timestamp::now_ms();
     let is_absolute = object.get(EXPIRES_MS).is_some_and(|given| !given.is_null());
     let expiry = |end: u64| match end.saturating_sub(now) {
-        0 => Err(format!("{EXPIRES_MS} has passed: leave the line out, as kvctl import does")),
-        _ if end > EXPIRES_MS_MAX => Err(format!("{EXPIRES_MS} is after the year 9999: leave it out")),
+        0 => Err(format!("{EXPIRES_MS} has passed: remove the line, or use kvctl import, which skips it")),
+        _ if end > EXPIRES_MS_MAX => Err(format!("{EXPIRES_MS} is after the year 9999: remove the field")),
         _ if is_absolute => Ok(Expiry::At(UNIX_EPOCH + Duration::from_millis(end))),
         left => Ok(Expiry::After(Duration::from_millis(left))),
     };
-    take_end(object, now)?.map(expiry).transpose()
+    take_expires_ms(object, now)?.map(expiry).transpose()
 }
 
-/// When an entry ends that is read now, in milliseconds since 1970; that may have passed.
-pub(crate) fn take_end(object: &Map<String, Value>, now_ms: u64) -> Result<Option<u64>, String> {
+/// Returns an entry's expiry time in Unix milliseconds, which may be in the past. A TTL counts from `now_ms`.
+pub(crate) fn take_expires_ms(object: &Map<String, Value>, now_ms: u64) -> Result<Option<u64>, String> {
     let given = |name: &str| object.get(name).filter(|given| !given.is_null());
     match (given("ttl_ms"), given(EXPIRES_MS)) {
         (None, None) => Ok(None),
@@ -124,14 +126,15 @@ pub(crate) fn take_end(object: &Map<String, Value>, now_ms: u64) -> Result<Optio
             let ms = ms.ok_or_else(|| format!("ttl_ms is {ttl}; it must be a whole number from 1 to {TTL_MS_MAX}"))?;
             Ok(Some(now_ms.saturating_add(ms)))
         }
-        (None, Some(Value::String(text))) => read_end(text),
-        (None, Some(end)) => read_end(&end.to_string()),
+        (None, Some(Value::String(text))) => parse_expires_ms(text),
+        (None, Some(end)) => parse_expires_ms(&end.to_string()),
         (Some(_), Some(_)) => Err(format!("both ttl_ms and {EXPIRES_MS} are set")),
     }
 }
 
-/// A moment in milliseconds since 1970, as text or a table has it; empty text is none. Programs that calculate write whole numbers with .0.
-pub(crate) fn read_end(text: &str) -> Result<Option<u64>, String> {
+/// Parses an expiry time in Unix milliseconds; empty text means no expiry. Accepts the number formats of spreadsheets,
+/// such as a trailing `.0`.
+pub(crate) fn parse_expires_ms(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim();
     if text.is_empty() {
         return Ok(None);
@@ -139,12 +142,13 @@ pub(crate) fn read_end(text: &str) -> Result<Option<u64>, String> {
     let plain = text.strip_suffix(".0").unwrap_or(text).parse().ok();
     plain.or_else(|| exact_exponent_form(text)).or_else(|| grouped_digits(text)).map(Some).ok_or_else(|| {
         let is_short = text.contains(['E', 'e']) && text.starts_with(|first: char| first.is_ascii_digit());
-        let hint = if is_short { "; a spreadsheet shortened it: have it show the column as text" } else { "" };
-        format!("{EXPIRES_MS} is {}, no moment in milliseconds since 1970{hint}", values::shorten(text, 30))
+        let hint = if is_short { "; a spreadsheet rounded it: format the column as text" } else { "" };
+        format!("{EXPIRES_MS} is {}, not a time in milliseconds since 1970{hint}", values::shorten(text, 30))
     })
 }
 
-/// Reads a whole number such as `4.102444800000E+12`. None if the text lacks digits, because a spreadsheet has then rounded the number.
+/// Reads a whole number such as `4.102444800000E+12`. None if the text lacks digits, because a spreadsheet has then
+/// rounded the number.
 fn exact_exponent_form(text: &str) -> Option<u64> {
     let (mantissa, exponent) = text.split_once(['e', 'E'])?;
     let (whole, fraction) = mantissa.split_once(['.', ','])?;
@@ -161,7 +165,7 @@ fn grouped_digits(text: &str) -> Option<u64> {
     is_grouped.then(|| groups.concat().parse().ok())?
 }
 
-/// As JSON has it.
+/// Converts a duration to whole milliseconds, saturating on overflow.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -174,8 +178,8 @@ mod tests {
     fn a_time_to_live_is_positive_and_says_its_unit() {
         assert_eq!(parse_ttl("1h 30m"), Ok(Duration::from_secs(5400)));
         for (text, part) in [
-            ("-1s", "is positive"),
-            ("0s", "is positive"),
+            ("-1s", "must be positive"),
+            ("0s", "must be positive"),
             ("10", "as in 10s"),
             ("soon", "as in 10s"),
             ("1M", "minutes or months"),
@@ -191,14 +195,14 @@ mod tests {
     fn a_moment_lies_ahead_and_names_its_zone() {
         let next_year = SystemTime::now() + Duration::from_secs(365 * 86_400);
         let text = humantime::format_rfc3339(next_year).to_string();
-        assert_eq!(parse_moment(&text), Ok(next_year));
+        assert_eq!(parse_expiry_time(&text), Ok(next_year));
         for (text, part) in [
             ("2020-01-01T00:00:00Z", "has passed"),
             (text.trim_end_matches('Z'), "in UTC"),
             ("tomorrow", "in UTC"),
             ("9000-01-01T00:00:00Z", "within a century"),
         ] {
-            let error = parse_moment(text).unwrap_err();
+            let error = parse_expiry_time(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
         }
     }
@@ -206,13 +210,13 @@ mod tests {
     #[test]
     fn a_moment_that_has_passed_is_no_time_to_live() {
         let object = |end: u64| [(EXPIRES_MS.to_owned(), end.into())].into_iter().collect::<Map<String, Value>>();
-        let end = human::now_ms() + 86_400_000;
+        let end = timestamp::now_ms() + 86_400_000;
         assert_eq!(take_json(&object(end)), Ok(Some(Expiry::At(UNIX_EPOCH + Duration::from_millis(end)))));
         assert!(take_json(&object(u64::MAX)).unwrap_err().contains("after the year 9999"));
         assert!(take_json(&object(1)).unwrap_err().contains("has passed"));
-        assert_eq!(take_end(&object(1), 7), Ok(Some(1)));
-        assert_eq!([" 7.0", "7", ""].map(read_end), [Ok(Some(7)), Ok(Some(7)), Ok(None)]);
-        assert!(read_end("1.7E+12").unwrap_err().contains("a spreadsheet shortened it"));
+        assert_eq!(take_expires_ms(&object(1), 7), Ok(Some(1)));
+        assert_eq!([" 7.0", "7", ""].map(parse_expires_ms), [Ok(Some(7)), Ok(Some(7)), Ok(None)]);
+        assert!(parse_expires_ms("1.7E+12").unwrap_err().contains("a spreadsheet rounded it"));
     }
 
     #[test]
@@ -225,11 +229,11 @@ mod tests {
             "4.102.444.800.001",
             "4\u{a0}102\u{a0}444\u{a0}800\u{a0}001",
         ] {
-            assert_eq!(read_end(text), Ok(Some(4_102_444_800_001)), "{text}");
+            assert_eq!(parse_expires_ms(text), Ok(Some(4_102_444_800_001)), "{text}");
         }
         for text in ["4.10244E+12", "4.1024448000015E+12", "4.1E-1", "4,102", "4,102,44", "4,102.444,800", "-4,102,444"]
         {
-            assert!(read_end(text).is_err(), "{text}");
+            assert!(parse_expires_ms(text).is_err(), "{text}");
         }
     }
 

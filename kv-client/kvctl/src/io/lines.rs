@@ -1,11 +1,10 @@
-//! The lines of a text file as editors and shells save it: UTF-8 or UTF-16, with or without a byte-order mark, whatever its
-//! line ends.
+//! Reads the lines of a text file in UTF-8 or UTF-16, with or without a byte-order mark, and with any line ending.
 //!
 //! Invariants:
-//! - a line is either the text that its author sees or refused with its number: no character is replaced or left out;
-//! - a byte-order mark is no text, also where files were joined.
+//! - decoding is lossless: an invalid line is refused with its number, and no character is replaced or dropped;
+//! - a byte-order mark is stripped from any line, so concatenated files work.
 //!
-//! Not here: waiting for bytes (input), what a line says (`batch_format`, shell).
+//! Not here: asynchronous reads (`input`), parsing a line (`batch_format`, `shell`).
 
 use std::path::Path;
 
@@ -15,26 +14,26 @@ use kv_view::human;
 use crate::io::exit::{Exit, Failure};
 use crate::io::input::Input;
 
-/// A line: a largest key and value with every byte escaped as `\xNN`, and the words around them.
+/// Maximum line length: the largest key and value with every byte escaped as `\xNN`, plus the command and its options.
 const LINE_BYTES_MAX: usize = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + 1024;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// How a file writes its characters.
+/// The character encoding of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// And ASCII.
+    /// UTF-8, including ASCII.
     Utf8,
-    /// The lower byte first.
+    /// Little-endian UTF-16.
     Utf16Little,
-    /// The higher byte first.
+    /// Big-endian UTF-16.
     Utf16Big,
-    /// Nothing that people use writes it.
+    /// Detected only to be refused; no common tool writes it.
     Utf32,
 }
 
 impl Encoding {
-    /// By its mark; without one by the zeros beside the letter that a line begins with.
+    /// Detects the encoding from the byte-order mark, or else from a zero byte next to the first character.
     pub(crate) fn of(start: &[u8]) -> Self {
         match start {
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Self::Utf32,
@@ -46,7 +45,7 @@ impl Encoding {
         }
     }
 
-    /// Whether these bytes are a whole line.
+    /// Returns whether the bytes end with a line feed in this encoding.
     fn ends(self, line: &[u8]) -> bool {
         match self {
             Self::Utf8 | Self::Utf32 => line.ends_with(b"\n"),
@@ -59,12 +58,13 @@ impl Encoding {
         let units = |unit: fn([u8; 2]) -> u16| {
             let (pairs, rest) = bytes.as_chunks();
             let text = char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>();
-            text.ok().filter(|_| rest.is_empty()).ok_or("not UTF-16, as which the file begins: save it as UTF-8")
+            text.ok()
+                .filter(|_| rest.is_empty())
+                .ok_or("not UTF-16, although the file begins as UTF-16: save it as UTF-8")
         };
         match self {
-            Self::Utf8 => String::from_utf8(bytes).map_err(
-                |_| "not UTF-8: save the file as UTF-8; for bytes that are no text write \"\\xNN\" or use key_base64",
-            ),
+            Self::Utf8 => String::from_utf8(bytes)
+                .map_err(|_| "not UTF-8: save the file as UTF-8; for binary data write \"\\xNN\" or use key_base64"),
             Self::Utf16Little => units(u16::from_le_bytes),
             Self::Utf16Big => units(u16::from_be_bytes),
             Self::Utf32 => Err("the file is in UTF-32: save it as UTF-8"),
@@ -72,36 +72,36 @@ impl Encoding {
     }
 }
 
-/// The text of a whole file, without its mark.
+/// Decodes a whole file and strips its byte-order mark.
 pub(crate) fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
     let text = Encoding::of(&bytes).decode(bytes)?;
     Ok(text.strip_prefix(BYTE_ORDER_MARK).map(str::to_owned).unwrap_or(text))
 }
 
-/// Lines with their numbers, and how far the file was read.
+/// A line reader that tracks its line number and byte offset.
 pub(crate) struct Lines {
     input: Input,
     name: String,
     encoding: Encoding,
-    /// Of a file whose lines end with carriage returns alone, which comes as one.
+    /// The remaining lines of a file with only carriage returns as line endings, which is read in one piece.
     more: std::vec::IntoIter<String>,
-    /// What was read of the last line, if that is too long to be read whole.
+    /// The part already read of an oversized line.
     too_long: Vec<u8>,
-    /// Of the last line.
+    /// The number of the last line read.
     pub(crate) number: u64,
-    /// Bytes.
+    /// The number of bytes read.
     pub(crate) read: u64,
 }
 
 impl Lines {
-    /// A file, or standard input where the path is `-`.
+    /// Opens a file, or standard input if the path is `-`.
     pub(crate) async fn open(file: &Path) -> Result<Self, Failure> {
         let name = Input::name(file);
         let input = Input::open(file).await.map_err(|error| Failure::local("read", Path::new(&name), &error))?;
         Ok(Self::new(input, name))
     }
 
-    /// What is open already, from here on.
+    /// Reads lines from the current position of an open input.
     pub(crate) fn new(input: Input, name: String) -> Self {
         Self {
             input,
@@ -114,12 +114,12 @@ impl Lines {
         }
     }
 
-    /// Bytes of the file, if it has an end.
+    /// Returns the length in bytes if the input is a regular file.
     pub(crate) fn length(&self) -> Option<u64> {
         self.input.length()
     }
 
-    /// Leaves out the lines before this one, whatever is wrong with them.
+    /// Skips all lines before line `number`, including invalid ones.
     pub(crate) async fn skip_to(&mut self, number: u64) -> Result<(), Failure> {
         while self.number + 1 < number {
             match self.next().await {
@@ -131,7 +131,7 @@ impl Lines {
         Ok(())
     }
 
-    /// The next line without its end; None behind the last.
+    /// Returns the next line without its line ending, or `None` at the end of the input.
     pub(crate) async fn next(&mut self) -> Result<Option<String>, Failure> {
         self.number += 1;
         if let Some(line) = self.more.next() {
@@ -143,20 +143,21 @@ impl Lines {
         }
         if bytes.len() > LINE_BYTES_MAX {
             self.too_long = bytes;
-            return Err(self.fault(&format!("longer than {}", human::size(LINE_BYTES_MAX as u64))));
+            return Err(self.error(&format!("longer than {}", human::size(LINE_BYTES_MAX as u64))));
         }
-        let text = self.encoding.decode(bytes).map_err(|why| self.fault(why))?;
+        let text = self.encoding.decode(bytes).map_err(|why| self.error(why))?;
         let text = text.trim_start_matches(BYTE_ORDER_MARK);
         if let Some(line) = text.strip_suffix('\n') {
             let line = line.strip_suffix('\r').unwrap_or(line);
             if line.starts_with('#') && line.contains('\r') {
-                return Err(self.fault(
-                    "carriage returns end some of its lines and not others: save it with one kind of line end",
+                return Err(self.error(
+                    "the file mixes carriage returns with other line endings: save it with one kind of line \
+                     ending",
                 ));
             }
             return Ok(Some(line.to_owned()));
         }
-        // The last line: of a file without any line feed perhaps all of them.
+        // This is the last line. If it is also the first, the file may use carriage returns as line endings.
         if self.number > 1 {
             return Ok(Some(text.to_owned()));
         }
@@ -164,17 +165,18 @@ impl Lines {
         Ok(self.more.next())
     }
 
-    /// The next line as it is, or as much of it as is too long.
+    /// Reads the next raw line, stopping once it exceeds the limit. First discards the rest of a previous oversized
+    /// line.
     async fn line(&mut self) -> std::io::Result<Vec<u8>> {
         let mut last = std::mem::take(&mut self.too_long);
         while last.len() > LINE_BYTES_MAX && !self.encoding.ends(&last) {
-            // An even number of bytes is dropped: a character may have two.
+            // Drop an even number of bytes to stay aligned with UTF-16 code units.
             last = self.bytes(last.split_off((last.len() - 1) & !1)).await?;
         }
         self.bytes(Vec::new()).await
     }
 
-    /// Up to and with the next line feed, behind what was read of the line.
+    /// Appends input to `line` through the next line feed.
     async fn bytes(&mut self, mut line: Vec<u8>) -> std::io::Result<Vec<u8>> {
         let known = line.len();
         loop {
@@ -194,18 +196,18 @@ impl Lines {
         }
     }
 
-    /// What is wrong with the last line.
-    pub(crate) fn fault(&self, why: &str) -> Failure {
-        Failure::usage(format!("{}: {why}", self.place()))
+    /// Returns a usage error that points to the last line read.
+    pub(crate) fn error(&self, why: &str) -> Failure {
+        Failure::usage(format!("{}: {why}", self.location()))
     }
 
-    /// Where the last line stands.
-    pub(crate) fn place(&self) -> String {
-        self.place_of(self.number)
+    /// Returns the file name and the number of the last line read.
+    pub(crate) fn location(&self) -> String {
+        self.location_of(self.number)
     }
 
-    /// Where a line stands.
-    pub(crate) fn place_of(&self, number: u64) -> String {
+    /// Formats the file name with a line number.
+    pub(crate) fn location_of(&self, number: u64) -> String {
         format!("{} line {number}", self.name)
     }
 }
@@ -293,7 +295,7 @@ mod tests {
         let long = vec![b'x'; LINE_BYTES_MAX + 1];
         let files: [(&[u8], u64, &str); 5] = [
             // Skipped as a comment it would take the write with it.
-            (b"a\n# b\rput c d\n", 2, "carriage returns end some of its lines"),
+            (b"a\n# b\rput c d\n", 2, "the file mixes carriage returns"),
             (b"a\nb\xe9\n", 2, "not UTF-8: save the file as UTF-8"),
             (&utf32, 1, "UTF-32"),
             (&half, 2, "not UTF-16"),

@@ -1,39 +1,40 @@
-//! What lies on this machine: the folder for state, the history, and the nodes that scripts/cluster started.
+//! Locates kvctl's local history and configuration files, and the nodes started by `scripts/cluster`.
 //!
-//! Not here: what scripts/cluster does with them (`scripts/lib/nodes.sh` writes what is read here).
+//! Not here: managing those nodes (`scripts/lib/nodes.sh` writes the files read here).
 
 use std::path::{Path, PathBuf};
 
-/// The variable that says where the interactive mode keeps its lines.
+/// The environment variable that sets the shell's history file.
 pub(crate) const HISTORY: &str = "KVCTL_HISTORY";
 
-/// Where the interactive mode keeps its lines; None if nowhere.
+/// Returns the shell's history file, or `None` if no history is saved.
 pub(crate) fn history_file() -> Option<PathBuf> {
     let named = std::env::var_os(HISTORY).filter(|file| !file.is_empty()).map(PathBuf::from);
-    // Whoever knows psql or redis-cli names this file to keep nothing. Its mode would be changed if it was used as one.
+    // Users of psql and redis-cli disable history with /dev/null. Using it as a real history file would change its
+    // mode.
     let is_off = |file: &PathBuf| file.as_os_str().eq_ignore_ascii_case("off") || file == Path::new("/dev/null");
     match named {
         Some(file) => (!is_off(&file)).then_some(file),
-        None => Some(state_folder()?.join("kvctl/history")),
+        None => Some(state_directory()?.join("kvctl/history")),
     }
 }
 
-/// `$XDG_STATE_HOME`; None without a home.
-fn state_folder() -> Option<PathBuf> {
-    folder("XDG_STATE_HOME").or_else(|| Some(folder("HOME")?.join(".local/state")))
+/// Returns `$XDG_STATE_HOME` or its default; `None` without a home directory.
+fn state_directory() -> Option<PathBuf> {
+    directory("XDG_STATE_HOME").or_else(|| Some(directory("HOME")?.join(".local/state")))
 }
 
-/// A file of `$XDG_CONFIG_HOME`; None without a home.
+/// Returns the path of a kvctl file in `$XDG_CONFIG_HOME`; `None` without a home directory.
 pub(crate) fn config_file(name: &str) -> Option<PathBuf> {
-    let folder = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?;
-    Some(folder.join("kvctl").join(name))
+    let directory = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")))?;
+    Some(directory.join("kvctl").join(name))
 }
 
-/// The number that scripts/cluster knows a node by, if it started the one at this address.
+/// Returns the number that `scripts/cluster` gave the node at `address`, if the script started it.
 pub(crate) fn script_node(address: &str) -> Option<u32> {
-    let home = folder("KV_HOME").or_else(|| Some(state_folder()?.join("kv-cluster")))?;
-    let folders = std::fs::read_dir(home).ok()?.flatten();
-    let numbers = folders.filter_map(|entry| {
+    let home = directory("KV_HOME").or_else(|| Some(state_directory()?.join("kv-cluster")))?;
+    let directories = std::fs::read_dir(home).ok()?.flatten();
+    let numbers = directories.filter_map(|entry| {
         let number = entry.file_name().to_str()?.strip_prefix("node")?.parse().ok()?;
         let arguments = std::fs::read_to_string(entry.path().join("arguments")).ok()?;
         is_listening(&arguments, address).then_some(number)
@@ -41,13 +42,13 @@ pub(crate) fn script_node(address: &str) -> Option<u32> {
     numbers.min()
 }
 
-/// Whether a node that is started with these arguments, one a line, serves the address.
+/// Returns whether a node started with `arguments`, one per line, listens on `address`.
 fn is_listening(arguments: &str, address: &str) -> bool {
     let lines = arguments.lines();
     lines.clone().zip(lines.skip(1)).any(|(option, value)| option == "--listen" && value == address)
 }
 
-fn folder(variable: &str) -> Option<PathBuf> {
+fn directory(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 

@@ -1,6 +1,7 @@
-//! Keys and values between bytes and people: reading arguments, showing bytes without harm, JSON without loss.
+//! Converts keys and values between bytes and text: decodes arguments, escapes terminal output, and reads JSON
+//! losslessly.
 //!
-//! Not here: what is harmless (kv-view, text), tables (output), the batch line format (batch_format).
+//! Not here: the escaping rules (`kv_view::text`), tables (`output`), the batch line format (`batch_format`).
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,7 @@ pub(crate) fn lowercase(text: &str) -> Result<String, std::convert::Infallible> 
     Ok(text.to_ascii_lowercase())
 }
 
-/// How bytes are written as an argument.
+/// The text encoding of keys or values in arguments and tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Encoding {
     /// As text.
@@ -32,7 +33,7 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
-    /// The bytes an argument stands for.
+    /// Decodes an argument. `what` names it in errors.
     pub(crate) fn decode(self, what: &str, text: &str) -> Result<Bytes, Failure> {
         match self {
             Self::Utf8 => Ok(Bytes::copy_from_slice(text.as_bytes())),
@@ -46,7 +47,7 @@ impl Encoding {
         }
     }
 
-    /// The bytes for people; as text they are made harmless, the other two are exact.
+    /// Formats bytes for display. UTF-8 output is escaped for terminals; hex and base64 are exact.
     pub(crate) fn show(self, bytes: &[u8]) -> String {
         match self {
             Self::Utf8 => show(bytes),
@@ -56,7 +57,7 @@ impl Encoding {
     }
 }
 
-/// The inverse of [`put_json`]; None if neither field is there.
+/// Reads a field that [`put_json`] wrote, as text or base64. Returns `None` if neither form is present.
 pub(crate) fn take_json(object: &Map<String, Value>, name: &str) -> Result<Option<Bytes>, String> {
     let encoded_name = format!("{name}_base64");
     match (object.get(name), object.get(&encoded_name)) {
@@ -74,7 +75,7 @@ pub(crate) fn take_json(object: &Map<String, Value>, name: &str) -> Result<Optio
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct ValueSource {
-    /// The value, in --value-encoding; `-` reads all of standard input as it is
+    /// The value, in --value-encoding; `-` reads raw bytes from standard input
     #[arg(allow_negative_numbers = true)]
     pub(crate) value: Option<String>,
     /// Read the value from this file, byte for byte
@@ -83,7 +84,7 @@ pub(crate) struct ValueSource {
 }
 
 impl ValueSource {
-    /// The bytes to write.
+    /// Returns the bytes to write.
     pub(crate) async fn read(&self, encoding: Encoding) -> Result<Bytes, Failure> {
         match (&self.value, &self.value_file) {
             (Some(dash), None) if dash == "-" => read(Path::new(dash)).await,
@@ -94,15 +95,15 @@ impl ValueSource {
     }
 }
 
-/// All of a file, or of standard input, as it is.
+/// Reads a whole file or standard input as a raw value.
 async fn read(file: &Path) -> Result<Bytes, Failure> {
-    let most = kv_proto::limits::VALUE_BYTES_MAX;
+    let limit = kv_proto::limits::VALUE_BYTES_MAX;
     let name = Input::name(file);
     let unreadable = |error| Failure::local("read", Path::new(&name), &error);
     let input = Input::open(file).await.map_err(unreadable)?;
-    let bytes = input.take(None, most + 1).await.map_err(unreadable)?;
-    if bytes.len() > most {
-        return Err(Failure::usage(format!("{name} holds more than a value may: {most} bytes")));
+    let bytes = input.take(None, limit + 1).await.map_err(unreadable)?;
+    if bytes.len() > limit {
+        return Err(Failure::usage(format!("{name} exceeds the maximum value size of {limit} bytes")));
     }
     Ok(bytes.into())
 }

@@ -1,28 +1,27 @@
-//! Splits a line into words as people type them: blanks separate, quotes around a word hold it together.
+//! Splits a line of the shell or of a batch file into words, which are separated by whitespace and grouped by quotes.
 //!
 //! Invariants:
-//! - only a quote that begins a word quotes; everywhere else quotes and backslashes stand for themselves, so that
-//!   `O'Neil`, `C:\temp` and `{"name": "Ada"}` are what they look like;
-//! - what could be meant in two ways is refused, never guessed.
+//! - a quote is special only at the start of a word, so `O'Neil`, `C:\temp` and `{"name": "Ada"}` are read literally;
+//! - ambiguous input is refused.
 //!
-//! In double quotes a backslash makes `\n \t \r \0 \\ \"` and `\xNN`; single quotes take everything as it is.
+//! Double quotes support the escapes `\n \t \r \0 \\ \"` and `\xNN`; single quotes are literal.
 //!
-//! Not here: what the words mean (`batch_format`, shell).
+//! Not here: interpreting the words (`batch_format`, `shell`).
 
 use serde::de::IgnoredAny;
 
-/// Marks that word processors put in the place of quotes.
+/// Typographic quotes, which editors substitute for ASCII quotes.
 const TYPOGRAPHIC: [char; 8] = ['“', '”', '„', '‟', '‘', '’', '‚', '‛'];
 
-/// Punctuation that shells leave alone, so that nobody escapes it for them.
+/// Punctuation that needs no escaping in a shell, so a backslash before it is literal.
 const PLAIN: [char; 7] = ['.', '-', '_', '/', ':', '@', '+'];
 
-/// The words of a line, as bytes.
+/// Splits a line into words, which may contain any bytes.
 pub(crate) fn split_bytes(line: &str) -> Result<Vec<Vec<u8>>, String> {
     split_with(line, |_| 0)
 }
 
-/// The words of a command line, all of them text; `--option="a value"` is one of them.
+/// Splits a command line into UTF-8 words. `--option="a value"` is one word.
 pub(crate) fn split(line: &str) -> Result<Vec<String>, String> {
     let text = |word: Vec<u8>| {
         String::from_utf8(word)
@@ -31,7 +30,7 @@ pub(crate) fn split(line: &str) -> Result<Vec<String>, String> {
     split_with(line, option_name)?.into_iter().map(text).collect()
 }
 
-/// `prefix` says how many bytes of a word come before what may be quoted.
+/// Splits a line. `prefix` returns the number of bytes of a word that precede its quotable part.
 fn split_with(line: &str, prefix: impl Fn(&str) -> usize) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -44,7 +43,7 @@ fn split_with(line: &str, prefix: impl Fn(&str) -> usize) -> Result<Vec<Vec<u8>>
     Ok(words)
 }
 
-/// The length of `--option=` where the text begins so.
+/// Returns the length of a leading `--option=`, or 0.
 fn option_name(text: &str) -> usize {
     let is_name = |name: &str| name.chars().all(|character| character.is_ascii_alphanumeric() || character == '-');
     match text.split_once('=') {
@@ -53,7 +52,7 @@ fn option_name(text: &str) -> usize {
     }
 }
 
-/// Moves the first word of the text into `word`; the text behind it.
+/// Appends the first word of `text` to `word` and returns the remaining text.
 fn take_word<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
     if let Some((json, rest)) = json_length(text).and_then(|length| text.split_at_checked(length)) {
         word.extend_from_slice(json.as_bytes());
@@ -68,7 +67,7 @@ fn take_word<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
     }
 }
 
-/// Bytes of the JSON object or list that the text begins with, if a blank or nothing follows.
+/// Returns the length of a leading JSON object or array, if whitespace or the end of the text follows it.
 fn json_length(text: &str) -> Option<usize> {
     if !text.starts_with(['{', '[']) {
         return None;
@@ -79,7 +78,7 @@ fn json_length(text: &str) -> Option<usize> {
     text.get(length..)?.chars().next().is_none_or(char::is_whitespace).then_some(length)
 }
 
-/// Everything stands for itself, up to a blank.
+/// Reads an unquoted word, up to the next whitespace.
 fn bare<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
     let mut characters = text.char_indices().peekable();
     while let Some((at, character)) = characters.next() {
@@ -90,14 +89,15 @@ fn bare<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
             && let Some((_, next)) = characters.peek().copied()
         {
             if next.is_whitespace() {
-                // Two words would be too many: only a blank that belongs to the word makes sense.
+                // An escaped space can only be meant as part of the word.
                 characters.next();
                 push(word, next);
                 continue;
             }
             if next.is_ascii_punctuation() && !PLAIN.contains(&next) {
                 return Err(format!(
-                    "\\{next} can be meant as it is or as {next} alone: write '...' around the word to keep the backslash"
+                    "\\{next} is ambiguous, as it could mean {next} alone: write '...' around the word to \
+                     keep the backslash"
                 ));
             }
         }
@@ -106,7 +106,7 @@ fn bare<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
     Ok("")
 }
 
-/// A word in quotes. Pieces may follow each other as shells write an apostrophe: `'it'\''s'` and `'it'"'"'s'`.
+/// Reads a quoted word. Accepts the shell idioms for an apostrophe: `'it'\''s'` and `'it'"'"'s'`.
 fn quoted<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
     let mut rest = text;
     let mut last = None;
@@ -130,8 +130,8 @@ fn quoted<'a>(text: &'a str, word: &mut Vec<u8>) -> Result<&'a str, String> {
             }
             Some(other) => {
                 return Err(format!(
-                    "{other} directly behind a closing quote: write \\\" for a quote inside of \"...\", and '...' around \
-                     text that holds double quotes"
+                    "{other} directly after a closing quote: write \\\" for a quote inside \"...\", or '...' \
+                     around text that contains double quotes"
                 ));
             }
         }
@@ -167,17 +167,17 @@ fn escaped(characters: &mut std::str::Chars<'_>, word: &mut Vec<u8>) -> Result<(
             let digits: String = characters.by_ref().take(2).collect();
             word.push(u8::from_str_radix(&digits, 16).map_err(|_| format!("\\x{digits} is not \\xNN"))?);
         }
-        // As kvctl shows characters that would not be seen.
+        // kvctl prints invisible characters in this form.
         Some('u') if characters.as_str().starts_with('{') => {
             let (digits, rest) = characters.as_str()[1..].split_once('}').ok_or("\\u{ has no }")?;
             let character = u32::from_str_radix(digits, 16).ok().and_then(char::from_u32);
-            push(word, character.ok_or_else(|| format!("\\u{{{digits}}} is no character"))?);
+            push(word, character.ok_or_else(|| format!("\\u{{{digits}}} is not a valid character"))?);
             *characters = rest.chars();
         }
         Some(other) => {
             return Err(format!(
-                "\\{other} is not known in double quotes: one of \\n \\t \\r \\0 \\\\ \\\" \\xNN; single quotes take backslashes as \
-                 they are"
+                "\\{other} is not a valid escape: use \\n \\t \\r \\0 \\\\ \\\" or \\xNN, or single quotes \
+                 for literal backslashes"
             ));
         }
         None => return Err("a double quote is not closed on its line; \\n stands for a line break".to_owned()),

@@ -1,4 +1,4 @@
-//! Commands that cut shards and say where replicas may be: what they print, and that a dry run changes nothing.
+//! Tests the output of the commands that split shards and place replicas, and that a dry run changes nothing.
 
 use serde_json::{Value, json};
 
@@ -115,7 +115,7 @@ async fn load_and_balance_are_explained_to_people_and_to_programs() {
     assert!(busy.text().contains("41,210") && busy.text().contains("user:1 71 %"), "{busy:?}");
     let json = run(&fake, &["shard", "top", "default", "--limit", "1", "-o", "json"]).await.json();
     assert_eq!((&json["shards"][0]["cores"], &json["shards"][0]["keys"][0]["share"]), (&json!(1.31), &json!(0.71)));
-    assert_eq!(run(&fake, &["shard", "top", "quiet"]).await.text(), "nothing was read or written lately\n");
+    assert_eq!(run(&fake, &["shard", "top", "quiet"]).await.text(), "no recent reads or writes\n");
 
     let paused = async || run(&fake, &["balance", "plan", "-o", "json"]).await.json()["paused"].clone();
     let spread = run(&fake, &["balance", "plan"]).await;

@@ -1,4 +1,4 @@
-//! The program at a terminal: what keys do, and what a person then reads.
+//! Runs kvctl on a pseudo-terminal to test prompts, history, completion and Ctrl-C.
 
 use std::time::Duration;
 
@@ -129,7 +129,7 @@ async fn lines_are_kept_where_the_help_says_but_for_those_with_a_blank_in_front(
         terminal.press(" put a secret-2\r").await;
         terminal.reads("kv> ").await;
         terminal.press("help\r").await;
-        terminal.reads(if named == "off" { "only as long as this lasts" } else { "KVCTL_HISTORY=off" }).await;
+        terminal.reads(if named == "off" { "only for this session" } else { "KVCTL_HISTORY=off" }).await;
         terminal.reads("kv> ").await;
         terminal.press(CTRL_D).await;
         assert_eq!(terminal.ends().await.0, 0);
@@ -187,7 +187,7 @@ async fn a_bench_that_is_ended_leaves_nothing_behind() {
     terminal.press(CTRL_C).await;
     let (code, shown) = terminal.ends().await;
     assert_eq!((code, fake.keyspaces()), (130, Vec::new()), "{shown}");
-    assert!(shown.contains("nothing of the run is left"), "{shown}");
+    assert!(shown.contains("no benchmark keys remain"), "{shown}");
 
     fake.add_keyspace("mine");
     let mut terminal = Terminal::start(fake.address(), &[&["-k", "mine"], small.as_slice()].concat());

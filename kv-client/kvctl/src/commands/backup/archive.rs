@@ -1,6 +1,6 @@
-//! `backup archive`: copies every change of keyspaces as it comes, so that any moment can be restored.
+//! `kvctl backup archive`: continuously copies changes to a backup target, for point-in-time recovery.
 //!
-//! Not here: which keyspaces, and what is written (kv-backup, archiving).
+//! Not here: selecting keyspaces and writing archive files (`kv_backup::archiving`).
 
 use std::time::Duration;
 
@@ -10,37 +10,38 @@ use kv_backup::error::BackupError;
 use kv_backup::manifest::Manifest;
 use kv_view::human;
 
-use crate::commands::backup::{TargetArg, failed, job_startup};
+use crate::commands::backup::target::{TargetArg, failed, job_startup};
 use crate::context::Context;
 use crate::context::signals;
+use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::Output;
 use crate::io::progress::Progress;
 use crate::io::values;
 
-/// `backup archive`.
+/// Arguments of `backup archive`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ArchiveArgs {
     #[command(flatten)]
     target: TargetArg,
-    /// Only these keyspaces; without it all that have retention, also those that come later
+    /// Archive only these keyspaces. Default: all that have retention, including those created later
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// How often changes are written: so much may be lost if the cluster is
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = kv_proto::duration::parse_timer)]
+    /// How often changes are written; losing the cluster may lose the changes of one interval
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_timer)]
     interval: Duration,
 }
 
 impl Context {
-    /// `backup archive`.
+    /// Runs `backup archive`.
     pub(crate) async fn archive(&self, args: &ArchiveArgs) -> Result<Exit, Failure> {
         let target = self.open_target_with(&args.target, true, job_startup(), Output::warn)?;
         let only = self.chosen(&args.only)?;
         let bar = Progress::endless(&self.output);
         let baselines = Baselines::default();
-        let told = |told: Told<'_>| match told {
+        let on_event = |on_event: Told<'_>| match on_event {
             Told::Reached(at) => {
-                bar.set(0, format!("all that was committed up to {} is there", human::moment(at.millis())));
+                bar.set(0, format!("archived all commits up to {}", human::moment(at.millis())));
             }
             Told::Begins(name, at) => {
                 baselines.request(name, at);
@@ -52,9 +53,10 @@ impl Context {
             }
             Told::Gone(name) => {
                 baselines.cancel(name);
-                self.output.note(&format!("keyspace {} is gone, and archived no more", values::show(name.as_bytes())));
+                self.output
+                    .note(&format!("keyspace {} was deleted and is no longer archived", values::show(name.as_bytes())));
             }
-            Told::Trouble(error) => self.output.warn(&format!("not all is archived now: {error}")),
+            Told::Trouble(error) => self.output.warn(&format!("archiving is incomplete: {error}")),
         };
         let report = |made: Result<Manifest, BackupError>| match made {
             Ok(baseline) => {
@@ -67,8 +69,8 @@ impl Context {
         };
         tokio::select! {
             never = baselines.run(&self.client, &target, &report) => match never {},
-            ended = archive(&self.client, &target, &only, args.interval, &told) => ended.map_err(failed)?,
-            // What was written is whole, and the next one goes on after it.
+            ended = archive(&self.client, &target, &only, args.interval, &on_event) => ended.map_err(failed)?,
+            // The written files are complete, and the next run resumes after them.
             _ = signals::requested(self.session) => {}
         }
         Ok(Exit::Ok)

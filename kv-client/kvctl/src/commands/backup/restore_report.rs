@@ -1,6 +1,6 @@
-//! What a restore did, for people and programs.
+//! Formats the result of `kvctl backup restore` as text and JSON.
 //!
-//! Not here: restoring (backup).
+//! Not here: running the restore (`backup`).
 
 use kv_backup::restore::{Report, Restored};
 use kv_backup::users::Returned;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::io::output::Grid;
 use crate::io::values;
 
-/// The time of a restored keyspace, in the form that `--at` accepts.
+/// Returns the time of a restored keyspace, in the form that `--at` accepts.
 fn as_of(report: &Report, restored: &Restored) -> String {
     human::moment(report.restorable.get(&restored.from).unwrap_or(&restored.at).millis())
 }
@@ -27,24 +27,25 @@ pub(crate) fn restored_json(report: &Report, restored: &Restored) -> Value {
     })
 }
 
-/// What became of users and roles, if any were asked for.
+/// Describes which users and roles were restored. Returns an empty string if none were requested.
 pub(crate) fn statement(Returned { users, roles, kept, without }: &Returned) -> String {
     let mut text = String::new();
     if users.len() + roles.len() > 0 {
-        let (users, roles) = (human::count(users.len(), "user"), human::count(roles.len(), "role"));
-        text.push_str(&format!("\n\n{users} and {roles} are as they were then"));
+        let users = human::count(users.len(), "user");
+        let roles = human::count(roles.len(), "role");
+        text.push_str(&format!("\n\nRestored {users} and {roles}"));
     }
     if !kept.is_empty() {
-        text.push_str(&format!("\n\nThese were there and stay as they are: {}", kept.join(", ")));
+        text.push_str(&format!("\n\nThese already existed and are unchanged: {}", kept.join(", ")));
     }
     for (role, keyspace) in without {
-        text.push_str(&format!("\n\nRole {role} has no rights to {keyspace} now, which was not restored"));
+        text.push_str(&format!("\n\nRole {role} has no permissions on {keyspace}, which was not restored"));
     }
     text
 }
 
 pub(crate) fn restored_table(report: &Report) -> Grid {
-    let mut grid = Grid::new(&["KEYSPACE", "FROM", "AS OF", ">KEYS", ">EXPIRED SINCE=0", ">LEASE OVER=0"]);
+    let mut grid = Grid::new(&["KEYSPACE", "FROM", "AS OF", ">KEYS", ">EXPIRED SINCE=0", ">LEASE ENDED=0"]);
     for keyspace in &report.keyspaces {
         grid.row(vec![
             values::show(keyspace.to.as_bytes()).into(),

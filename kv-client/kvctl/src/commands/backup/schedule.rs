@@ -1,6 +1,6 @@
-//! `backup schedule`: backups that the cluster makes by itself.
+//! `kvctl backup schedule`: manages the backups that the cluster takes periodically.
 //!
-//! Not here: making them (kv-node, backups); how old they may get (doctor).
+//! Not here: taking them (kv-node's `backups`); warning about overdue backups (`doctor`).
 
 use std::time::Duration;
 
@@ -9,63 +9,67 @@ use kv_backup::target::Target;
 use kv_proto::pb::admin::v1::{
     BackupSchedule, BackupState, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
 };
+use kv_proto::timestamp;
 use kv_view::human;
 use kv_view::schedules::{ScheduleView, is_archive_behind, next_backup_ms};
 use serde_json::json;
 
-use crate::commands::backup::{TARGETS, TargetArg, failed, rate};
+use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
 use crate::context::Context;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::Tone;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// `backup schedule`.
+/// Subcommands of `backup schedule`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ScheduleCommand {
-    /// Have the cluster make backups by itself
+    /// Schedule periodic backups
     Create(Box<CreateArgs>),
-    /// Show when each made its last backup
+    /// List schedules and their last backups
     #[command(visible_alias = "ls")]
     List,
-    /// End a schedule; its backups stay
+    /// Delete a schedule but keep its backups
     #[command(visible_alias = "rm")]
     Delete {
-        /// As the list shows it
+        /// Schedule name, from `backup schedule list`
         name: String,
     },
 }
 
-/// `backup schedule create`.
+/// Arguments of `backup schedule create`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = TARGETS)]
 pub(crate) struct CreateArgs {
-    /// Any name
+    /// Name of the new schedule
     name: String,
     #[command(flatten)]
     target: TargetArg,
-    /// How often, such as 1h or 1d
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = kv_proto::duration::parse)]
+    /// Interval between backups, such as 1h or 1d
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::parse)]
     every: Duration,
-    /// The first at this time of the day, in UTC, such as 02:30; without it now
+    /// Time of day of the first backup in UTC, such as 02:30. Default: now
     #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
     at: Option<Duration>,
-    /// Copy everything only so often, and what changed in between; of keyspaces without retention everything each time
-    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    /// Interval between full backups, with incremental ones in between; keyspaces without retention are always copied
+    /// in full
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     full_every: Option<Duration>,
-    /// Delete what is only needed to restore older moments; without it everything stays
-    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    /// How far back restores must remain possible; older files are deleted. Default: keep everything
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     keep: Option<Duration>,
-    /// Copy every change of keyspaces with retention as well, as it comes, so that any moment can be restored
+    /// Also archive changes continuously for point-in-time recovery, in keyspaces that have retention
     #[arg(long)]
     archive: bool,
-    /// Also users, with the hashes of their passwords and keys, roles and tenants
+    /// Include users (with password and API key hashes), roles and tenants
     #[arg(long)]
     users: bool,
     /// Only these keyspaces
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Copy no more than this each second, such as 20MiB
+    /// Maximum bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
 }
@@ -74,11 +78,11 @@ fn time_of_day(text: &str) -> Result<Duration, String> {
     let parts = text.split_once(':').and_then(|(hour, minute)| Some((hour.parse().ok()?, minute.parse().ok()?)));
     match parts {
         Some((hour @ 0..24, minute @ 0..60)) => Ok(Duration::from_secs(hour * 3600 + minute * 60)),
-        Some((_, _)) | None => Err("a time of the day, such as 02:30".to_owned()),
+        Some((_, _)) | None => Err("expected a time of day, such as 02:30".to_owned()),
     }
 }
 
-/// The next moment with this time of the day.
+/// Returns the next occurrence of a UTC time of day, in Unix milliseconds.
 fn next(at: Duration, now_ms: u64) -> u64 {
     let at_ms = u64::try_from(at.as_millis()).unwrap_or_default();
     let today = now_ms - now_ms % DAY_MS + at_ms;
@@ -86,7 +90,7 @@ fn next(at: Duration, now_ms: u64) -> u64 {
 }
 
 impl Context {
-    /// `backup schedule ...`.
+    /// Runs `backup schedule`.
     pub(crate) async fn schedule(&self, command: &ScheduleCommand) -> Result<Exit, Failure> {
         match command {
             ScheduleCommand::Create(args) => {
@@ -96,7 +100,7 @@ impl Context {
                     name: args.name.clone(),
                     target: args.target.target.clone(),
                     keyspaces: self.chosen(&args.only)?,
-                    first_ms: args.at.map_or(0, |at| next(at, human::now_ms())),
+                    first_ms: args.at.map_or(0, |at| next(at, timestamp::now_ms())),
                     every_seconds: args.every.as_secs(),
                     full_every_seconds: args.full_every.map_or(0, |every| every.as_secs()),
                     keep_seconds: args.keep.map_or(0, |keep| keep.as_secs()),
@@ -109,9 +113,14 @@ impl Context {
                 let made = self.write("schedule backups", self.admin().create_backup_schedule(request)).await?;
                 let made = made.schedule.unwrap_or_default();
                 self.output.show(json!(ScheduleView::of(&made)), |_| {
-                    let first = if made.first_ms > human::now_ms() { format!("at {}", human::moment(made.first_ms)) } else { "now".to_owned() };
+                    let first = if made.first_ms > timestamp::now_ms() {
+                        format!("at {}", human::moment(made.first_ms))
+                    } else {
+                        "now".to_owned()
+                    };
                     format!(
-                        "the cluster makes a backup {first}, and every {} after that; kvctl backup schedule list shows what becomes of it",
+                        "the first backup starts {first}, then one every {}; kvctl backup schedule list shows \
+                         the results",
                         human::duration(Duration::from_secs(made.every_seconds))
                     )
                 })?;
@@ -120,29 +129,30 @@ impl Context {
                 let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;
                 let schedules = listed.map_err(|error| error.read("list schedules"))?.schedules;
                 let json = json!({ "schedules": schedules.iter().map(ScheduleView::of).collect::<Vec<_>>() });
-                self.output.show(json, |look| {
+                self.output.show(json, |style| {
                     if schedules.is_empty() {
-                        return "the cluster makes no backups by itself".to_owned();
+                        return "no backup schedules".to_owned();
                     }
-                    table(&schedules, human::now_ms()).render(look)
+                    table(&schedules, timestamp::now_ms()).render(style)
                 })?;
             }
             ScheduleCommand::Delete { name } => {
                 let request = DeleteBackupScheduleRequest { name: name.clone() };
-                self.write("end a schedule", self.admin().delete_backup_schedule(request)).await?;
-                self.output
-                    .show(json!({ "deleted": name }), |_| format!("schedule {name} has ended; its backups stay"))?;
+                self.write("delete a schedule", self.admin().delete_backup_schedule(request)).await?;
+                self.output.show(json!({ "deleted": name }), |_| {
+                    format!("schedule {name} is deleted; its backups are kept")
+                })?;
             }
         }
         Ok(Exit::Ok)
     }
 }
 
-/// How it goes, in a word or a sentence.
-fn account(state: &BackupState, is_behind: bool) -> Text {
+/// Returns the text of a schedule's STATE column.
+fn state_text(state: &BackupState, is_behind: bool) -> Text {
     let mut failures = vec![state.failure.as_str(), state.archive_failure.as_str()];
     failures.retain(|why| !why.is_empty());
-    // Both write to one target.
+    // Backups and the archive share a target, so they may report the same error.
     failures.dedup();
     if !failures.is_empty() {
         return toned(failures.join("; "), Tone::Bad);
@@ -163,7 +173,7 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
     let mut grid = Grid::new(&[
         "SCHEDULE",
         "EVERY",
-        "ALL OF IT EVERY=-",
+        "FULL EVERY=-",
         "KEPT FOR=-",
         "LAST BACKUP",
         "NEXT",
@@ -182,7 +192,7 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
             ahead(next_backup_ms(schedule)).into(),
             if schedule.archive { ago(state.archived_ms).into() } else { human::NOTHING.into() },
             schedule.target.as_str().into(),
-            account(&state, is_archive_behind(schedule, now_ms)),
+            state_text(&state, is_archive_behind(schedule, now_ms)),
         ]);
     }
     grid

@@ -1,13 +1,15 @@
-//! `action`: long actions, and waiting for them with a bar.
+//! `kvctl action`: lists, cancels and waits for actions, which are multi-step cluster changes such as replica moves and
+//! shard splits.
 //!
-//! Invariants: Ctrl-C ends the waiting, never the action, and says so.
+//! Invariants: Ctrl-C stops the wait but never the action, and the message says so.
 //!
-//! Not here: the commands that start actions (shard, node).
+//! Not here: the commands that start actions (`shard`, `node`).
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use kv_proto::pb::admin::v1::{Action, ActionState, CancelActionRequest};
+use kv_proto::timestamp;
 use kv_view::actions::{ActionView, kind_name, state_name};
 use kv_view::human;
 use kv_view::shards::{Cut, Kinds};
@@ -15,48 +17,49 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
 use crate::io::progress::Progress;
+use crate::io::style::Tone;
 use crate::io::values::{self, Encoding};
 
-/// How often the cluster is asked how far an action is.
-const POLL: Duration = Duration::from_millis(300);
+/// Interval between polls of an action's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Characters of the key where a new shard begins.
-const KEY_SHOWN: usize = 80;
+/// Maximum number of characters shown of a split key.
+const SPLIT_KEY_CHARS_MAX: usize = 80;
 
-/// `action`.
+/// Subcommands of `action`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ActionCommand {
     /// List actions, newest first
     #[command(visible_alias = "ls")]
     List {
-        /// Only those still running
+        /// List only running actions
         #[arg(long)]
         running: bool,
     },
-    /// End an action before its next step
+    /// Cancel an action before its next step
     Cancel {
-        /// As `action list` shows it
+        /// Action ID, from `action list`
         action: u64,
     },
     /// Wait until an action has ended
     Wait {
-        /// As `action list` shows it
+        /// Action ID, from `action list`
         action: u64,
     },
 }
 
-/// For commands that start an action.
+/// The `--no-wait` flag of commands that start an action.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub(crate) struct Waiting {
-    /// Return as soon as the action has begun
+pub(crate) struct WaitArgs {
+    /// Return as soon as the action has started
     #[arg(long)]
     pub(crate) no_wait: bool,
 }
 
 impl Context {
-    /// `action ...`.
+    /// Runs `action`.
     pub(crate) async fn action(&self, command: &ActionCommand) -> Result<Exit, Failure> {
         match command {
             ActionCommand::List { running } => {
@@ -64,12 +67,12 @@ impl Context {
                 actions.sort_by_key(|action| std::cmp::Reverse(action.action_id));
                 let kinds = self.kinds_of(&actions).await;
                 let json = json!({ "actions": actions.iter().map(|action| ActionView::of(action, &kinds)).collect::<Vec<_>>() });
-                self.output.show(json, |look| {
+                self.output.show(json, |style| {
                     if actions.is_empty() {
                         return "no actions".to_owned();
                     }
                     let new_shard = |action: &Action| new_shard(action, &kinds, self.global.key_encoding);
-                    table(&actions, new_shard, human::now_ms()).render(look)
+                    table(&actions, new_shard, timestamp::now_ms()).render(style)
                 })?;
                 Ok(Exit::Ok)
             }
@@ -78,7 +81,7 @@ impl Context {
                 let doing = format!("cancel action {action}");
                 let response = self.write(&doing, self.admin().cancel_action(request)).await?;
                 let ended = response.action.unwrap_or_default();
-                self.show_action(&ended, format!("action {action} ends before its next step")).await
+                self.show_action(&ended, format!("action {action} will stop before its next step")).await
             }
             ActionCommand::Wait { action } => {
                 let known = self.actions(false).await?.into_iter().find(|known| known.action_id == *action);
@@ -86,17 +89,17 @@ impl Context {
                     Failure::no("NOT_FOUND", format!("action {action} does not exist"))
                         .advise("kvctl action list shows the actions")
                 })?;
-                self.finish_action(known, Waiting::default()).await
+                self.finish_action(known, WaitArgs::default()).await
             }
         }
     }
 
-    /// Waits for an action that was just begun, unless told not to, and prints how it ended.
-    pub(crate) async fn finish_action(&self, action: Action, waiting: Waiting) -> Result<Exit, Failure> {
+    /// Waits for a newly started action, unless `--no-wait` is set, and prints the result.
+    pub(crate) async fn finish_action(&self, action: Action, waiting: WaitArgs) -> Result<Exit, Failure> {
         if waiting.no_wait {
             let id = action.action_id;
             return self
-                .show_action(&action, format!("action {id} has begun; kvctl action wait {id} follows it"))
+                .show_action(&action, format!("action {id} has started; kvctl action wait {id} shows its progress"))
                 .await;
         }
         let ended = self.wait_for_all(vec![action]).await?;
@@ -105,7 +108,7 @@ impl Context {
         self.show_action(&action, format!("{} is done, after {took}", title(&action))).await
     }
 
-    /// With the new shard, if it is a split.
+    /// Prints an action, including the new shard if it is a split.
     async fn show_action(&self, action: &Action, text: String) -> Result<Exit, Failure> {
         let kinds = self.kinds_of(std::slice::from_ref(action)).await;
         let new_shard = new_shard(action, &kinds, self.global.key_encoding);
@@ -114,7 +117,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// Says what a change would begin.
+    /// Prints the action that a dry run would have started.
     pub(crate) async fn show_planned(&self, doing: &str, action: &Action) -> Result<Exit, Failure> {
         let kinds = self.kinds_of(std::slice::from_ref(action)).await;
         let new_shard = new_shard(action, &kinds, self.global.key_encoding);
@@ -122,13 +125,14 @@ impl Context {
         self.show_dry_run(&doing, "action", ActionView::of(action, &kinds))
     }
 
-    /// What it takes to say where splits cut. An action is shown without that rather than not at all.
+    /// Fetches the keyspace kinds, which are needed to decode split keys. On failure, actions are shown without their
+    /// split keys.
     async fn kinds_of(&self, actions: &[Action]) -> Kinds {
         let any = actions.iter().any(|action| !action.split_key.is_empty());
         if any { self.kinds().await.unwrap_or_default() } else { Kinds::default() }
     }
 
-    /// Until all have ended; fails if one did not end well.
+    /// Waits until all actions have ended. Fails if any of them failed or was cancelled.
     pub(crate) async fn wait_for_all(&self, actions: Vec<Action>) -> Result<Vec<Action>, Failure> {
         let ids: Vec<u64> = actions.iter().map(|action| action.action_id).collect();
         let progress = Progress::share(&self.output, 100 * actions.len() as u64);
@@ -136,11 +140,11 @@ impl Context {
         let mut actions = actions;
         while actions.iter().any(is_running) {
             let done: u64 = actions.iter().map(|action| u64::from(share(action))).sum();
-            progress.set(done, what_now(&actions));
-            tokio::time::sleep(POLL).await;
+            progress.set(done, progress_message(&actions));
+            tokio::time::sleep(POLL_INTERVAL).await;
             match self.actions(false).await {
                 Ok(all) => {
-                    // An action that the cluster has forgotten ended long ago.
+                    // An action that is no longer listed ended long ago.
                     for action in &mut actions {
                         match all.iter().find(|other| other.action_id == action.action_id) {
                             Some(newer) => action.clone_from(newer),
@@ -149,31 +153,32 @@ impl Context {
                     }
                 }
                 Err(failure) if failure.exit == Exit::Unavailable => {
-                    progress.set(0, "waiting for the cluster to answer")
+                    progress.set(0, "waiting for the cluster to respond")
                 }
                 Err(failure) => return Err(failure),
             }
         }
         drop(progress);
         match actions.iter().find(|action| action.state() != ActionState::Done) {
-            Some(bad) => Err(ended_badly(bad)),
+            Some(bad) => Err(action_failure(bad)),
             None => Ok(actions),
         }
     }
 }
 
 fn interrupted(ids: &[u64]) -> Failure {
-    let (list, one) = (human::list(ids), ids.len() == 1);
+    let list = human::list(ids);
+    let one = ids.len() == 1;
     let first = ids.first().copied().unwrap_or_default();
     Failure::interrupted(format!(
-        "no longer waiting; {} {list} {} on",
+        "no longer waiting; {} {list} {}",
         if one { "action" } else { "actions" },
-        if one { "goes" } else { "go" }
+        if one { "continues" } else { "continue" }
     ))
-    .advise(format!("kvctl action wait {first} follows it again, kvctl action cancel {first} ends it"))
+    .advise(format!("kvctl action wait {first} resumes waiting; kvctl action cancel {first} cancels the action"))
 }
 
-fn ended_badly(action: &Action) -> Failure {
+fn action_failure(action: &Action) -> Failure {
     let (reason, how) = match action.state() {
         ActionState::Cancelled => ("CANCELLED", "was cancelled"),
         ActionState::Failed | ActionState::Unspecified | ActionState::Running | ActionState::Done => {
@@ -182,7 +187,7 @@ fn ended_badly(action: &Action) -> Failure {
     };
     let why = if action.progress.is_empty() { String::new() } else { format!(": {}", action.progress) };
     Failure::no(reason, format!("{} {how}{why}", title(action)))
-        .advise(format!("kvctl shard describe {} shows what stands", action.shard_id))
+        .advise(format!("kvctl shard describe {} shows the shard's current state", action.shard_id))
 }
 
 fn is_running(action: &Action) -> bool {
@@ -193,7 +198,7 @@ fn share(action: &Action) -> u32 {
     if is_running(action) { action.percent.min(100) } else { 100 }
 }
 
-fn what_now(actions: &[Action]) -> String {
+fn progress_message(actions: &[Action]) -> String {
     let running: Vec<&Action> = actions.iter().filter(|action| is_running(action)).collect();
     match running.split_first() {
         None => String::new(),
@@ -215,7 +220,8 @@ fn tone(state: ActionState) -> Tone {
     }
 }
 
-/// `shard 9 begins at user:5000`, of a split that was not given up.
+/// Describes the shard that a split creates, as in `shard 9 begins at user:5000`. Returns `None` if the split failed or
+/// was cancelled.
 fn new_shard(action: &Action, kinds: &Kinds, encoding: Encoding) -> Option<String> {
     if matches!(action.state(), ActionState::Failed | ActionState::Cancelled) {
         return None;
@@ -226,19 +232,21 @@ fn new_shard(action: &Action, kinds: &Kinds, encoding: Encoding) -> Option<Strin
     };
     Some(match Cut::of(&action.split_key, kinds) {
         Some(Cut::Slot(slot)) => format!("{name} begins at slot {slot}"),
-        Some(Cut::Key(key)) => format!("{name} begins at {}", values::shorten(&encoding.show(&key), KEY_SHOWN)),
+        Some(Cut::Key(key)) => {
+            format!("{name} begins at {}", values::shorten(&encoding.show(&key), SPLIT_KEY_CHARS_MAX))
+        }
         None if action.new_shard_id == 0 => return None,
         None => format!("{name} is new"),
     })
 }
 
 fn table(actions: &[Action], new_shard: impl Fn(&Action) -> Option<String>, now_ms: u64) -> Grid {
-    let columns = [">ACTION", "KIND", ">SHARD", "NODES", "STATE", ">%", ">AGE", "_PROGRESS=-", "_SPLIT=-", "_WHY=-"];
+    let columns = [">ACTION", "KIND", ">SHARD", "NODES", "STATE", ">%", ">AGE", "_PROGRESS=-", "_SPLIT=-", "_REASON=-"];
     let mut grid = Grid::new(&columns);
     for action in actions {
         let state = state_name(action.state());
-        // Of an action that has ended, progress may say no more than the state.
-        let told = |text: &str| Text::from(if text.is_empty() || text == state { human::NOTHING } else { text });
+        // The progress text of a finished action may only repeat its state.
+        let cell = |text: &str| Text::from(if text.is_empty() || text == state { human::NOTHING } else { text });
         grid.row(vec![
             Text::from(action.action_id),
             kind_name(action.kind()).into(),
@@ -247,9 +255,9 @@ fn table(actions: &[Action], new_shard: impl Fn(&Action) -> Option<String>, now_
             toned(state, tone(action.state())),
             share(action).into(),
             human::age(now_ms, action.started_ms).into(),
-            told(&action.progress),
-            told(&new_shard(action).unwrap_or_default()),
-            told(&action.reason),
+            cell(&action.progress),
+            cell(&new_shard(action).unwrap_or_default()),
+            cell(&action.reason),
         ]);
     }
     grid
@@ -276,7 +284,7 @@ mod tests {
     use kv_proto::pb::admin::v1::ActionKind;
 
     use super::*;
-    use crate::io::output::Look;
+    use crate::io::style::Style;
 
     fn action(id: u64, state: ActionState) -> Action {
         Action {
@@ -300,7 +308,7 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE  PROGRESS
      8  move replica      4  1->2   running   40  12s  catching up
      7  move replica      4  1->2   done     100  12s  catching up";
         let actions = [action(8, ActionState::Running), action(7, ActionState::Done)];
-        assert_eq!(table(&actions, |_| None, 13_000).render(Look::default()), expected);
+        assert_eq!(table(&actions, |_| None, 13_000).render(Style::default()), expected);
     }
 
     #[test]
@@ -325,13 +333,13 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
     progress: catching up
      8  split             4  -      done     100  12s
     split: shard 9 begins at slot 8192
-    why: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on
+    reason: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on
      7  split             4  -      done     100  12s
     split: shard 9 begins at user:5000
-    why: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on";
-        let look = Look { width: Some(60), colour: false };
+    reason: shard 4 holds 2.3 GiB, and is cut from 2.0 GiB on";
+        let style = Style { width: Some(60), colour: false };
         let actions = [action(9, ActionState::Running), by_slot.clone(), by_key.clone()];
-        assert_eq!(table(&actions, new_shard, 13_000).render(look), expected);
+        assert_eq!(table(&actions, new_shard, 13_000).render(style), expected);
         let json = serde_json::json!(ActionView::of(&by_slot, &kinds));
         assert_eq!((&json["new_shard"], &json["split_slot"]), (&json!(9), &json!(8192)));
         assert_eq!(serde_json::json!(ActionView::of(&by_key, &kinds))["split_key"], "user:5000");
@@ -339,14 +347,14 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
 
     #[test]
     fn an_action_that_failed_ends_with_one_and_says_why() {
-        let failure = ended_badly(&action(8, ActionState::Failed));
+        let failure = action_failure(&action(8, ActionState::Failed));
         assert_eq!(failure.exit, Exit::No);
         assert_eq!(failure.to_string(), "action 8 (move replica of shard 4) failed: catching up");
     }
 
     #[test]
     fn ctrl_c_says_that_the_action_goes_on() {
-        assert_eq!(interrupted(&[8]).to_string(), "no longer waiting; action 8 goes on");
-        assert_eq!(interrupted(&[8, 9]).to_string(), "no longer waiting; actions 8 and 9 go on");
+        assert_eq!(interrupted(&[8]).to_string(), "no longer waiting; action 8 continues");
+        assert_eq!(interrupted(&[8, 9]).to_string(), "no longer waiting; actions 8 and 9 continue");
     }
 }

@@ -1,6 +1,6 @@
-//! `balance`: how the load is spread over the nodes, what the cluster does about it next and why, and holding it back.
+//! `kvctl balance`: shows each node's load and the balancer's next steps, and pauses or resumes automatic balancing.
 //!
-//! Not here: which shards make the load (top).
+//! Not here: the load of individual shards (`shard_top`).
 
 use clap::Subcommand;
 use kv_proto::pb::admin::v1::{BalanceStep, GetBalanceRequest, GetBalanceResponse, NodeLoad, SetBalanceRequest};
@@ -11,32 +11,33 @@ use serde_json::json;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::layout;
-use crate::io::output::{Grid, Look, Text};
+use crate::io::output::{Grid, Text};
+use crate::io::style::Style;
 
-/// `balance`.
+/// Subcommands of `balance`.
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum BalanceCommand {
-    /// Show the load of each node, and what the cluster does about it next
+    /// Show each node's load and the planned balancing steps
     Plan,
-    /// Have the cluster move and cut nothing by itself for balance; lost and drained nodes are replaced all the same
+    /// Pause automatic moves and splits for balance; replicas on lost and drained nodes are still replaced
     Pause,
-    /// Have the cluster spread its load by itself again
+    /// Resume automatic balancing
     Resume,
 }
 
 impl Context {
-    /// `balance ...`.
+    /// Runs `balance`.
     pub(crate) async fn balance(&self, command: BalanceCommand) -> Result<Exit, Failure> {
         let (paused, doing, done) = match command {
             BalanceCommand::Plan => {
                 let found = self.admin().get_balance(GetBalanceRequest {}).await;
-                let found = found.map_err(|error| error.read("look at the balance"))?;
-                self.output.show(json!(BalanceView::of(&found)), |look| plan(&found, look))?;
+                let found = found.map_err(|error| error.read("get the balance plan"))?;
+                self.output.show(json!(BalanceView::of(&found)), |style| plan(&found, style))?;
                 return Ok(Exit::Ok);
             }
-            BalanceCommand::Pause => (true, "pause balancing", "balancing is paused; kvctl balance resume ends that"),
+            BalanceCommand::Pause => (true, "pause balancing", "balancing is paused; kvctl balance resume restarts it"),
             BalanceCommand::Resume => {
-                (false, "resume balancing", "the cluster spreads its load by itself; kvctl balance plan shows how")
+                (false, "resume balancing", "balancing is resumed; kvctl balance plan shows the next steps")
             }
         };
         let set = self.write(doing, self.admin().set_balance(SetBalanceRequest { paused })).await?;
@@ -45,35 +46,39 @@ impl Context {
     }
 }
 
-fn plan(found: &GetBalanceResponse, look: Look) -> String {
-    let mut text =
-        format!("{}\n\n{}", nodes(&found.nodes).render(look), layout::wrap(&account(found), look.width, 0).join("\n"));
+fn plan(found: &GetBalanceResponse, style: Style) -> String {
+    let mut text = format!(
+        "{}\n\n{}",
+        nodes(&found.nodes).render(style),
+        layout::wrap(&summary(found), style.width, 0).join("\n")
+    );
     if !found.steps.is_empty() {
         text.push_str("\n\n");
-        text.push_str(&steps(&found.steps).render(look));
+        text.push_str(&steps(&found.steps).render(style));
     }
     text
 }
 
-/// What comes next, in a sentence.
-fn account(found: &GetBalanceResponse) -> String {
+/// Summarizes the balancer's state in a sentence.
+fn summary(found: &GetBalanceResponse) -> String {
     let any = !found.steps.is_empty();
     if found.paused {
-        let otherwise = if any { " Otherwise this would come next:" } else { "" };
+        let otherwise = if any { " Pending steps:" } else { "" };
         return format!("Balancing is paused until `kvctl balance resume`.{otherwise}");
     }
     match (found.waiting.trim_end_matches('.'), any) {
-        ("", false) => "The load is spread well enough: there is nothing to do.".to_owned(),
-        ("", true) => "This comes next:".to_owned(),
-        (why, false) => format!("The cluster waits: {why}."),
-        (why, true) => format!("The cluster waits: {why}. Then this comes next:"),
+        ("", false) => "The load is balanced: there is nothing to do.".to_owned(),
+        ("", true) => "Next steps:".to_owned(),
+        (why, false) => format!("Balancing is waiting: {why}."),
+        (why, true) => format!("Balancing is waiting: {why}. Next steps:"),
     }
 }
 
 fn nodes(loads: &[NodeLoad]) -> Grid {
     let mut grid = Grid::new(&[">NODE", ">USE", ">CORES", ">DISK", ">REPLICAS", ">LEADERS"]);
     for load in loads {
-        let (used, total) = (human::size(load.disk_used_bytes), human::size(load.disk_total_bytes));
+        let used = human::size(load.disk_used_bytes);
+        let total = human::size(load.disk_total_bytes);
         grid.row(vec![
             load.node_id.into(),
             human::percent(load.r#use).into(),
@@ -87,7 +92,7 @@ fn nodes(loads: &[NodeLoad]) -> Grid {
 }
 
 fn steps(steps: &[BalanceStep]) -> Grid {
-    let mut grid = Grid::new(&[">STEP", "WHAT", "_WHY=-"]);
+    let mut grid = Grid::new(&[">STEP", "CHANGE", "_REASON=-"]);
     for (number, step) in (1_u32..).zip(steps) {
         let why = if step.why.is_empty() { human::NOTHING } else { &step.why };
         grid.row(vec![number.into(), Text::from(&step.what), why.into()]);
@@ -128,24 +133,24 @@ NODE   USE     CORES                   DISK  REPLICAS  LEADERS
    1  82 %  3.3 of 4  12.0 GiB of 100.0 GiB        12        6
    2  21 %  0.8 of 4  12.0 GiB of 100.0 GiB        12        6
 
-This comes next:
+Next steps:
 
-STEP  WHAT
+STEP  CHANGE
    1  hand the leadership of shard 4 from node 1 to node 2
-    why: node 1 uses 82 % of what it can take, node 2 21 %";
-        assert_eq!(plan(&found(), Look { width: Some(80), colour: false }), expected);
+    reason: node 1 uses 82 % of what it can take, node 2 21 %";
+        assert_eq!(plan(&found(), Style { width: Some(80), colour: false }), expected);
     }
 
     #[test]
     fn without_steps_it_says_why() {
         let said = |paused, waiting: &str, has_steps: bool| {
             let steps = if has_steps { found().steps } else { Vec::new() };
-            account(&GetBalanceResponse { paused, waiting: waiting.into(), steps, ..found() })
+            summary(&GetBalanceResponse { paused, waiting: waiting.into(), steps, ..found() })
         };
-        assert_eq!(said(false, "", false), "The load is spread well enough: there is nothing to do.");
-        assert_eq!(said(false, "shard 4 was moved 2m ago", false), "The cluster waits: shard 4 was moved 2m ago.");
-        assert!(said(false, "shard 4 was moved 2m ago", true).ends_with("ago. Then this comes next:"));
+        assert_eq!(said(false, "", false), "The load is balanced: there is nothing to do.");
+        assert_eq!(said(false, "shard 4 was moved 2m ago", false), "Balancing is waiting: shard 4 was moved 2m ago.");
+        assert!(said(false, "shard 4 was moved 2m ago", true).ends_with("ago. Next steps:"));
         assert_eq!(said(true, "", false), "Balancing is paused until `kvctl balance resume`.");
-        assert!(said(true, "", true).ends_with("Otherwise this would come next:"));
+        assert!(said(true, "", true).ends_with("Pending steps:"));
     }
 }

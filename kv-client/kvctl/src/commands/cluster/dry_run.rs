@@ -1,6 +1,6 @@
-//! `--dry-run`: what a change of placement would begin, or why it is refused, without making it.
+//! `--dry-run` for cluster changes: shows what a change would do, or why it would be refused, without applying it.
 //!
-//! Not here: that no node makes the change all the same (kv-client, admin).
+//! Not here: ensuring that no node ignores the flag and applies the change (kv-client's `admin`).
 
 use kv_client::latest::Latest;
 use kv_client::{Admin, ServiceError};
@@ -10,16 +10,16 @@ use serde_json::{Map, json};
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 
-/// For every change of placement.
+/// The `--dry-run` flag of commands that change placement or settings.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct DryRun {
-    /// Say what would be begun, or why it is refused, and change nothing
+    /// Show what would happen, or why it would be refused, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
 impl Context {
-    /// The admin interface for a change of placement, or for trying it out.
+    /// Returns the admin client, in dry-run mode if requested.
     pub(crate) async fn placement(&self, trial: DryRun) -> Result<Admin<Latest>, Failure> {
         if !trial.dry_run {
             return Ok(self.admin());
@@ -35,8 +35,8 @@ impl Context {
         })
     }
 
-    /// Waits for the answer to a change of placement, or to a dry run, which leaves no outcome unknown.
-    pub(crate) async fn place<T>(
+    /// Awaits the response to a change. A dry run fails like a read, because its outcome is never unknown.
+    pub(crate) async fn submit_change<T>(
         &self,
         trial: DryRun,
         doing: &str,
@@ -45,7 +45,7 @@ impl Context {
         if trial.dry_run { call.await.map_err(|error| error.read(doing)) } else { self.write(doing, call).await }
     }
 
-    /// Says what a change would begin. `subject` is the field that the change itself would print.
+    /// Prints the result of a dry run. `subject` is the JSON field that the real change would print.
     pub(crate) fn show_dry_run(&self, doing: &str, subject: &str, record: impl Serialize) -> Result<Exit, Failure> {
         let json = Map::from_iter([("dry_run".to_owned(), true.into()), (subject.to_owned(), json!(record))]);
         self.output.show(json.into(), |_| format!("this would {doing}; nothing was changed"))?;

@@ -1,6 +1,7 @@
-//! `keyspace`: list, create, update, delete.
+//! `kvctl keyspace`: lists, creates, updates and deletes keyspaces, which are named sets of keys with their own
+//! policies.
 //!
-//! Not here: the shards of a keyspace (shard).
+//! Not here: the shards of a keyspace (`shard`).
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -10,26 +11,28 @@ use clap::Subcommand;
 use kv_client::latest::access::AuditLevel;
 use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
-    ListKeyspacesRequest, SplitMode, UpdateKeyspaceRequest,
+    SplitMode, UpdateKeyspaceRequest,
 };
 use kv_view::human;
 use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
 use serde_json::json;
 
 use crate::context::Context;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::duration;
+use crate::io::exit::{Exit, Failure};
 use crate::io::input::Input;
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
 use crate::io::progress::Progress;
+use crate::io::style::Tone;
 use crate::io::values;
 
-/// How often the cluster is asked whether a keyspace is ready or erased.
-const POLL: Duration = Duration::from_millis(200);
+/// Interval between polls while waiting for a keyspace to become ready or be erased.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An answer to a question is a word.
+/// Maximum length of the answer to a confirmation prompt.
 const ANSWER_BYTES_MAX: usize = 1024;
 
-/// `keyspace`.
+/// Subcommands of `keyspace`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum KeyspaceCommand {
     /// List keyspaces
@@ -37,49 +40,49 @@ pub(crate) enum KeyspaceCommand {
     List,
     /// Create a keyspace
     Create(CreateArgs),
-    /// Change a keyspace while it is used
+    /// Change a keyspace's settings online
     Update {
-        /// Its name
+        /// Keyspace name
         name: String,
         #[command(flatten)]
-        changes: Changes,
+        changes: KeyspaceChanges,
     },
     /// Delete a keyspace with all its data
     #[command(visible_alias = "rm")]
     Delete {
-        /// Its name
+        /// Keyspace name
         name: String,
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
     },
 }
 
-/// What `keyspace update` changes.
+/// The settings that `keyspace update` can change.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = true)]
-pub(crate) struct Changes {
-    /// Record who reads or writes its keys: writes, all or off
+pub(crate) struct KeyspaceChanges {
+    /// Which key accesses go to the audit log: writes, all or off
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
-    audit: Option<Audited>,
-    /// Keys that are written from now on cease to exist so long after it, at the latest; 0s: never by themselves
-    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    audit: Option<AuditLevelArg>,
+    /// Maximum TTL of keys written from now on; 0s for no limit
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_age: Option<Duration>,
-    /// Whether the cluster cuts its shards by itself: auto or off
+    /// Automatic shard splitting: auto or off
     #[arg(long, value_name = "MODE", hide_possible_values = true)]
-    split: Option<Splitting>,
-    /// Shards are cut once they hold so much, as in 2GiB; 0: the cluster's default
+    split: Option<SplitModeArg>,
+    /// Size at which shards split, such as 2GiB; 0 for the cluster's default
     #[arg(long, value_name = "SIZE")]
     split_size: Option<ByteSize>,
-    /// How long overwritten versions are kept, for snapshot reads and for watches that were away; 0s: not at all
-    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    /// How long to keep overwritten versions for snapshot reads and resumed watches; 0s keeps none
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     retention: Option<Duration>,
-    /// Zones that its leaders should be in; '' means anywhere
+    /// Preferred zones for shard leaders; '' for any zone
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
     leader_zones: Option<Vec<String>>,
 }
 
-impl Changes {
+impl KeyspaceChanges {
     fn request(&self, name: &str) -> UpdateKeyspaceRequest {
         let zones = |zones: &Vec<String>| LeaderZones {
             zones: zones.iter().map(|zone| zone.trim().to_owned()).filter(|zone| !zone.is_empty()).collect(),
@@ -97,90 +100,90 @@ impl Changes {
     }
 }
 
-/// `--split`.
+/// The values of `--split`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Splitting {
-    /// As size and load ask for
+pub(crate) enum SplitModeArg {
+    /// Split shards by size and load
     Auto,
-    /// Only by `shard split`
+    /// Split shards only with `shard split`
     Off,
 }
 
-impl From<Splitting> for SplitMode {
-    fn from(mode: Splitting) -> Self {
+impl From<SplitModeArg> for SplitMode {
+    fn from(mode: SplitModeArg) -> Self {
         match mode {
-            Splitting::Auto => Self::Auto,
-            Splitting::Off => Self::Off,
+            SplitModeArg::Auto => Self::Auto,
+            SplitModeArg::Off => Self::Off,
         }
     }
 }
 
-/// `keyspace create`.
+/// Arguments of `keyspace create`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Its name
+    /// Keyspace name
     name: String,
-    /// Spread keys evenly by hash; scans go in hash order (this is the default)
+    /// Distribute keys evenly by hash; scans return hash order (default)
     #[arg(long, conflicts_with = "range")]
     hash: bool,
-    /// Keep keys in order; scans go in key order
+    /// Keep keys sorted; scans return key order
     #[arg(long)]
     range: bool,
-    /// Voters per shard: 1, 3, 5 or 7; 0 takes the cluster's default
+    /// Voters per shard: 1, 3, 5 or 7; 0 for the cluster's default
     #[arg(long, default_value_t = 0, value_name = "N")]
     replicas: u32,
-    /// Shards to begin with; 0 takes the cluster's default
+    /// Initial number of shards; 0 for the cluster's default
     #[arg(long, default_value_t = 0, value_name = "N", conflicts_with = "range")]
     shards: u32,
-    /// For --range: the first key of another shard, in --key-encoding; repeatable
+    /// With --range: a split point between initial shards, in --key-encoding; repeatable
     #[arg(long, value_name = "KEY", requires = "range")]
     split: Vec<String>,
-    /// How long overwritten versions are kept, for snapshot reads and for watches that were away
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    /// How long to keep overwritten versions for snapshot reads and resumed watches
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = duration::parse)]
     retention: Duration,
-    /// Whose it is, for good: the tenant's limits hold for it, and its values are sealed if the tenant's are
+    /// The owning tenant, whose quotas and encryption apply; cannot be changed later
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
-    /// Record who reads or writes its keys: writes, all or off
+    /// Which key accesses go to the audit log: writes, all or off
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
-    audit: Option<Audited>,
-    /// Keys cease to exist so long after they were written, at the latest; 0s: never by themselves
-    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    audit: Option<AuditLevelArg>,
+    /// Maximum TTL of every key, counted from its write; 0s for no limit
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = duration::parse)]
     max_age: Duration,
     /// Return before the keyspace is ready
     #[arg(long)]
     no_wait: bool,
 }
 
-/// `--audit`.
+/// The values of `--audit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Audited {
-    /// Nothing
+pub(crate) enum AuditLevelArg {
+    /// Audit no key accesses
     Off,
-    /// What changes keys
+    /// Audit writes
     Writes,
-    /// Reads as well
+    /// Audit reads and writes
     All,
 }
 
-impl From<Audited> for AuditLevel {
-    fn from(level: Audited) -> Self {
+impl From<AuditLevelArg> for AuditLevel {
+    fn from(level: AuditLevelArg) -> Self {
         match level {
-            Audited::Off => Self::Off,
-            Audited::Writes => Self::Writes,
-            Audited::All => Self::All,
+            AuditLevelArg::Off => Self::Off,
+            AuditLevelArg::Writes => Self::Writes,
+            AuditLevelArg::All => Self::All,
         }
     }
 }
 
 impl Context {
-    /// `keyspace ...`.
+    /// Runs `keyspace`.
     pub(crate) async fn keyspace(&self, command: &KeyspaceCommand) -> Result<Exit, Failure> {
         match command {
             KeyspaceCommand::List => {
                 let keyspaces = self.keyspaces().await?;
                 let json = json!({ "keyspaces": keyspaces.iter().map(KeyspaceView::of).collect::<Vec<_>>() });
-                self.output.show(json, |look| table(&keyspaces).render(look))?;
+                self.output.show(json, |style| table(&keyspaces).render(style))?;
                 Ok(Exit::Ok)
             }
             KeyspaceCommand::Create(args) => self.create_keyspace(args).await,
@@ -195,12 +198,6 @@ impl Context {
             }
             KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
         }
-    }
-
-    /// As the cluster lists them.
-    pub(crate) async fn keyspaces(&self) -> Result<Vec<KeyspaceListing>, Failure> {
-        let response = self.admin().list_keyspaces(ListKeyspacesRequest {}).await;
-        Ok(response.map_err(|error| error.read("list keyspaces"))?.keyspaces)
     }
 
     async fn create_keyspace(&self, args: &CreateArgs) -> Result<Exit, Failure> {
@@ -225,7 +222,7 @@ impl Context {
         if !args.no_wait {
             self.if_stopped(
                 Failure::interrupted(
-                    "no longer waiting; the keyspace was created, and its shards will be ready in a moment",
+                    "no longer waiting; the keyspace was created, and its shards will be ready shortly",
                 )
                 .advise("kvctl keyspace list shows its state"),
             );
@@ -237,7 +234,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// Waits until all its shards have leaders.
+    /// Waits until every shard of the keyspace has a leader.
     pub(crate) async fn await_ready(&self, mut listing: KeyspaceListing) -> Result<KeyspaceListing, Failure> {
         let id = listing.keyspace.as_ref().map_or(0, |keyspace| keyspace.keyspace_id);
         let progress = Progress::endless(&self.output);
@@ -245,10 +242,10 @@ impl Context {
         while listing.keyspace.as_ref().is_some_and(|keyspace| keyspace.state() == KeyspaceState::Creating) {
             if tokio::time::Instant::now() > deadline {
                 return Err(Failure::unavailable("the keyspace was created, but its shards are not ready yet")
-                    .advise("kvctl keyspace list shows its state, kvctl doctor what holds it up"));
+                    .advise("kvctl keyspace list shows its state; kvctl doctor shows the cause"));
             }
             progress.set(0, "waiting for its shards to elect leaders");
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let mut keyspaces = match self.keyspaces().await {
                 Ok(keyspaces) => keyspaces.into_iter(),
                 Err(failure) if failure.exit == Exit::Unavailable => continue,
@@ -260,24 +257,26 @@ impl Context {
         Ok(listing)
     }
 
-    /// Waits until the controller has erased a deleted keyspace. Until then, creating a keyspace of the same name fails.
+    /// Waits until the controller has erased a deleted keyspace. Until then, creating a keyspace of the same name
+    /// fails.
     async fn await_erased(&self, deleted: &Keyspace) {
         let is_same = |other: &Keyspace| other.name == deleted.name && other.keyspace_id == deleted.keyspace_id;
         let is_it = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(is_same);
         while self.keyspaces().await.is_ok_and(|keyspaces| keyspaces.iter().any(is_it)) {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Asks on the terminal before data is deleted; without one, `--yes` is needed.
+    /// Prompts for confirmation before deleting data. Fails if standard input is not a terminal.
     pub(crate) async fn confirm(&self, question: &str) -> Result<(), Failure> {
-        self.confirm_that(question, ("this deletes data", "nothing was deleted")).await
+        self.confirm_that(question, "this deletes data", "nothing was deleted").await
     }
 
-    /// The same before anything else that has a danger; says what was not done if the answer is no.
-    pub(crate) async fn confirm_that(&self, question: &str, (danger, not_done): (&str, &str)) -> Result<(), Failure> {
+    /// Prompts for confirmation of a dangerous operation. The error states `danger` if there is no terminal, and
+    /// `not_done` if the user declines.
+    pub(crate) async fn confirm_that(&self, question: &str, danger: &str, not_done: &str) -> Result<(), Failure> {
         if !std::io::stdin().is_terminal() {
-            return Err(Failure::usage(format!("{danger}: add --yes to do it without being asked")));
+            return Err(Failure::usage(format!("{danger}: add --yes to confirm")));
         }
         self.if_stopped(Failure::interrupted(format!("interrupted: {not_done}")));
         match ask(question).await {
@@ -306,13 +305,13 @@ impl Context {
     }
 }
 
-/// A question on the terminal, and what is answered.
+/// Prints a prompt and reads one line from standard input.
 async fn ask(question: &str) -> std::io::Result<Vec<u8>> {
     let mut error = std::io::stderr();
     write!(error, "{question} ").and_then(|()| error.flush())?;
     let answer = Input::standard()?.take(Some(b'\n'), ANSWER_BYTES_MAX).await?;
     if !answer.ends_with(b"\n") {
-        // After Ctrl-D the cursor is still behind the question.
+        // After Ctrl-D, the cursor is still on the prompt's line.
         writeln!(error)?;
     }
     Ok(answer)
@@ -327,7 +326,7 @@ fn state_name(state: KeyspaceState) -> &'static str {
     }
 }
 
-/// When its shards are cut by themselves: `auto`, `at 2.0 GiB`, `off`.
+/// Formats the automatic split policy: `auto`, `at 2.0 GiB` or `off`.
 fn splitting(keyspace: &Keyspace) -> String {
     match (keyspace.split(), keyspace.split_bytes) {
         (SplitMode::Off, _) => "off".to_owned(),
@@ -374,7 +373,7 @@ fn table(keyspaces: &[KeyspaceListing]) -> Grid {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::output::Look;
+    use crate::io::style::Style;
 
     #[test]
     fn the_table_shows_kind_shards_and_state() {
@@ -396,7 +395,7 @@ mod tests {
 NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  ID
 default  hash        6         3       none  ready   2
 orders   range       1         3      1d 0h  ready   2";
-        assert_eq!(table(&list).render(Look::default()), expected);
+        assert_eq!(table(&list).render(Style::default()), expected);
 
         let mut list = list;
         list[0].keyspace.as_mut().unwrap().split_bytes = 2 << 30;
@@ -405,6 +404,6 @@ orders   range       1         3      1d 0h  ready   2";
 NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  SPLIT       LEADERS IN  ID
 default  hash        6         3       none  ready  at 2.0 GiB  -            2
 orders   range       1         3      1d 0h  ready  auto        eu-1, eu-2   2";
-        assert_eq!(table(&list).render(Look::default()), expected);
+        assert_eq!(table(&list).render(Style::default()), expected);
     }
 }

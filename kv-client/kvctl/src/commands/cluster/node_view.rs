@@ -1,6 +1,6 @@
-//! How nodes are shown.
+//! Formats the tables of `kvctl node list` and `kvctl node status`.
 //!
-//! Not here: what is done to them (node).
+//! Not here: the commands themselves (`node`).
 
 use std::time::Duration;
 
@@ -8,10 +8,11 @@ use kv_proto::pb::admin::v1::{Node, NodeListing, NodeState, NodeStatus, ReplicaS
 use kv_view::human;
 use kv_view::nodes::{forecast, leaders, state_word};
 
-use crate::io::output::{self, Grid, Look, Text, Tone, toned};
+use crate::io::output::{self, Grid, Text, toned};
+use crate::io::style::{Style, Tone};
 use crate::io::values;
 
-/// What the catalog says, and whether the node answers.
+/// Returns the node's membership state, combined with its reachability and health.
 fn state(listing: &NodeListing) -> Text {
     let state = listing.node.as_ref().map_or(NodeState::Unspecified, |node| node.state());
     let word = state_word(state);
@@ -26,23 +27,24 @@ fn state(listing: &NodeListing) -> Text {
     }
 }
 
-/// A weight in percent as people write it: `0.5`, `1`, `2`.
+/// Formats a weight in percent as a factor: `0.5`, `1`, `2`.
 pub(crate) fn factor(percent: u64) -> String {
-    let (whole, rest) = (percent / 100, percent % 100);
+    let whole = percent / 100;
+    let rest = percent % 100;
     if rest == 0 { whole.to_string() } else { format!("{whole}.{rest:02}").trim_end_matches('0').to_owned() }
 }
 
-/// Of a node.
+/// Formats the node's weight.
 pub(crate) fn weight(node: &Node) -> String {
     factor(if node.weight == 0 { 100 } else { node.weight.into() })
 }
 
-/// Of a node, if it has one.
+/// Formats the node's zone, or a placeholder if it has none.
 pub(crate) fn zone(node: &Node) -> String {
     if node.zone.is_empty() { human::NOTHING.to_owned() } else { values::show(node.zone.as_bytes()) }
 }
 
-/// `node list`.
+/// Builds the table of `node list`.
 pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
     let mut grid = Grid::new(&[
         ">NODE",
@@ -60,7 +62,7 @@ pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
     ]);
     for listing in nodes {
         let node = listing.node.clone().unwrap_or_default();
-        let told = |read: &dyn Fn(&NodeStatus) -> String| {
+        let cell = |read: &dyn Fn(&NodeStatus) -> String| {
             Text::from(listing.status.as_ref().map_or_else(|| human::NOTHING.to_owned(), read))
         };
         grid.row(vec![
@@ -69,11 +71,11 @@ pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
             state(listing),
             zone(&node).into(),
             weight(&node).into(),
-            told(&|status| leaders(&status.replicas).to_string()),
-            told(&|status| status.replicas.len().to_string()),
-            told(&|status| human::size(status.resident_bytes)),
-            told(&|status| human::size(status.disk_free_bytes)),
-            told(&|status| human::duration(Duration::from_secs(status.uptime_seconds))),
+            cell(&|status| leaders(&status.replicas).to_string()),
+            cell(&|status| status.replicas.len().to_string()),
+            cell(&|status| human::size(status.resident_bytes)),
+            cell(&|status| human::size(status.disk_free_bytes)),
+            cell(&|status| human::duration(Duration::from_secs(status.uptime_seconds))),
             node.http_address.as_str().into(),
             node.version.as_str().into(),
         ]);
@@ -81,8 +83,8 @@ pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
     grid
 }
 
-/// `node status`, for one node.
-pub(crate) fn describe(listing: &NodeListing, look: Look) -> String {
+/// Formats one node for `node status`.
+pub(crate) fn describe(listing: &NodeListing, style: Style) -> String {
     let node = listing.node.clone().unwrap_or_default();
     let mut facts = vec![
         ("Node", node.node_id.to_string(), Tone::Plain),
@@ -93,22 +95,23 @@ pub(crate) fn describe(listing: &NodeListing, look: Look) -> String {
         ("Joined", human::moment(node.joined_ms), Tone::Plain),
     ];
     match &listing.status {
-        None => facts.push(("Silent", listing.unreachable_reason.clone(), Tone::Bad)),
-        Some(status) => facts.extend(told(status)),
+        None => facts.push(("Unreachable", listing.unreachable_reason.clone(), Tone::Bad)),
+        Some(status) => facts.extend(status_facts(status)),
     }
-    let mut text = output::facts(&facts, look);
+    let mut text = output::facts(&facts, style);
     if let Some(status) = listing.status.as_ref().filter(|status| !status.replicas.is_empty()) {
         text.push('\n');
-        text.push_str(&replica_table(&status.replicas).render(look));
+        text.push_str(&replica_table(&status.replicas).render(style));
     }
     text.trim_end().to_owned()
 }
 
-fn told(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
-    let (free, total) = (human::size(status.disk_free_bytes), human::size(status.disk_total_bytes));
+fn status_facts(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
+    let free = human::size(status.disk_free_bytes);
+    let total = human::size(status.disk_total_bytes);
     let needed = match status.disk_free_min_bytes {
         0 => String::new(),
-        bytes => format!("; writes take {}", human::size(bytes)),
+        bytes => format!("; writes require {}", human::size(bytes)),
     };
     let leads = if status.may_lead {
         ("yes".to_owned(), Tone::Plain)
@@ -121,7 +124,7 @@ fn told(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
         .map(|peer| match peer.round_trip_us {
             _ if !peer.connected => format!("{} (not connected)", peer.node_id),
             0 => peer.node_id.to_string(),
-            micros => format!("{} ({} there and back)", peer.node_id, human::duration(Duration::from_micros(micros))),
+            micros => format!("{} ({} round trip)", peer.node_id, human::duration(Duration::from_micros(micros))),
         })
         .collect();
     vec![
@@ -132,7 +135,7 @@ fn told(status: &NodeStatus) -> Vec<(&'static str, String, Tone)> {
         ),
         ("Version", status.version.clone(), Tone::Plain),
         ("Memory", human::size(status.resident_bytes), Tone::Plain),
-        ("Processor", format!("{} since start", human::seconds(status.processor_seconds)), Tone::Plain),
+        ("CPU time", format!("{} since start", human::seconds(status.processor_seconds)), Tone::Plain),
         ("Disk", format!("{free} of {total} free in {}{needed}", status.data_dir), Tone::Plain),
         ("Forecast", forecast(status), Tone::Plain),
         (
@@ -167,7 +170,7 @@ fn replica_table(replicas: &[ReplicaStatus]) -> Grid {
         ">FLUSHED?",
         ">PURGED?",
         ">SIZE",
-        "ASLEEP",
+        "HIBERNATED",
     ]);
     for replica in replicas {
         grid.row(vec![
@@ -249,12 +252,12 @@ mod tests {
 NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTTP            VERSION
    1  127.0.0.1:7001  active        1         2  48.0 MiB   60.0 GiB  1h 1m  127.0.0.1:7101  0.1.0
    2  127.0.0.1:7002  down          -         -         -          -      -  127.0.0.1:7102  0.1.0";
-        assert_eq!(table(&[listing(1), dead]).render(Look::default()), expected);
+        assert_eq!(table(&[listing(1), dead]).render(Style::default()), expected);
     }
 
     #[test]
     fn the_list_fits_eighty_columns() {
-        let text = table(&[listing(1)]).render(Look { width: Some(80), colour: false });
+        let text = table(&[listing(1)]).render(Style { width: Some(80), colour: false });
         assert_eq!(text.lines().count(), 2, "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }
@@ -263,14 +266,14 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
     fn zones_and_weights_are_listed_where_any_node_has_them() {
         let mut nodes = [listing(1), listing(2)];
         nodes[1].node.as_mut().unwrap().weight = 50;
-        let text = table(&nodes).render(Look { width: Some(80), colour: false });
+        let text = table(&nodes).render(Style { width: Some(80), colour: false });
         assert!(text.contains("STATE   WEIGHT  LEADERS") && text.contains("active     0.5  "), "{text}");
         assert!(text.contains("active       1  "), "{text}");
         nodes[0].node.as_mut().unwrap().zone = "eu-1".into();
-        let text = table(&nodes).render(Look { width: Some(60), colour: false });
+        let text = table(&nodes).render(Style { width: Some(60), colour: false });
         assert!(text.contains("ZONE  WEIGHT") && text.contains("active  eu-1       1"), "{text}");
-        let text = describe(&nodes[1], Look::default());
-        assert!(text.contains("Zone       -\nWeight     0.5\n"), "{text}");
+        let text = describe(&nodes[1], Style::default());
+        assert!(text.contains("Zone      -\nWeight    0.5\n"), "{text}");
         assert_eq!(to_json(&nodes[1])["weight"], 0.5);
         assert_eq!([1, 7, 50, 100, 250, 10_000].map(factor), ["0.01", "0.07", "0.5", "1", "2.5", "100"]);
     }
@@ -280,15 +283,15 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
         let mut dead = listing(2);
         dead.status = None;
         dead.unreachable_reason = "connection refused".into();
-        let text = describe(&dead, Look::default());
-        assert!(text.ends_with("Silent   connection refused"), "{text}");
+        let text = describe(&dead, Style::default());
+        assert!(text.ends_with("Unreachable  connection refused"), "{text}");
     }
 
     #[test]
     fn a_leader_that_no_majority_answers_is_marked_and_not_counted() {
         let mut cut_off = listing(1);
         cut_off.status.as_mut().unwrap().replicas[0].no_quorum = true;
-        let text = describe(&cut_off, Look::default());
+        let text = describe(&cut_off, Style::default());
         assert!(text.contains("leader, no quorum") && text.contains("2 replicas, 0 of them leading"), "{text}");
         let json = to_json(&cut_off);
         assert_eq!((&json["replicas"][0]["role"], &json["replicas"][0]["no_quorum"]), (&json!("leader"), &json!(true)));

@@ -1,6 +1,7 @@
-//! `settings`: what nodes go by, and changing that for all of them while they run.
+//! `kvctl settings`: shows node settings, and overrides them for the whole cluster at runtime.
 
 use clap::Subcommand;
+use kv_proto::duration;
 use kv_proto::pb::admin::v1::{ListSettingsRequest, Setting, UpdateSettingsRequest};
 use kv_view::human;
 use kv_view::settings::{SettingChangeView, SettingView};
@@ -9,10 +10,11 @@ use serde_json::json;
 use crate::commands::cluster::dry_run::DryRun;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::Tone;
 use crate::io::values;
 
-/// `settings`.
+/// Arguments of `settings`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct SettingsArgs {
     #[command(subcommand)]
@@ -21,30 +23,30 @@ pub(crate) struct SettingsArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 enum SettingsCommand {
-    /// List those that can change while nodes run (the default)
+    /// List the settings that can change at runtime (default)
     #[command(visible_alias = "ls")]
     List {
-        /// Also those that take a restart, as the node has them that answers
+        /// Include settings that require a restart, with the values of the responding node
         #[arg(long)]
         all: bool,
     },
-    /// Print the value of one
+    /// Print the value of a setting
     Get {
-        /// As the list shows it
+        /// Setting name, from `settings list`
         name: String,
     },
-    /// Change some on all nodes, whatever those were started with
+    /// Change settings on all nodes, overriding their startup configuration
     Set {
-        /// As in slow_request=20ms; for one setting NAME VALUE will do
+        /// For example slow_request=20ms; a single setting can also be given as NAME VALUE
         #[arg(required = true, value_name = "NAME=VALUE")]
         settings: Vec<String>,
         #[command(flatten)]
         trial: DryRun,
     },
-    /// Have each node go by what it was started with again
+    /// Remove cluster-wide overrides, so that each node uses its startup configuration
     #[command(visible_alias = "unset")]
     Reset {
-        /// As the list shows them
+        /// Setting names, from `settings list`
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         #[command(flatten)]
@@ -53,15 +55,15 @@ enum SettingsCommand {
 }
 
 impl Context {
-    /// `settings ...`.
+    /// Runs `settings`.
     pub(crate) async fn settings(&self, args: &SettingsArgs) -> Result<Exit, Failure> {
         match args.command.clone().unwrap_or(SettingsCommand::List { all: false }) {
             SettingsCommand::List { all } => {
                 let (node, mut settings) = self.settings_of_node().await?;
                 settings.retain(|setting| all || setting.live);
-                let whose = if all { format!("as node {node} has them:\n") } else { String::new() };
-                self.output.show(json!({ "node": node, "settings": settings }), |look| {
-                    format!("{whose}{}", table(&settings).render(look))
+                let heading = if all { format!("settings of node {node}:\n") } else { String::new() };
+                self.output.show(json!({ "node": node, "settings": settings }), |style| {
+                    format!("{heading}{}", table(&settings).render(style))
                 })?;
             }
             SettingsCommand::Get { name } => {
@@ -73,7 +75,7 @@ impl Context {
                     })?;
                 self.output.show(json!({ "node": node, "settings": [setting] }), |_| setting.value.clone())?;
                 if setting.origin != "cluster" {
-                    self.output.note(&format!("as node {node} has it"));
+                    self.output.note(&format!("value on node {node}"));
                 }
             }
             SettingsCommand::Set { settings, trial } => {
@@ -87,26 +89,40 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// The node that answered, and its settings.
+    /// Returns the ID and the settings of the responding node.
     pub(crate) async fn settings_of_node(&self) -> Result<(u64, Vec<SettingView>), Failure> {
         let listed = self.admin().list_settings(ListSettingsRequest {}).await;
         let listed = listed.map_err(|error| error.read("list settings"))?;
         Ok((listed.node_id, listed.settings.iter().map(SettingView::of).collect()))
     }
 
+    /// Warns about duration settings that were given with the unit `M`.
+    async fn warn_about_months(&self, assigned: &[Setting]) {
+        for Setting { name, value } in assigned {
+            let Some(warning) = duration::months_warning(value) else { continue };
+            // `30M` is also a valid size. The setting's default shows which of the two it takes.
+            let (_, settings) = self.settings_of_node().await.unwrap_or_default();
+            let setting = settings.iter().find(|setting| setting.name == name.replace('-', "_"));
+            if setting.is_some_and(|setting| setting.default != "0" && duration::parse(&setting.default).is_ok()) {
+                self.output.alert(&format!("warning: {warning}"));
+            }
+        }
+    }
+
     async fn update_settings(&self, request: UpdateSettingsRequest, trial: DryRun) -> Result<(), Failure> {
         let admin = self.placement(trial).await?;
-        let changed = self.place(trial, "change settings", admin.update_settings(request.clone())).await?;
+        let changed = self.submit_change(trial, "change settings", admin.update_settings(request.clone())).await?;
+        self.warn_about_months(&request.set).await;
         let changes: Vec<_> = changed.changes.iter().map(SettingChangeView::of).collect();
         self.output.show(json!({ "dry_run": trial.dry_run, "changes": changes }), |_| {
             let nothing = trial.dry_run.then(|| "nothing was changed".to_owned());
-            told(&request, &changes).into_iter().chain(nothing).collect::<Vec<_>>().join("\n")
+            describe_changes(&request, &changes).into_iter().chain(nothing).collect::<Vec<_>>().join("\n")
         })
     }
 }
 
-/// A line for each setting that was named.
-fn told(request: &UpdateSettingsRequest, changes: &[SettingChangeView]) -> Vec<String> {
+/// Returns one result line for each setting in the request.
+fn describe_changes(request: &UpdateSettingsRequest, changes: &[SettingChangeView]) -> Vec<String> {
     let line = |name: &str, value: Option<&str>| {
         let name = name.replace('-', "_");
         match (changes.iter().find(|change| change.name == name), value) {
@@ -114,9 +130,11 @@ fn told(request: &UpdateSettingsRequest, changes: &[SettingChangeView]) -> Vec<S
                 format!("{name}: {} -> {}", shown(before), shown(after))
             }
             (Some(same), Some(_)) => format!("{name} is {} already; this sets it for the cluster", shown(&same.after)),
-            (Some(same), None) => format!("{name} stays {}; this leaves it to each node", shown(&same.after)),
+            (Some(same), None) => {
+                format!("{name} stays {}; this removes the cluster-wide override", shown(&same.after))
+            }
             (None, Some(value)) => format!("{name} is {} already", shown(value)),
-            (None, None) => format!("{name} is left to each node already"),
+            (None, None) => format!("{name} has no cluster-wide override"),
         }
     };
     let set = request.set.iter().map(|setting| line(&setting.name, Some(&setting.value)));

@@ -1,6 +1,7 @@
-//! `shard`: list, describe, and the commands that cut shards and change replicas and leaders.
+//! `kvctl shard`: lists, splits and merges shards, and changes their replicas and leaders. A shard is a key range with
+//! its own Raft group.
 //!
-//! Not here: following the actions these commands start (action), how shards are shown (shard_view), what they cost (top).
+//! Not here: waiting for these changes (`action`), formatting (`shard_view`), shard load (`shard_top`).
 
 use clap::Subcommand;
 use kv_client::Admin;
@@ -14,15 +15,15 @@ use kv_view::shards::leader_of;
 use kv_view::shards::{CheckView, ShardView};
 use serde_json::json;
 
-use crate::commands::cluster::action::Waiting;
+use crate::commands::cluster::action::WaitArgs;
 use crate::commands::cluster::dry_run::DryRun;
 use crate::commands::cluster::shard_top::TopArgs;
 use crate::commands::cluster::shard_view;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::Tone;
+use crate::io::style::Tone;
 
-/// `shard`.
+/// Subcommands of `shard`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ShardCommand {
     /// List shards with leader, replicas and lag
@@ -34,117 +35,117 @@ pub(crate) enum ShardCommand {
     },
     /// Show a shard's range and the state of each replica
     Describe {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
     },
-    /// Show the busiest shards, with their busiest keys and what helps
+    /// Show the busiest shards, their hot keys, and advice
     Top(TopArgs),
-    /// Cut a shard in two; no data moves
+    /// Split a shard in two; no data moves
     Split {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
-        /// The first key of the new shard, in --key-encoding; in a hash keyspace it begins with that key's slot. Without it both halves are
-        /// equally large
+        /// First key of the new shard, in --key-encoding; a hash keyspace splits at that key's slot. Default: split
+        /// into halves of equal size
         #[arg(long, value_name = "KEY")]
         at: Option<String>,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
-    /// Join a shard with the one after it, which ceases to exist
+    /// Merge the next shard into this one
     Merge {
-        /// As `shard list` shows it: the one that stays
+        /// ID of the shard that remains, from `shard list`
         shard: u64,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
     /// Move a replica from one node to another
     Move {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
-        /// The node that gives its replica up
+        /// Source node
         #[arg(long, value_name = "NODE")]
         from: u64,
-        /// The node that gets one
+        /// Target node
         #[arg(long, value_name = "NODE")]
         to: u64,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
     /// Compare the content of all replicas (exit code 0 or 5)
     Check {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
     },
-    /// Hand leadership to another replica
+    /// Transfer leadership to another replica
     TransferLeader {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
-        /// To the replica on this node; without it, to the one that is most caught up
+        /// Node of the new leader. Default: the most up-to-date replica
         #[arg(long, value_name = "NODE")]
         to: Option<u64>,
     },
     /// Add a learner: a replica that does not vote
     AddLearner {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
-        /// Where
+        /// Node to add the learner on
         #[arg(long)]
         node: u64,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
-    /// Make a caught-up learner a voter
+    /// Promote a caught-up learner to a voter
     Promote {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
-        /// Where the learner is
+        /// Node that hosts the learner
         #[arg(long)]
         node: u64,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
     /// Set the voters to exactly the replicas on these nodes
     ChangeVoters {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
         /// Nodes of all voters
         #[arg(long, value_name = "NODE,...", value_delimiter = ',', required = true)]
         nodes: Vec<u64>,
-        /// Switch a named check off: "quorum" allows fewer voters than the keyspace asks for
+        /// Skip a safety check: "quorum" allows fewer voters than the keyspace's replica count
         #[arg(long, value_name = "CHECK", value_parser = crate::io::values::lowercase)]
         force: Vec<String>,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
     /// Remove the replica on a node
     RemoveReplica {
-        /// As `shard list` shows it
+        /// Shard ID, from `shard list`
         shard: u64,
-        /// Where the replica is
+        /// Node that hosts the replica
         #[arg(long)]
         node: u64,
-        /// Switch a named check off: "quorum" allows fewer voters than the keyspace asks for
+        /// Skip a safety check: "quorum" allows fewer voters than the keyspace's replica count
         #[arg(long, value_name = "CHECK", value_parser = crate::io::values::lowercase)]
         force: Vec<String>,
         #[command(flatten)]
-        plan: Plan,
+        options: ShardChangeArgs,
     },
 }
 
-/// For every change of a shard.
+/// Options shared by the commands that change a shard.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(crate) struct Plan {
-    /// Only if the shard is still at this epoch; 0 does not check
+pub(crate) struct ShardChangeArgs {
+    /// Apply only if the shard is still at this epoch; 0 skips the check
     #[arg(long, default_value_t = 0)]
     epoch: u64,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitArgs,
     #[command(flatten)]
     trial: DryRun,
 }
 
 impl Context {
-    /// `shard ...`.
+    /// Runs `shard`.
     pub(crate) async fn shard(&self, command: &ShardCommand) -> Result<Exit, Failure> {
         match command {
             ShardCommand::List { of } => self.list_shards(of.as_deref().unwrap_or_default()).await,
@@ -152,48 +153,53 @@ impl Context {
             ShardCommand::Check { shard } => self.check_shard(*shard).await,
             ShardCommand::TransferLeader { shard, to } => self.transfer_leader(*shard, *to).await,
             ShardCommand::Top(args) => self.busiest_shards(args).await,
-            ShardCommand::Split { shard, at, plan } => self.split_shard(*shard, at.as_deref(), *plan).await,
-            ShardCommand::Merge { shard, plan } => self.merge_shards(*shard, *plan).await,
-            ShardCommand::Move { plan, .. }
-            | ShardCommand::AddLearner { plan, .. }
-            | ShardCommand::Promote { plan, .. }
-            | ShardCommand::ChangeVoters { plan, .. }
-            | ShardCommand::RemoveReplica { plan, .. } => {
-                let admin = self.placement(plan.trial).await?;
-                let (doing, answer) = self.change_replicas(&admin, command, *plan).await;
-                self.begun(&doing, answer?, *plan).await
+            ShardCommand::Split { shard, at, options } => self.split_shard(*shard, at.as_deref(), *options).await,
+            ShardCommand::Merge { shard, options } => self.merge_shards(*shard, *options).await,
+            ShardCommand::Move { options, .. }
+            | ShardCommand::AddLearner { options, .. }
+            | ShardCommand::Promote { options, .. }
+            | ShardCommand::ChangeVoters { options, .. }
+            | ShardCommand::RemoveReplica { options, .. } => {
+                let admin = self.placement(options.trial).await?;
+                let (doing, result) = self.change_replicas(&admin, command, *options).await;
+                self.finish_change(&doing, result?, *options).await
             }
         }
     }
 
-    async fn split_shard(&self, shard: u64, at: Option<&str>, plan: Plan) -> Result<Exit, Failure> {
+    async fn split_shard(&self, shard: u64, at: Option<&str>, options: ShardChangeArgs) -> Result<Exit, Failure> {
         let at = at.map(|key| self.key(key)).transpose()?;
         if at.as_ref().is_some_and(|key| key.is_empty()) {
-            return Err(Failure::usage("--at is empty: no shard can begin there")
-                .advise("leave it out to have both halves equally large"));
+            return Err(Failure::usage("--at is empty: a split point must be a non-empty key")
+                .advise("omit --at to split into halves of equal size"));
         }
-        let request = SplitShardRequest { shard_id: shard, at: at.unwrap_or_default(), epoch: plan.epoch };
+        let request = SplitShardRequest { shard_id: shard, at: at.unwrap_or_default(), epoch: options.epoch };
         let doing = format!("split shard {shard}");
-        let admin = self.placement(plan.trial).await?;
-        let begun = self.place(plan.trial, &doing, admin.split_shard(request)).await?;
-        self.begun(&doing, begun.action, plan).await
+        let admin = self.placement(options.trial).await?;
+        let response = self.submit_change(options.trial, &doing, admin.split_shard(request)).await?;
+        self.finish_change(&doing, response.action, options).await
     }
 
-    async fn merge_shards(&self, shard: u64, plan: Plan) -> Result<Exit, Failure> {
-        let request = MergeShardsRequest { shard_id: shard, epoch: plan.epoch };
-        let doing = format!("join shard {shard} with the next one");
-        let admin = self.placement(plan.trial).await?;
-        let begun = self.place(plan.trial, &doing, admin.merge_shards(request)).await?;
-        self.begun(&doing, begun.action, plan).await
+    async fn merge_shards(&self, shard: u64, options: ShardChangeArgs) -> Result<Exit, Failure> {
+        let request = MergeShardsRequest { shard_id: shard, epoch: options.epoch };
+        let doing = format!("merge shard {shard} with the next one");
+        let admin = self.placement(options.trial).await?;
+        let response = self.submit_change(options.trial, &doing, admin.merge_shards(request)).await?;
+        self.finish_change(&doing, response.action, options).await
     }
 
-    /// Follows the action that a change began, or says what it would be.
-    async fn begun(&self, doing: &str, action: Option<Action>, plan: Plan) -> Result<Exit, Failure> {
-        let action = action.ok_or_else(|| Failure::unavailable("the node named no action").doing(doing))?;
-        if plan.trial.dry_run {
+    /// Waits for the action that a change started, or prints it after a dry run.
+    async fn finish_change(
+        &self,
+        doing: &str,
+        action: Option<Action>,
+        options: ShardChangeArgs,
+    ) -> Result<Exit, Failure> {
+        let action = action.ok_or_else(|| Failure::unavailable("the response contains no action").doing(doing))?;
+        if options.trial.dry_run {
             return self.show_planned(doing, &action).await;
         }
-        self.finish_action(action, plan.waiting).await
+        self.finish_action(action, options.waiting).await
     }
 
     async fn list_shards(&self, keyspace: &str) -> Result<Exit, Failure> {
@@ -203,12 +209,12 @@ impl Context {
         let json = json!({
             "shards": shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect::<Vec<_>>()
         });
-        self.output.show(json, |look| {
+        self.output.show(json, |style| {
             if shards.is_empty() {
                 return "no shards".to_owned();
             }
-            let table = shard_view::table(&shards, &kinds).render(look);
-            let legend = shard_view::legend(&shards).map(|legend| format!("\n\n{}", look.paint(&legend, Tone::Dim)));
+            let table = shard_view::table(&shards, &kinds).render(style);
+            let legend = shard_view::legend(&shards).map(|legend| format!("\n\n{}", style.paint(&legend, Tone::Dim)));
             table + &legend.unwrap_or_default()
         })?;
         Ok(Exit::Ok)
@@ -218,7 +224,7 @@ impl Context {
         let listing = self.one_shard(shard).await?;
         let kinds = self.kinds().await?;
         let json = json!({ "shard": ShardView::of(&listing, &kinds) });
-        self.output.show(json, |look| shard_view::describe(&listing, &kinds, look))?;
+        self.output.show(json, |style| shard_view::describe(&listing, &kinds, style))?;
         Ok(Exit::Ok)
     }
 
@@ -254,8 +260,8 @@ impl Context {
         };
         say(&equal, "equal");
         say(&wrong, "wrong, quarantined and being replaced");
-        say(&undecided, "different, and no majority tells which is right");
-        say(&missing, "not known yet; a large replica takes its time, shard describe tells later");
+        say(&undecided, "different, with no majority to decide which is correct");
+        say(&missing, "pending; large replicas take longer, so check shard describe later");
         self.output.show(json, |_| format!("shard {shard} at index {}\n{}", found.index, lines.join("\n")))?;
         Ok(if wrong.is_empty() && undecided.is_empty() { Exit::Ok } else { Exit::Problems })
     }
@@ -270,58 +276,72 @@ impl Context {
         let text = match from {
             0 => format!("node {leader} leads shard {shard}"),
             from if from == leader => format!("node {leader} leads shard {shard}, as before"),
-            from => format!("node {leader} leads shard {shard}; before, node {from} did"),
+            from => format!("node {leader} leads shard {shard}; the previous leader was node {from}"),
         };
         let json = json!({ "shard": shard, "leader_node": leader, "previous_leader_node": from });
         self.output.show(json, |_| text)?;
         Ok(Exit::Ok)
     }
 
-    /// What is attempted, and the action that the cluster began.
+    /// Submits a replica change. Returns a description for messages, and the action that the cluster started.
     async fn change_replicas(
         &self,
         admin: &Admin<Latest>,
         command: &ShardCommand,
-        Plan { epoch, trial, .. }: Plan,
+        ShardChangeArgs { epoch, trial, .. }: ShardChangeArgs,
     ) -> (String, Result<Option<Action>, Failure>) {
         match command {
             ShardCommand::Move { shard, from, to, .. } => {
-                let (shard_id, from_node_id, to_node_id) = (*shard, *from, *to);
+                let shard_id = *shard;
+                let from_node_id = *from;
+                let to_node_id = *to;
                 let request = MoveReplicaRequest { shard_id, from_node_id, to_node_id, epoch };
                 let doing = format!("move shard {shard} from node {from} to node {to}");
-                let answer =
-                    self.place(trial, &doing, admin.move_replica(request)).await.map(|response| response.action);
-                (doing, answer)
+                let result = self
+                    .submit_change(trial, &doing, admin.move_replica(request))
+                    .await
+                    .map(|response| response.action);
+                (doing, result)
             }
             ShardCommand::AddLearner { shard, node, .. } => {
                 let request = AddLearnerRequest { shard_id: *shard, node_id: *node, epoch };
                 let doing = format!("add a learner of shard {shard} on node {node}");
-                let answer =
-                    self.place(trial, &doing, admin.add_learner(request)).await.map(|response| response.action);
-                (doing, answer)
+                let result =
+                    self.submit_change(trial, &doing, admin.add_learner(request)).await.map(|response| response.action);
+                (doing, result)
             }
             ShardCommand::Promote { shard, node, .. } => {
                 let request = PromoteLearnerRequest { shard_id: *shard, node_id: *node, epoch };
                 let doing = format!("promote the learner of shard {shard} on node {node}");
-                let answer =
-                    self.place(trial, &doing, admin.promote_learner(request)).await.map(|response| response.action);
-                (doing, answer)
+                let result = self
+                    .submit_change(trial, &doing, admin.promote_learner(request))
+                    .await
+                    .map(|response| response.action);
+                (doing, result)
             }
             ShardCommand::ChangeVoters { shard, nodes, force, .. } => {
-                let (shard_id, node_ids, force) = (*shard, nodes.clone(), force.clone());
+                let shard_id = *shard;
+                let node_ids = nodes.clone();
+                let force = force.clone();
                 let request = ChangeVotersRequest { shard_id, node_ids, epoch, force };
                 let doing = format!("change the voters of shard {shard}");
-                let answer =
-                    self.place(trial, &doing, admin.change_voters(request)).await.map(|response| response.action);
-                (doing, answer)
+                let result = self
+                    .submit_change(trial, &doing, admin.change_voters(request))
+                    .await
+                    .map(|response| response.action);
+                (doing, result)
             }
             ShardCommand::RemoveReplica { shard, node, force, .. } => {
-                let (shard_id, node_id, force) = (*shard, *node, force.clone());
+                let shard_id = *shard;
+                let node_id = *node;
+                let force = force.clone();
                 let request = RemoveReplicaRequest { shard_id, node_id, epoch, force };
                 let doing = format!("remove the replica of shard {shard} on node {node}");
-                let answer =
-                    self.place(trial, &doing, admin.remove_replica(request)).await.map(|response| response.action);
-                (doing, answer)
+                let result = self
+                    .submit_change(trial, &doing, admin.remove_replica(request))
+                    .await
+                    .map(|response| response.action);
+                (doing, result)
             }
             ShardCommand::List { .. }
             | ShardCommand::Describe { .. }

@@ -1,6 +1,6 @@
-//! `shard top`: which shards are busy, with which keys, and what helps.
+//! `kvctl shard top`: lists the busiest shards with their hot keys and advice.
 //!
-//! Not here: how much of a node that is, and what the cluster does about it (balance).
+//! Not here: load per node and the balancer's plan (`balance`).
 
 use kv_proto::pb::admin::v1::{KeyLoad, ListLoadsRequest, ShardLoad};
 use kv_view::human;
@@ -9,31 +9,32 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::Tone;
 use crate::io::values::{self, Encoding};
 
-/// `shard top`.
+/// Arguments of `shard top`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct TopArgs {
     /// Only this keyspace
     #[arg(value_name = "KEYSPACE")]
     of: Option<String>,
-    /// Most shards to show
+    /// Maximum number of shards to show
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
 }
 
 impl Context {
-    /// `shard top`.
+    /// Runs `shard top`.
     pub(crate) async fn busiest_shards(&self, args: &TopArgs) -> Result<Exit, Failure> {
         let request = ListLoadsRequest { keyspace: args.of.clone().unwrap_or_default(), limit: args.limit };
-        let listed = self.admin().list_loads(request).await.map_err(|error| error.read("list what shards cost"))?;
+        let listed = self.admin().list_loads(request).await.map_err(|error| error.read("list shard loads"))?;
         let json = json!({ "shards": listed.shards.iter().map(ShardLoadView::of).collect::<Vec<_>>() });
-        self.output.show(json, |look| {
+        self.output.show(json, |style| {
             if listed.shards.is_empty() {
-                return "nothing was read or written lately".to_owned();
+                return "no recent reads or writes".to_owned();
             }
-            table(&listed.shards, self.global.key_encoding).render(look)
+            table(&listed.shards, self.global.key_encoding).render(style)
         })?;
         Ok(Exit::Ok)
     }
@@ -71,7 +72,7 @@ fn table(shards: &[ShardLoad], encoding: Encoding) -> Grid {
     grid
 }
 
-/// `user:1 71 %, user:2 4 %`.
+/// Formats hot keys with their share of the load, as in `user:1 71 %, user:2 4 %`.
 fn busiest(keys: &[KeyLoad], encoding: Encoding) -> String {
     let key = |key: &KeyLoad| format!("{} {}", encoding.show(&key.key), human::percent(key.share));
     if keys.is_empty() { human::NOTHING.to_owned() } else { keys.iter().map(key).collect::<Vec<_>>().join(", ") }
@@ -86,7 +87,7 @@ mod tests {
     use kv_proto::pb::admin::v1::ReplicaLoad;
 
     use super::*;
-    use crate::io::output::Look;
+    use crate::io::style::Style;
 
     fn shards() -> [ShardLoad; 2] {
         let load = ReplicaLoad { writes: 1204.4, reads: 41_210.0, bytes: 9.5e6, cores: 1.312, cores_long: 1.2 };
@@ -120,9 +121,9 @@ SHARD  KEYSPACE  READS/S  WRITES/S  BYTES/S  CORES     SIZE  LEADER
     advice: one key takes 71 % of shard 12; read it with bounded staleness or
     spread it over several keys
     4  default         0       0.2      0 B   0.00        -       1";
-        let text = table(&shards(), Encoding::Utf8).render(Look { width: Some(80), colour: false });
+        let text = table(&shards(), Encoding::Utf8).render(Style { width: Some(80), colour: false });
         assert_eq!(text, expected);
-        let piped = table(&shards(), Encoding::Hex).render(Look::default());
+        let piped = table(&shards(), Encoding::Hex).render(Style::default());
         assert!(piped.lines().count() == 3 && piped.contains("757365723a31 71 %"), "{piped}");
     }
 

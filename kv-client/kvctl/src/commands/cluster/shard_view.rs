@@ -1,15 +1,16 @@
-//! How shards are shown: range, leader, replicas, lag.
+//! Formats shards for `kvctl shard list` and `kvctl shard describe`: key range, leader, replicas and replication lag.
 //!
-//! Not here: which shards and what is done to them (shard).
+//! Not here: the commands themselves (`shard`).
 
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
 use kv_view::human;
 use kv_view::shards::{Kinds, lacks_quorum, leader_of, range, role, status_of, worst_lag};
 
-use crate::io::output::{self, Grid, Look, Text, Tone, toned};
+use crate::io::output::{self, Grid, Text, toned};
+use crate::io::style::{Style, Tone};
 use crate::io::values;
 
-/// The role as people read it: a leader that no majority answers leads nobody.
+/// Formats a replica's role, flagging a leader that has lost its quorum.
 fn role_text(listing: &ShardListing, role: &str) -> Text {
     if role == "leader" && lacks_quorum(listing) {
         return toned("leader, no quorum", Tone::Bad);
@@ -26,12 +27,13 @@ fn role_tone(role: &str) -> Tone {
     }
 }
 
-/// How the leader is marked: `?` if no majority answers it.
+/// Returns `*`, or `?` if the leader has no quorum.
 fn leader_mark(listing: &ShardListing) -> &'static str {
     if lacks_quorum(listing) { "?" } else { "*" }
 }
 
-/// Nodes of the replicas: `1* 2 3`, with `*` the leader, `?` one that no majority answers, `+` a learner, `!` down.
+/// Formats the replicas' nodes, as in `1* 2 3`. `*` marks the leader, `?` a leader without quorum, `+` a learner, and
+/// `!` a replica that is down.
 fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
     let mut sorted: Vec<&Replica> = shard.replicas.iter().collect();
     sorted.sort_by_key(|replica| replica.node_id);
@@ -64,9 +66,9 @@ fn state(listing: &ShardListing) -> Text {
     toned(state, tone)
 }
 
-/// What the marks among the nodes mean that a healthy shard does not have.
+/// Explains the marks in the NODES column. Returns `None` if only `*` occurs.
 pub(crate) fn legend(shards: &[ShardListing]) -> Option<String> {
-    let known = [("?", "leads, but no majority answers it"), ("+", "a learner"), ("!", "down")];
+    let known = [("?", "leads without quorum"), ("+", "a learner"), ("!", "down")];
     let nodes: String = shards
         .iter()
         .map(|listing| replicas(listing, &listing.shard.clone().unwrap_or_default()).text().to_owned())
@@ -76,7 +78,7 @@ pub(crate) fn legend(shards: &[ShardListing]) -> Option<String> {
     (!found.is_empty()).then(|| format!("Nodes: * leads, {}", found.join(", ")))
 }
 
-/// `shard list`.
+/// Builds the table of `shard list`.
 pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
     let mut grid = Grid::new(&[
         ">SHARD",
@@ -94,26 +96,26 @@ pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
     for listing in shards {
         let shard = listing.shard.clone().unwrap_or_default();
         let leader = leader_of(listing);
-        let told = |value: Option<String>| value.unwrap_or_else(|| human::NOTHING.to_owned());
+        let cell = |value: Option<String>| value.unwrap_or_else(|| human::NOTHING.to_owned());
         grid.row(vec![
             shard.shard_id.into(),
             values::show(listing.keyspace.as_bytes()).into(),
             range(&shard, kinds).into(),
-            told(leader.map(|leader| format!("{}{}", leader.node_id, if leader.no_quorum { "?" } else { "" }))).into(),
+            cell(leader.map(|leader| format!("{}{}", leader.node_id, if leader.no_quorum { "?" } else { "" }))).into(),
             replicas(listing, &shard),
             state(listing),
-            told(worst_lag(listing).map(human::grouped)).into(),
-            told(leader.map(|leader| human::size_on_disk(leader.data_bytes))).into(),
-            told(leader.map(|leader| leader.term.to_string())).into(),
-            told(leader.map(|leader| human::grouped(leader.applied_index))).into(),
+            cell(worst_lag(listing).map(human::grouped)).into(),
+            cell(leader.map(|leader| human::size_on_disk(leader.data_bytes))).into(),
+            cell(leader.map(|leader| leader.term.to_string())).into(),
+            cell(leader.map(|leader| human::grouped(leader.applied_index))).into(),
             shard.epoch.into(),
         ]);
     }
     grid
 }
 
-/// `shard describe`.
-pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, look: Look) -> String {
+/// Formats one shard for `shard describe`.
+pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, style: Style) -> String {
     let shard = listing.shard.clone().unwrap_or_default();
     let preferred = shard.replicas.iter().find(|replica| replica.replica_id == shard.preferred_leader_replica_id);
     let facts = [
@@ -126,17 +128,17 @@ pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, look: Look) -> Str
             leader_of(listing).map_or_else(
                 || "none".to_owned(),
                 |leader| {
-                    let unheard = if leader.no_quorum { ", which no majority answers" } else { "" };
-                    format!("node {} in term {}{unheard}", leader.node_id, leader.term)
+                    let quorum_note = if leader.no_quorum { ", without quorum" } else { "" };
+                    format!("node {} in term {}{quorum_note}", leader.node_id, leader.term)
                 },
             ),
         ),
         ("State", state(listing).text().to_owned()),
         ("Prefers", preferred.map_or_else(|| human::NOTHING.to_owned(), |replica| format!("node {}", replica.node_id))),
     ];
-    let mut text = output::facts(&facts.map(|(name, value)| (name, value, Tone::Plain)), look);
+    let mut text = output::facts(&facts.map(|(name, value)| (name, value, Tone::Plain)), style);
     text.push('\n');
-    text.push_str(&replica_table(listing, &shard).render(look));
+    text.push_str(&replica_table(listing, &shard).render(style));
     text
 }
 
@@ -154,7 +156,7 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
         ">PURGED?",
         ">LAG",
         ">SIZE",
-        "ASLEEP?",
+        "HIBERNATED?",
     ]);
     for replica in &shard.replicas {
         let status = status_of(listing, replica);
@@ -249,12 +251,12 @@ mod tests {
         let expected = "\
 SHARD  KEYSPACE  RANGE         LEADER  NODES       STATE    LAG     SIZE  TERM  APPLIED  EPOCH
     4  default   slots 0-8191       1  1* 2 3! 4+  serving  900  5.0 MiB     7    1,200      3";
-        assert_eq!(table(&[listing()], &kinds()).render(Look::default()), expected);
+        assert_eq!(table(&[listing()], &kinds()).render(Style::default()), expected);
     }
 
     #[test]
     fn the_description_shows_each_replica() {
-        let text = describe(&listing(), &kinds(), Look { width: Some(80), colour: false });
+        let text = describe(&listing(), &kinds(), Style { width: Some(80), colour: false });
         let expected = "\
 Shard     4
 Keyspace  default
@@ -281,12 +283,9 @@ NODE  REPLICA  VOTES  ROLE      TERM   LAST  APPLIED  LAG     SIZE
         let expected = "\
 SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TERM  APPLIED  EPOCH
     4  default   slots 0-8191      1?  1? 2! 3! 4+  no quorum  900  5.0 MiB     7    1,200      3";
-        assert_eq!(table(&[listing.clone()], &kinds()).render(Look::default()), expected);
-        let text = describe(&listing, &kinds(), Look::default());
-        assert!(
-            text.contains("Leader    node 1 in term 7, which no majority answers\nState     no quorum\n"),
-            "{text}"
-        );
+        assert_eq!(table(&[listing.clone()], &kinds()).render(Style::default()), expected);
+        let text = describe(&listing, &kinds(), Style::default());
+        assert!(text.contains("Leader    node 1 in term 7, without quorum\nState     no quorum\n"), "{text}");
         assert!(text.contains("leader, no quorum"), "{text}");
         let json = to_json(&listing, &kinds());
         assert_eq!(
@@ -304,7 +303,7 @@ SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TER
         listing.replicas[0].no_quorum = true;
         listing.replicas[1].role = "leader".into();
         listing.replicas[1].term = 8;
-        assert!(table(&[listing.clone()], &kinds()).render(Look::default()).contains(" 1 2* 3! 4+  serving"));
+        assert!(table(&[listing.clone()], &kinds()).render(Style::default()).contains(" 1 2* 3! 4+  serving"));
         assert_eq!(to_json(&listing, &kinds())["no_quorum"], false);
     }
 

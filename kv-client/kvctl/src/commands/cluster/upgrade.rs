@@ -1,6 +1,7 @@
-//! `upgrade`: which feature level the cluster is at, and raising it once every node runs a newer build.
+//! `kvctl upgrade`: shows and raises the feature level, the cluster version that enables new formats after a rolling
+//! upgrade.
 //!
-//! Not here: when a level comes into force (kv-node, controller).
+//! Not here: deciding when a level takes effect (kv-node's `controller`).
 
 use std::time::Duration;
 
@@ -16,22 +17,22 @@ use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, Text};
 
-/// Nodes note a level and the cluster takes it within a few of these.
-const POLL: Duration = Duration::from_millis(100);
+/// Interval between polls while nodes record the new level and the cluster activates it.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// `upgrade`.
+/// Subcommands of `upgrade`.
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
     /// Show the feature level, and whether an upgrade can be finished
     Status,
-    /// Use what all nodes' builds know; no node can go back to an earlier build then
+    /// Raise the feature level to the highest that all nodes support; nodes cannot be downgraded afterwards
     Finish,
 }
 
 /// The feature levels of a cluster.
-struct Levels {
+struct FeatureLevels {
     in_force: u32,
-    /// On its way if it is higher.
+    /// The pending level, if higher than the active one.
     next: u32,
     nodes: Vec<Member>,
 }
@@ -40,39 +41,40 @@ struct Member {
     id: u64,
     address: String,
     version: String,
-    /// The newest that its build knows, and that its data folder may be used at; None if it does not answer.
+    /// The highest level that the node's build supports, and the level recorded in its data directory. `None` if the
+    /// node is unreachable.
     levels: Option<(u32, u32)>,
 }
 
 impl Context {
-    /// `upgrade ...`.
+    /// Runs `upgrade`.
     pub(crate) async fn upgrade(&self, command: &UpgradeCommand) -> Result<Exit, Failure> {
         if matches!(command, UpgradeCommand::Finish) {
             let request = FinishUpgradeRequest {};
             let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
             let until = Instant::now() + self.global.timeout;
             while self.feature_levels().await?.0 < asked.next_feature_level {
-                if Instant::now() + POLL > until {
-                    let why = format!("feature level {} is on its way, and not in force yet", asked.next_feature_level);
+                if Instant::now() + POLL_INTERVAL > until {
+                    let why = format!("feature level {} is pending and not active yet", asked.next_feature_level);
                     return Err(Failure::unavailable(why).advise("kvctl upgrade status shows what it waits for"));
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         let levels = self.levels().await?;
-        self.output.show(levels.json(), |look| format!("{}\n\n{}", levels.account(), levels.table().render(look)))?;
+        self.output.show(levels.json(), |style| format!("{}\n\n{}", levels.summary(), levels.table().render(style)))?;
         Ok(Exit::Ok)
     }
 
-    async fn levels(&self) -> Result<Levels, Failure> {
+    async fn levels(&self) -> Result<FeatureLevels, Failure> {
         let (in_force, next) = self.feature_levels().await?;
         let nodes = self.nodes().await?;
         let state = |listing: &NodeListing| listing.node.as_ref().map_or(NodeState::Removed, |node| node.state());
         let members = nodes.iter().filter(|listing| !matches!(state(listing), NodeState::Removed | NodeState::Lost));
-        Ok(Levels { in_force, next, nodes: members.map(member).collect() })
+        Ok(FeatureLevels { in_force, next, nodes: members.map(member).collect() })
     }
 
-    /// That in force, and the next one.
+    /// Returns the active and the pending feature level.
     async fn feature_levels(&self) -> Result<(u32, u32), Failure> {
         let catalog =
             self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read("read the catalog"))?;
@@ -93,43 +95,46 @@ fn member(listing: &NodeListing) -> Member {
     }
 }
 
-impl Levels {
-    /// Where the cluster stands, and what there is to do.
-    fn account(&self) -> String {
+impl FeatureLevels {
+    /// Summarizes the state of the upgrade and the next step.
+    fn summary(&self) -> String {
         let Self { in_force, next, nodes } = self;
-        let those = |is_meant: &dyn Fn(&Member) -> bool| {
-            let ids: Vec<u64> = nodes.iter().filter(|node| is_meant(node)).map(|node| node.id).collect();
+        let nodes_where = |predicate: &dyn Fn(&Member) -> bool| {
+            let ids: Vec<u64> = nodes.iter().filter(|node| predicate(node)).map(|node| node.id).collect();
             (!ids.is_empty()).then(|| human::nodes(&ids))
         };
-        let is_silent = |node: &Member| node.levels.is_none();
+        let is_unreachable = |node: &Member| node.levels.is_none();
         let at = format!("The cluster is at feature level {in_force}");
         if next > in_force {
             let lacks = |node: &Member| node.levels.is_none_or(|(_, noted)| noted < *next);
-            return match those(&lacks) {
-                Some(who) => format!("{at}, {next} is on its way: it waits for {who}."),
-                None => format!("{at}, {next} is on its way."),
+            return match nodes_where(&lacks) {
+                Some(who) => format!("{at}; level {next} is pending and waits for {who}."),
+                None => format!("{at}; level {next} is pending."),
             };
         }
         let newest = nodes.iter().filter_map(|node| node.levels).map(|(known, _)| known).max().unwrap_or(FIRST);
         if newest <= *in_force
-            && let Some(who) = those(&is_silent)
+            && let Some(who) = nodes_where(&is_unreachable)
         {
-            return format!("{at}, the newest that the nodes which answer know; {who} may know more.");
+            return format!("{at}, the highest that the reachable nodes support; {who} may support a higher one.");
         }
         if newest <= *in_force {
-            return format!("{at}, the newest that its nodes know: there is nothing to finish.");
+            return format!("{at}, the highest that its nodes support: there is nothing to finish.");
         }
-        if let Some(who) = those(&|node| node.levels.is_some_and(|(known, _)| known < newest)) {
-            return format!("{at}. Newer builds know {newest}: upgrade {who} too.");
+        if let Some(who) = nodes_where(&|node| node.levels.is_some_and(|(known, _)| known < newest)) {
+            return format!("{at}. Newer builds support {newest}: upgrade {who} too.");
         }
-        if let Some(who) = those(&is_silent) {
-            return format!("{at}. Newer builds know {newest}: {who} must answer before the upgrade can be finished.");
+        if let Some(who) = nodes_where(&is_unreachable) {
+            return format!("{at}. Newer builds support {newest}: {who} must be reachable to finish the upgrade.");
         }
-        format!("{at}, and every node knows {newest}: `kvctl upgrade finish` raises it. No node can go back then.")
+        format!(
+            "{at}, and every node supports {newest}: `kvctl upgrade finish` raises it. Nodes cannot be downgraded \
+         afterwards."
+        )
     }
 
     fn table(&self) -> Grid {
-        let mut grid = Grid::new(&[">NODE", "ADDRESS", "VERSION", ">LEVEL KNOWN", ">LEVEL NOTED"]);
+        let mut grid = Grid::new(&[">NODE", "ADDRESS", "VERSION", ">SUPPORTED LEVEL", ">RECORDED LEVEL"]);
         for node in &self.nodes {
             let level =
                 |level: Option<u32>| Text::from(level.map_or_else(|| human::NOTHING.to_owned(), |l| l.to_string()));
@@ -168,22 +173,22 @@ mod tests {
 
     #[test]
     fn the_account_says_what_is_left_to_do() {
-        let account = |in_force, next, levels: [Option<(u32, u32)>; 3]| {
+        let summary = |in_force, next, levels: [Option<(u32, u32)>; 3]| {
             let member = |(id, levels)| Member { id, address: String::new(), version: String::new(), levels };
-            Levels { in_force, next, nodes: (1..).zip(levels).map(member).collect() }.account()
+            FeatureLevels { in_force, next, nodes: (1..).zip(levels).map(member).collect() }.summary()
         };
         let [old, new, noted] = [Some((2, 2)), Some((3, 2)), Some((3, 3))];
         let cases = [
-            (account(2, 2, [old; 3]), "level 2, the newest that its nodes know"),
-            (account(2, 2, [old, None, old]), "the nodes which answer know; node 2 may know more"),
-            (account(2, 2, [new, old, old]), "Newer builds know 3: upgrade nodes 2 and 3 too."),
-            (account(2, 2, [new, None, new]), "node 2 must answer before"),
-            (account(2, 2, [new; 3]), "every node knows 3: `kvctl upgrade finish` raises it"),
-            (account(2, 3, [noted, new, None]), "3 is on its way: it waits for nodes 2 and 3."),
-            (account(2, 3, [noted; 3]), "3 is on its way."),
+            (summary(2, 2, [old; 3]), "level 2, the highest that its nodes support"),
+            (summary(2, 2, [old, None, old]), "the reachable nodes support; node 2 may support a higher one"),
+            (summary(2, 2, [new, old, old]), "Newer builds support 3: upgrade nodes 2 and 3 too."),
+            (summary(2, 2, [new, None, new]), "node 2 must be reachable to finish"),
+            (summary(2, 2, [new; 3]), "every node supports 3: `kvctl upgrade finish` raises it"),
+            (summary(2, 3, [noted, new, None]), "3 is pending and waits for nodes 2 and 3."),
+            (summary(2, 3, [noted; 3]), "3 is pending."),
         ];
-        for (account, expected) in cases {
-            assert!(account.contains(expected), "{account}");
+        for (summary, expected) in cases {
+            assert!(summary.contains(expected), "{summary}");
         }
     }
 }

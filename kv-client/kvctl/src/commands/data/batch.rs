@@ -1,13 +1,15 @@
-//! `batch`: runs the writes of a file or of standard input, with a bar.
+//! `kvctl batch`: applies the puts and deletes in a file or on standard input, in bulk or as one atomic batch.
 //!
 //! Invariants:
-//! - writes of the same key are applied in the order of their lines;
-//! - a failure names the first line that is not known to be applied, from which the file can be run again.
+//! - writes to the same key are applied in line order;
+//! - a failure names the first line that is not known to be applied, from which the file can be resumed.
 //!
-//! Not here: the format of a line (`batch_format`), how a file is read (lines).
+//! Not here: the line format (`batch_format`), decoding the file (`lines`), sending groups of writes (kv-client's
+//! `bulk`).
 
 use std::path::PathBuf;
 
+use kv_client::latest::bulk::{self, GroupFailure, WriteGroup};
 use kv_client::{Batch, BatchResult};
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_view::human;
@@ -20,22 +22,16 @@ use crate::io::lifetime::Expiry;
 use crate::io::lines::Lines;
 use crate::io::progress::Progress;
 
-/// Writes sent at a time: spread over the shards they fill a log entry of each.
-const GROUP_OPERATIONS: usize = 2048;
-
-/// Bytes sent at a time, so that memory stays small whatever the file.
-const GROUP_BYTES: usize = BATCH_BYTES_MAX / 2;
-
-/// `batch`.
+/// Arguments of `batch`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = FORMAT)]
 pub(crate) struct BatchArgs {
     /// A file of writes; `-` for standard input
     file: PathBuf,
-    /// Apply all or nothing, at one moment; the keys may lie in any shards
+    /// Apply all writes atomically; the keys may span shards
     #[arg(long)]
     atomic: bool,
-    /// Begin at this line, to go on after a failure; those before it are not looked at
+    /// Skip to this line, to resume after a failure
     #[arg(long, value_name = "LINE", default_value_t = 1, conflicts_with = "atomic")]
     from_line: u64,
 }
@@ -44,51 +40,36 @@ const FORMAT: &str = "\
 Each line is one write, as words or as JSON:
   put KEY VALUE [--ttl 10s]
   del KEY
-  {\"key\": \"a\", \"value\": \"b\"}        key_base64 and value_base64 for other than text
+  {\"key\": \"a\", \"value\": \"b\"}        key_base64 and value_base64 for binary data
   {\"key\": \"a\", \"value\": \"b\", \"ttl_ms\": 10000}
   {\"op\": \"del\", \"key\": \"a\"}
-A word that holds blanks stands in quotes: '...' takes everything as it is, \"...\" knows \\n, \\t
-and \\xNN for any byte. A VALUE that is a JSON object or list needs none. Blank lines and lines
-that begin with # are skipped. An entry of scan -o json is a line.";
+Quote words that contain spaces: '...' is literal, and \"...\" supports \\n, \\t and \\xNN for any
+byte. A VALUE that is a JSON object or array needs no quotes. Empty lines and lines that begin
+with # are skipped. Each entry of scan -o json is a valid line.";
 
-/// Writes of consecutive lines.
-#[derive(Default)]
-struct Group {
-    operations: Vec<(u64, Operation)>,
-    bytes: usize,
+/// Consecutive writes, each with its line number.
+type Group = WriteGroup<(u64, Operation)>;
+
+fn add_writes(batch: Batch, group: &Group) -> Batch {
+    group.writes().iter().fold(batch, |batch, (_, operation)| match operation {
+        Operation::Put { key, value, expiry } => match *expiry {
+            None => batch.put(key.clone(), value.clone()),
+            Some(Expiry::After(ttl)) => batch.put_for(key.clone(), value.clone(), ttl),
+            Some(Expiry::At(time)) => batch.put_expiring(key.clone(), value.clone(), time),
+        },
+        Operation::Delete { key } => batch.delete(key.clone()),
+    })
 }
 
-impl Group {
-    fn is_full(&self) -> bool {
-        self.operations.len() >= GROUP_OPERATIONS || self.bytes >= GROUP_BYTES
-    }
-
-    fn push(&mut self, line: u64, operation: Operation) {
-        self.bytes += operation.len();
-        self.operations.push((line, operation));
-    }
-
-    fn batch(&self, batch: Batch) -> Batch {
-        self.operations.iter().fold(batch, |batch, (_, operation)| match operation {
-            Operation::Put { key, value, expiry } => match *expiry {
-                None => batch.put(key.clone(), value.clone()),
-                Some(Expiry::After(ttl)) => batch.put_for(key.clone(), value.clone(), ttl),
-                Some(Expiry::At(time)) => batch.put_expiring(key.clone(), value.clone(), time),
-            },
-            Operation::Delete { key } => batch.delete(key.clone()),
-        })
-    }
-}
-
-/// What was done so far.
+/// Counts of the writes applied so far.
 #[derive(Clone, Copy, Debug, Default)]
-struct Done {
+struct BatchCounts {
     applied: u64,
     deletes_that_found_a_key: u64,
 }
 
 impl Context {
-    /// `batch`.
+    /// Runs `batch`.
     pub(crate) async fn batch(&self, args: &BatchArgs) -> Result<Exit, Failure> {
         let mut lines = Lines::open(&args.file).await?;
         let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
@@ -96,79 +77,66 @@ impl Context {
             Some(whole) => Progress::bytes(&self.output, whole),
             None => Progress::endless(&self.output),
         };
-        let (mut group, mut done) = (Group::default(), Done::default());
+        let mut group = Group::default();
+        let mut counts = BatchCounts::default();
         lines.skip_to(args.from_line).await?;
         loop {
             let next = lines.next().await;
-            // What was read before a line that is at fault waits still.
-            let not_applied = group.operations.first().map_or(lines.number, |(line, _)| *line);
-            let Some(line) = next.map_err(|failure| unread(failure, &done, not_applied))? else { break };
-            let operation = parse(&line, encodings).map_err(|why| unread(lines.fault(&why), &done, not_applied))?;
+            // Buffered writes that precede an invalid line have not been sent yet.
+            let not_applied = group.writes().first().map_or(lines.number, |(line, _)| *line);
+            let Some(line) = next.map_err(|failure| invalid_line(failure, &counts, not_applied))? else { break };
+            let operation =
+                parse(&line, encodings).map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
             let Some(operation) = operation else { continue };
             let (key, value) = operation.row();
-            self.check_row_write(key, value).map_err(|why| unread(lines.fault(&why), &done, not_applied))?;
-            group.push(lines.number, operation);
+            self.check_row_write(key, value).map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
+            let bytes = operation.len();
+            group.push((lines.number, operation), bytes);
             if args.atomic {
                 within_one_batch(&group)?;
             } else if group.is_full() {
-                self.apply_group(&std::mem::take(&mut group), &mut done).await?;
-                progress.set(lines.read, format!("{} writes", human::grouped(done.applied)));
+                self.apply_group(&std::mem::take(&mut group), &mut counts).await?;
+                progress.set(lines.read, format!("{} writes", human::grouped(counts.applied)));
             }
         }
         if args.atomic {
-            self.apply_atomically(&group, &mut done).await?;
+            self.apply_atomically(&group, &mut counts).await?;
         } else {
-            self.apply_group(&group, &mut done).await?;
+            self.apply_group(&group, &mut counts).await?;
         }
         drop(progress);
-        let json = json!({ "applied": done.applied, "deleted": done.deletes_that_found_a_key, "atomic": args.atomic });
+        let json =
+            json!({ "applied": counts.applied, "deleted": counts.deletes_that_found_a_key, "atomic": args.atomic });
         let together = if args.atomic { " together" } else { "" };
-        self.output.show(json, |_| format!("{} applied{together}", human::count(count(done.applied), "write")))?;
+        self.output.show(json, |_| format!("{} applied{together}", human::count(count(counts.applied), "write")))?;
         Ok(Exit::Ok)
     }
 
-    async fn apply_atomically(&self, group: &Group, done: &mut Done) -> Result<(), Failure> {
-        if group.operations.is_empty() {
+    async fn apply_atomically(&self, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {
+        if group.writes().is_empty() {
             return Ok(());
         }
-        let result = self.write("atomic batch", group.batch(self.here().batch())).await?;
-        add(done, &result, group.operations.len());
+        let result = self.write("atomic batch", add_writes(self.here().batch(), group)).await?;
+        add(counts, &result, group.writes().len());
         Ok(())
     }
 
-    async fn apply_group(&self, group: &Group, done: &mut Done) -> Result<(), Failure> {
-        if group.operations.is_empty() {
+    async fn apply_group(&self, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {
+        if group.writes().is_empty() {
             return Ok(());
         }
-        let first = group.operations.first().map_or(0, |(line, _)| *line);
-        self.if_stopped(stopped(Failure::interrupted_write("batch"), done, first));
-        let spread = group.batch(self.here().batch()).spread();
-        let parts = spread.await.map_err(|error| stopped(error.write("batch"), done, first))?;
-        let mut worst: Option<(u64, Failure)> = None;
-        for part in parts {
-            match &part.result {
-                Ok(result) => add(done, result, part.operations.len()),
-                Err(error) => {
-                    let lines = part.operations.iter().filter_map(|position| group.operations.get(*position));
-                    let line = lines.map(|(line, _)| *line).min().unwrap_or(first);
-                    let failure = error.write("batch");
-                    let is_worse = worst.as_ref().is_none_or(|(_, known)| known.exit != Exit::Unknown);
-                    let earliest = worst.as_ref().map_or(line, |(known, _)| line.min(*known));
-                    worst = match worst {
-                        Some((_, known)) if !is_worse => Some((earliest, known)),
-                        Some(_) | None => Some((earliest, failure)),
-                    };
-                }
-            }
+        let first = group.writes().first().map_or(0, |(line, _)| *line);
+        self.if_stopped(with_resume_hint(Failure::interrupted_write("batch"), counts, first));
+        let report = bulk::send(add_writes(self.here().batch(), group).spread()).await;
+        counts.applied += report.applied;
+        counts.deletes_that_found_a_key += report.deleted;
+        if let Some(GroupFailure { index, error }) = report.failure {
+            let line = group.writes().get(index).map_or(first, |(line, _)| *line);
+            return Err(with_resume_hint(error.write("batch"), counts, line));
         }
-        match worst {
-            Some((line, failure)) => Err(stopped(failure, done, line)),
-            None => {
-                let next = group.operations.last().map_or(0, |(line, _)| *line + 1);
-                self.if_stopped(stopped(Failure::interrupted("interrupted"), done, next));
-                Ok(())
-            }
-        }
+        let next = group.writes().last().map_or(0, |(line, _)| *line + 1);
+        self.if_stopped(with_resume_hint(Failure::interrupted("interrupted"), counts, next));
+        Ok(())
     }
 }
 
@@ -176,37 +144,39 @@ fn count(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-fn add(done: &mut Done, result: &BatchResult, operations: usize) {
+fn add(counts: &mut BatchCounts, result: &BatchResult, operations: usize) {
     if let BatchResult::Applied { deleted, .. } = result {
-        done.applied += operations as u64;
-        done.deletes_that_found_a_key += u64::from(*deleted);
+        counts.applied += operations as u64;
+        counts.deletes_that_found_a_key += u64::from(*deleted);
     }
 }
 
-/// Says what stands where a line cannot be read: whoever leaves it out must not leave out those before it.
-fn unread(failure: Failure, done: &Done, line: u64) -> Failure {
-    if done.applied == 0 {
-        return failure.advise("nothing was applied, the lines before it neither");
+/// Adds a hint to the error for an invalid line, so that the user does not skip the unsent lines before it when
+/// resuming.
+fn invalid_line(failure: Failure, counts: &BatchCounts, line: u64) -> Failure {
+    if counts.applied == 0 {
+        return failure.advise("nothing was applied, including the preceding lines");
     }
-    stopped(failure, done, line)
+    with_resume_hint(failure, counts, line)
 }
 
-/// Says what stands and how to go on.
-fn stopped(failure: Failure, done: &Done, line: u64) -> Failure {
-    if failure.exit == Exit::Usage && done.applied == 0 {
+/// Adds a hint with the number of applied writes and the line to resume from.
+fn with_resume_hint(failure: Failure, counts: &BatchCounts, line: u64) -> Failure {
+    if failure.exit == Exit::Usage && counts.applied == 0 {
         return failure;
     }
-    let applied = human::count(count(done.applied), "write");
-    failure.advise(format!("{applied} applied for certain; writes are repeatable: go on with --from-line {line}"))
+    let applied = human::count(count(counts.applied), "write");
+    failure.advise(format!("at least {applied} applied; writes are idempotent: resume with --from-line {line}"))
 }
 
-/// Refuses early what the cluster would refuse late.
+/// Checks the cluster's batch limits before the whole file is read.
 fn within_one_batch(group: &Group) -> Result<(), Failure> {
-    let (operations, bytes) = (group.operations.len(), group.bytes);
+    let operations = group.writes().len();
+    let bytes = group.bytes();
     if operations > BATCH_OPERATIONS_MAX || bytes > BATCH_BYTES_MAX {
         let limit = format!("{BATCH_OPERATIONS_MAX} writes and {}", human::size(BATCH_BYTES_MAX as u64));
         return Err(Failure::usage(format!("an atomic batch holds at most {limit}"))
-            .advise("leave --atomic out to apply the writes in many batches"));
+            .advise("omit --atomic to apply the writes in several batches"));
     }
     Ok(())
 }
@@ -217,9 +187,9 @@ mod tests {
 
     #[test]
     fn after_a_failure_it_says_what_stands_and_where_to_go_on() {
-        let done = Done { applied: 1000, deletes_that_found_a_key: 0 };
-        let failure = stopped(Failure::unavailable("no leader"), &done, 1001);
-        assert!(failure.json().to_string().contains("1,000 writes applied for certain"));
+        let counts = BatchCounts { applied: 1000, deletes_that_found_a_key: 0 };
+        let failure = with_resume_hint(Failure::unavailable("no leader"), &counts, 1001);
+        assert!(failure.json().to_string().contains("at least 1,000 writes applied"));
         assert!(failure.json().to_string().contains("--from-line 1001"));
     }
 
@@ -227,7 +197,7 @@ mod tests {
     fn an_atomic_batch_over_the_limit_is_refused_before_it_is_sent() {
         let mut group = Group::default();
         for line in 0..=BATCH_OPERATIONS_MAX as u64 {
-            group.push(line, Operation::Delete { key: "k".into() });
+            group.push((line, Operation::Delete { key: "k".into() }), 1);
         }
         assert_eq!(within_one_batch(&group).unwrap_err().exit, Exit::Usage);
     }

@@ -1,6 +1,6 @@
-//! `cas`: writes or deletes a key if it is as expected.
+//! `kvctl cas`: compare-and-set, which writes or deletes one key if its value, version or existence matches.
 //!
-//! Not here: conditions on several keys (kv-client, batch).
+//! Not here: conditions on several keys (kv-client's `batch`).
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use crate::io::exit::{Exit, Failure};
 use crate::io::lifetime::Lifetime;
 use crate::io::values::{self, ValueSource};
 
-/// `cas`.
+/// Arguments of `cas`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     override_usage = "kvctl cas [OPTIONS] <KEY> <--expect V | --expect-file F | --version N | --absent | --exists> \
@@ -24,42 +24,42 @@ pub(crate) struct CasArgs {
     /// The key, in --key-encoding
     key: String,
     #[command(flatten)]
-    expected: Expected,
+    expected: CasCondition,
     #[command(flatten)]
-    change: Change,
+    change: CasWrite,
     #[command(flatten)]
     lifetime: Lifetime,
 }
 
-/// What the key must be.
+/// The condition that the key must meet.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Expected {
-    /// Only if it holds this value, in --value-encoding
+struct CasCondition {
+    /// Require this value, in --value-encoding
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     expect: Option<String>,
-    /// Only if it holds what is in this file
+    /// Require the value in this file
     #[arg(long, value_name = "FILE")]
     expect_file: Option<PathBuf>,
-    /// Only if it was last written as this version
+    /// Require this version
     #[arg(long)]
     version: Option<u64>,
-    /// Only if it does not exist
+    /// Require that the key does not exist
     #[arg(long)]
     absent: bool,
-    /// Only if it exists
+    /// Require that the key exists
     #[arg(long)]
     exists: bool,
 }
 
-/// What becomes of it.
+/// The write to apply if the condition holds.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct Change {
+struct CasWrite {
     /// Write this value, in --value-encoding; `-` reads standard input
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     set: Option<String>,
-    /// Write what is in this file
+    /// Write the contents of this file
     #[arg(long, value_name = "FILE")]
     set_file: Option<PathBuf>,
     /// Delete the key
@@ -68,23 +68,24 @@ struct Change {
 }
 
 impl Context {
-    /// `cas`.
+    /// Runs `cas`.
     pub(crate) async fn cas(&self, args: &CasArgs) -> Result<Exit, Failure> {
         let encoding = self.global.value_encoding;
         let key = self.key(&args.key)?;
         let shown = self.show_key(&key);
-        let (wanted, change) = (&args.expected, &args.change);
+        let condition = &args.expected;
+        let change = &args.change;
         let begin = self.here().compare_and_set(key.clone());
-        let expecting = if let Some(version) = wanted.version {
+        let expecting = if let Some(version) = condition.version {
             begin.expect_version(Timestamp(version))
-        } else if wanted.absent {
+        } else if condition.absent {
             begin.expect_absent()
-        } else if wanted.exists {
+        } else if condition.exists {
             begin.expect_exists()
-        } else if let Some(value) = &wanted.expect {
+        } else if let Some(value) = &condition.expect {
             begin.expect_value(encoding.decode("value", value)?)
         } else {
-            let source = ValueSource { value: None, value_file: wanted.expect_file.clone() };
+            let source = ValueSource { value: None, value_file: condition.expect_file.clone() };
             begin.expect_value(source.read(encoding).await?)
         };
         let write = if change.delete {
@@ -98,7 +99,7 @@ impl Context {
         };
         self.check_lease(args.lifetime.lease).await?;
         let write = match args.lifetime {
-            Lifetime { until: Some(moment), .. } => write.expires_at(moment),
+            Lifetime { until: Some(time), .. } => write.expires_at(time),
             Lifetime { ttl: Some(ttl), .. } => write.ttl(ttl),
             Lifetime { lease: Some(lease), .. } => write.lease(lease),
             Lifetime { ttl: None, until: None, lease: None } => write,

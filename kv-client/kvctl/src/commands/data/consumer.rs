@@ -1,8 +1,10 @@
-//! `consumer`: reads changes as one of those who share them, and shows how far consumers have come.
+//! `kvctl consumer`: reads and manages consumer groups of the change stream. A group stores its position in the cluster
+//! and divides the keys into parts, each read by one member.
 //!
-//! Invariants: a change is acknowledged once it is printed, or the command that was run for it has succeeded.
+//! Invariants: delivery is at least once. A change is acknowledged only after it is printed or its command has
+//! succeeded.
 //!
-//! Not here: which member reads what (kv-client, consumer).
+//! Not here: assigning parts to members (kv-client's `consumer`).
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Delivery, Event, LockClaim};
+use kv_proto::timestamp;
 use kv_view::human;
 use serde_json::{Map, Value, json};
 
@@ -17,91 +20,95 @@ use crate::commands::data::job::{self, Job, Outcome};
 use crate::commands::data::watch;
 use crate::context::Context;
 use crate::context::signals::JobSignals;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Look, Text, Tone, facts, toned};
+use crate::io::output::{Grid, Text, facts, toned};
+use crate::io::style::{Style, Tone};
 use crate::io::values::{self, Encoding};
 
-/// `consumer`.
+/// Subcommands of `consumer`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ConsumerCommand {
-    /// List consumers
+    /// List consumer groups
     #[command(visible_alias = "ls")]
     List,
-    /// Show who reads which part of the keys, and what waits there
+    /// Show a group's members, and the reader and lag of each part
     Show {
-        /// As `consumer list` shows it
+        /// Consumer group name, from `consumer list`
         name: String,
     },
-    /// Print changes of keys, or run a command for each, and go on after them the next time
+    /// Print changes, or run a command for each, resuming from the group's saved position
     ///
-    /// Several processes that read under one name share the changes: all of a key come to one of them, in order. When one of them dies, the others get what
-    /// it had not finished.
+    /// Processes that read under the same name share the changes. All changes to one key go to one process, in order.
+    /// If a process dies, the others receive its unacknowledged changes.
     Read(ReadArgs),
-    /// Have a consumer go on with what changes from now on
+    /// Move a group's position to the present, skipping pending changes
     Reset {
-        /// As `consumer list` shows it
+        /// Consumer group name, from `consumer list`
         name: String,
-        /// Go on where a watch of the same keys had come to: it printed its position when it ended
+        /// Move to this position instead, as printed by a watch of the same keys
         #[arg(long, value_name = "POSITION")]
         from: Option<String>,
     },
-    /// Forget a consumer that nobody reads
+    /// Delete a group that has no active members
     #[command(visible_alias = "rm")]
     Delete {
-        /// As `consumer list` shows it
+        /// Consumer group name, from `consumer list`
         name: String,
     },
 }
 
-/// `consumer read`.
+/// Arguments of `consumer read`.
 #[derive(Clone, Debug, Args)]
 #[command(override_usage = "kvctl consumer read [OPTIONS] <NAME> [-- COMMAND...]")]
 pub(crate) struct ReadArgs {
-    /// Any name; a new one begins with what changes from now on
+    /// Consumer group name; a new group starts with the next change
     name: String,
-    /// All keys that begin so, in --key-encoding; default: what the consumer follows already, or all keys of the keyspace
+    /// Key prefix, in --key-encoding. Default: the group's existing prefix, or the whole keyspace
     #[arg(long, short)]
     prefix: Option<String>,
-    /// If it is new: begin where a watch of the same keys had come to, which printed its position when it ended
+    /// For a new group: start at this position, as printed by a watch of the same keys
     #[arg(long, value_name = "POSITION")]
     from: Option<String>,
-    /// If it is new: how many processes can share the changes
+    /// For a new group: the number of parts, which limits how many processes can share the changes
     #[arg(long, default_value = "8", value_parser = clap::value_parser!(u16).range(1..=256))]
     parts: u16,
-    /// End after so many changes
+    /// Exit after this many changes
     #[arg(long, short = 'n', value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// End once nothing has changed for so long
-    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    /// Exit after this long without a change
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     idle: Option<Duration>,
-    /// Who this is, for those who look; default: this machine and process
+    /// Name of this member in `consumer show`. Default: host name and process ID
     #[arg(long, value_name = "OWNER")]
     owner: Option<String>,
-    /// After so long without a sign of life others get its changes; at least 1s
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = kv_proto::duration::parse)]
+    /// How long this member may be unresponsive before others take over its parts; at least 1s
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
     lease: Duration,
-    /// What runs for each change, one after the other: KV_CHANGE is put or delete, KV_KEY the key in --key-encoding, KV_VERSION its version, and standard
-    /// input the value. If it fails, this ends with its exit code, and the change comes again
+    /// Command to run for each change, sequentially. It receives KV_CHANGE (put or delete), KV_KEY (in --key-encoding),
+    /// KV_VERSION, and the value on standard input. If it fails, kvctl exits with its exit code and the change is
+    /// redelivered
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 impl Context {
-    /// `consumer ...`.
+    /// Runs `consumer`.
     pub(crate) async fn consumer(&self, command: &ConsumerCommand) -> Result<Exit, Failure> {
         match command {
             ConsumerCommand::List => {
                 let all = self.here().consumers().await.map_err(|error| error.read("list consumers"))?;
                 let json = json!({ "consumers": all.iter().map(listing_json).collect::<Vec<_>>() });
-                self.output.show(json, |look| self.consumers_table(&all).render(look))?;
+                self.output.show(json, |style| self.consumers_table(&all).render(style))?;
             }
             ConsumerCommand::Show { name } => {
                 let state = self.here().consumer(name).state().await;
-                let state = state.map_err(|error| error.read(&format!("look at consumer {name}")))?;
+                let state = state.map_err(|error| error.read(&format!("get consumer {name}")))?;
                 let state = state.ok_or_else(|| unknown(name))?;
-                self.output.show(state_json(name, &state), |look| self.state_text(&state, look))?;
+                self.output.show(state_json(name, &state), |style| self.state_text(&state, style))?;
                 if state.parts.iter().any(|part| part.is_lost) {
-                    self.output.note(&format!("what a lost part missed is not known any more: {}", remedy(name)));
+                    self.output
+                        .note(&format!("the changes that a lost part missed were compacted: {}", reset_hint(name)));
                 }
             }
             ConsumerCommand::Read(args) => return self.consume(args).await,
@@ -111,8 +118,8 @@ impl Context {
                 if !self.write(&format!("reset consumer {name}"), consumer.reset()).await? {
                     return Err(unknown(name));
                 }
-                let begin = if from.is_some() { "after that position" } else { "with what changes from now on" };
-                self.output.show(json!({ "consumer": name }), |_| format!("consumer {name} goes on {begin}"))?;
+                let begin = if from.is_some() { "after that position" } else { "with the next change" };
+                self.output.show(json!({ "consumer": name }), |_| format!("consumer {name} continues {begin}"))?;
             }
             ConsumerCommand::Delete { name } => {
                 if !self.write(&format!("delete consumer {name}"), self.here().consumer(name).delete()).await? {
@@ -140,20 +147,26 @@ impl Context {
             consumer = consumer.after(watch::position(from)?);
         }
         if args.limit.is_some() || !args.command.is_empty() {
-            // What was not asked for any more, or not done, comes the next time.
+            // Take the smallest deliveries, so that changes beyond the limit or after a failure remain for the next
+            // run.
             consumer = consumer.full_at(1);
         }
         let consumer = tokio::select! {
             joined = consumer.into_future() => joined.map_err(|error| error.write(&format!("join consumer {}", args.name)))?,
             signal = signals.next() => return Ok(signal),
         };
-        self.output.note("reading; Ctrl-C ends it, and whoever reads next goes on from there");
-        let done = self.take_in(args, &consumer, signals).await;
+        self.output.note("reading; press Ctrl-C to stop, and the next reader resumes from there");
+        let done = self.process_deliveries(args, &consumer, signals).await;
         consumer.leave().await;
         done
     }
 
-    async fn take_in(&self, args: &ReadArgs, consumer: &Consumer, signals: &mut JobSignals) -> Result<Exit, Failure> {
+    async fn process_deliveries(
+        &self,
+        args: &ReadArgs,
+        consumer: &Consumer,
+        signals: &mut JobSignals,
+    ) -> Result<Exit, Failure> {
         let mut left = args.limit.unwrap_or(u64::MAX);
         'deliveries: while left > 0 {
             let next = tokio::select! {
@@ -163,11 +176,11 @@ impl Context {
             };
             let delivery = next.map_err(|error| {
                 let failure = error.read("read");
-                if error.is_position_collected() { failure.advise(remedy(&args.name)) } else { failure }
+                if error.is_position_collected() { failure.advise(reset_hint(&args.name)) } else { failure }
             })?;
             let events = delivery.events();
             if args.command.is_empty() {
-                self.show_changes((events, &[]), false, ("part", delivery.part().into()))?;
+                self.show_changes(events, &[], false, ("part", delivery.part().into()))?;
             }
             for event in events {
                 match self.run_for(args, &delivery, event, signals).await? {
@@ -175,7 +188,8 @@ impl Context {
                     Outcome::Exited(exit) | Outcome::Stopped(exit) => return Ok(exit),
                     Outcome::LockLost => {
                         self.output.note(
-                            "the lease was not renewed in time: the command was ended, and the change comes again",
+                            "the lease was not renewed in time: the command was terminated, and the change \
+                             will be redelivered",
                         );
                         continue 'deliveries;
                     }
@@ -184,7 +198,7 @@ impl Context {
             left = left.saturating_sub(u64::try_from(events.len()).unwrap_or(u64::MAX));
             match delivery.acknowledge().await {
                 Ok(()) => {}
-                // It was taken for dead, and may go on all the same.
+                // This member's lease had expired, but it can continue reading.
                 Err(error) if error.service().is_some_and(|error| error.reason() == "REFUSED") => {
                     self.output.note(&error.to_string());
                 }
@@ -194,7 +208,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// Runs a command, if there is one, for a change.
+    /// Runs the user's command for one change, if a command was given.
     async fn run_for(
         &self,
         args: &ReadArgs,
@@ -208,8 +222,10 @@ impl Context {
         let key = match self.global.key_encoding {
             Encoding::Utf8 if event.key().contains(&0) => {
                 let key = self.show_key(event.key());
-                return Err(Failure::usage(format!("key {key} holds a zero byte, which no variable can hold"))
-                    .advise("--key-encoding hex passes every key"));
+                return Err(Failure::usage(format!(
+                    "key {key} contains a zero byte, which an environment variable cannot hold"
+                ))
+                .advise("use --key-encoding hex, which supports every key"));
             }
             Encoding::Utf8 => OsStr::from_bytes(event.key()).to_owned(),
             Encoding::Hex | Encoding::Base64 => self.show_key(event.key()).into(),
@@ -242,15 +258,15 @@ impl Context {
         grid
     }
 
-    fn state_text(&self, state: &ConsumerState, look: Look) -> String {
+    fn state_text(&self, state: &ConsumerState, style: Style) -> String {
         let members: Vec<&str> = state.members.iter().map(|member| member.owner.as_str()).collect();
-        let members = if members.is_empty() { "nobody".to_owned() } else { members.join(", ") };
+        let members = if members.is_empty() { "none".to_owned() } else { members.join(", ") };
         let known = [("Reads", self.show_prefix(&state.prefix), Tone::Plain), ("Members", members, Tone::Plain)];
-        format!("{}\n{}", facts(&known, look), parts_table(&state.parts, human::now_ms()).render(look))
+        format!("{}\n{}", facts(&known, style), parts_table(&state.parts, timestamp::now_ms()).render(style))
     }
 }
 
-/// What waits in each part, and for whom.
+/// Builds the table of each part's reader and the age of its oldest pending change.
 fn parts_table(parts: &[ConsumerPart], now_ms: u64) -> Grid {
     let mut grid = Grid::new(&[">PART", "READER", ">WAITING"]);
     for (number, part) in (0_u64..).zip(parts) {
@@ -294,6 +310,6 @@ fn unknown(name: &str) -> Failure {
     Failure::no("NOT_FOUND", format!("there is no consumer {name}")).advise("kvctl consumer list shows the consumers")
 }
 
-fn remedy(name: &str) -> String {
-    format!("kvctl consumer reset {name} goes on from now; then read the keys for what it missed")
+fn reset_hint(name: &str) -> String {
+    format!("kvctl consumer reset {name} continues from now; then scan the keys to recover the missed state")
 }

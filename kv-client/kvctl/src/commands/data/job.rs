@@ -1,8 +1,9 @@
-//! Jobs: the commands that `lock`, `elect` and `consumer read` run under a lock, with all their descendants (docs/adr/0052).
+//! Jobs: the commands that `lock`, `elect` and `consumer read` run under a lock, with all their descendants
+//! (docs/adr/0052).
 //!
-//! kvctl starts a second copy of itself, the supervisor, which starts the command. kvctl sends it the lock's deadline after every
-//! renewal, so the job ends in time even if kvctl is suspended or killed. The command stays in kvctl's process group, and so uses
-//! the terminal as it would without kvctl.
+//! kvctl starts a second copy of itself, the supervisor, which starts the command. kvctl sends it the lock's deadline
+//! after every renewal, so the job ends in time even if kvctl is suspended or killed. The command stays in kvctl's
+//! process group, and so uses the terminal as it would without kvctl.
 //!
 //! Invariant: [`Job::run`] returns only after the job has ended, so its caller may release the lock.
 //!
@@ -25,7 +26,7 @@ use rustix::process::{Pid, Signal};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, ChildStdin, Command};
 
-use self::channel::{Cause, Channel, Deadline, Ending, Report, Request};
+use self::channel::{Cause, Channel, Deadline, JobExit, Report, Request};
 use self::schedule::GRACE_PERIOD;
 use self::terminal::Foreground;
 use crate::context::signals::JobSignals;
@@ -39,10 +40,10 @@ mod processes;
 mod terminal;
 mod channel;
 
-/// This program, even if an upgrade has replaced its file.
+/// The path of the running executable, which stays valid if an upgrade replaces its file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// This machine's name.
+/// The file that holds the host name.
 const HOST: &str = "/proc/sys/kernel/hostname";
 
 /// A job gets SIGTERM when only a sixth of its lease is left. By then one renewal has failed, and the next is overdue.
@@ -127,7 +128,7 @@ impl Job<'_> {
         channel: &mut Channel,
         signals: &mut JobSignals,
         signal: &mut Option<Exit>,
-    ) -> io::Result<Ending> {
+    ) -> io::Result<JobExit> {
         let mut command = None;
         let mut is_held = self.send_deadline(channel).await;
         loop {
@@ -177,7 +178,7 @@ async fn feed(stdin: Option<ChildStdin>, input: Bytes) -> Infallible {
     pending().await
 }
 
-/// This machine and process: the default owner of a lock.
+/// Returns the default owner name for locks: the host name and process ID.
 pub(crate) fn own_name() -> String {
     let host = std::fs::read_to_string(HOST).unwrap_or_default();
     format!("{} process {}", host.trim(), std::process::id()).trim().to_owned()

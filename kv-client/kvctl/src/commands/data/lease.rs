@@ -1,6 +1,7 @@
-//! `lease`: keys that live as long as somebody renews them.
+//! `kvctl lease`: grants, renews, lists and revokes leases. As in etcd, keys attached to a lease are deleted when it
+//! ends.
 //!
-//! Not here: writing such a key (data, lifetime).
+//! Not here: attaching a key to a lease (`put_get_del`, `lifetime`).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,66 +18,67 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::lifetime::{millis, parse_lease};
 use crate::io::output::Grid;
 
-/// A lease is renewed so many times while it lasts.
-const RENEWALS: u32 = 3;
+/// Number of renewals within one TTL.
+const RENEWALS_PER_TTL: u32 = 3;
 
-/// `lease`.
+/// Subcommands of `lease`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
     /// List leases
     #[command(visible_alias = "ls")]
     List,
-    /// Begin a lease; `put --lease` writes keys that live as long as it does
+    /// Create a lease; `put --lease` attaches keys to it
     Grant {
-        /// It lasts so long after it was renewed last; at least 1s
+        /// Time to live after each renewal; at least 1s
         #[arg(value_name = "DURATION", value_parser = parse_lease)]
         ttl: Duration,
-        /// Whose it is, for those who look
+        /// Owner name shown in `lease list`
         #[arg(long, default_value = "kvctl", value_name = "OWNER")]
         owner: String,
     },
-    /// Renew a lease until this command is ended
+    /// Renew a lease until stopped
     KeepAlive {
-        /// Its id
+        /// Lease ID
         id: LeaseId,
-        /// Renew it once
+        /// Renew once and exit
         #[arg(long)]
         once: bool,
     },
-    /// End a lease; what lives as long as it is deleted within about a second
+    /// Revoke a lease; its keys are deleted within about a second
     Revoke {
-        /// Its id
+        /// Lease ID
         id: LeaseId,
     },
 }
 
-fn none(id: LeaseId) -> Failure {
+fn not_found(id: LeaseId) -> Failure {
     Failure::no("LEASE_NOT_FOUND", format!("there is no lease {id} in this keyspace, or it has ended"))
-        .advise("kvctl lease list shows those there are, kvctl lease grant begins one")
+        .advise("kvctl lease list shows the leases; kvctl lease grant creates one")
 }
 
 impl Context {
-    /// Refuses to write a key that would vanish at once.
+    /// Checks that the lease exists, because a key attached to a missing lease would be deleted at once.
     pub(crate) async fn check_lease(&self, lease: Option<LeaseId>) -> Result<(), Failure> {
         let Some(id) = lease else { return Ok(()) };
-        let found = self.here().get(id.key()).await.map_err(|error| error.read(&format!("look for lease {id}")))?;
-        found.map(drop).ok_or_else(|| none(id))
+        let found = self.here().get(id.key()).await.map_err(|error| error.read(&format!("look up lease {id}")))?;
+        found.map(drop).ok_or_else(|| not_found(id))
     }
 
-    /// `lease ...`.
+    /// Runs `lease`.
     pub(crate) async fn lease(&self, command: &LeaseCommand) -> Result<Exit, Failure> {
-        let (here, mut is_told) = (self.here(), false);
+        let here = self.here();
+        let mut is_announced = false;
         match command {
             LeaseCommand::List => {
                 let leases = here.leases().await.map_err(|error| error.read("list leases"))?;
                 let json = json!({ "leases": leases.iter().map(to_json).collect::<Vec<_>>() });
-                self.output.show(json, |look| {
-                    if leases.is_empty() { "there are no leases".to_owned() } else { table(&leases).render(look) }
+                self.output.show(json, |style| {
+                    if leases.is_empty() { "there are no leases".to_owned() } else { table(&leases).render(style) }
                 })?;
             }
             LeaseCommand::Grant { ttl, owner } => {
                 let granted = here.lease(*ttl).owner(owner).grant().await;
-                let id = granted.map_err(|error| error.write("begin a lease"))?;
+                let id = granted.map_err(|error| error.write("grant a lease"))?;
                 self.output.show(json!({ "id": id.to_string(), "ttl_ms": millis(*ttl) }), |_| id.to_string())?;
             }
             LeaseCommand::KeepAlive { id, once } => {
@@ -84,27 +86,28 @@ impl Context {
                 loop {
                     let renewed = here.renew_lease(*id).await;
                     let renewed = renewed.map_err(|error| error.write(&format!("renew lease {id}")))?;
-                    let ttl = renewed.ok_or_else(|| none(*id))?;
+                    let ttl = renewed.ok_or_else(|| not_found(*id))?;
                     if *once {
                         let json = json!({ "id": id.to_string(), "ttl_ms": millis(ttl) });
-                        self.output.show(json, |_| format!("lease {id} lasts for {} more", human::left(ttl)))?;
+                        self.output.show(json, |_| format!("lease {id} is renewed for {}", human::left(ttl)))?;
                         break;
                     }
-                    if !std::mem::replace(&mut is_told, true) {
-                        self.output.note(&format!("renewing lease {id}; Ctrl-C ends that"));
+                    if !std::mem::replace(&mut is_announced, true) {
+                        self.output.note(&format!("renewing lease {id}; press Ctrl-C to stop"));
                     }
                     tokio::select! {
-                        () = sleep(ttl / RENEWALS) => {}
+                        () = sleep(ttl / RENEWALS_PER_TTL) => {}
                         signal = &mut stopped => return Ok(signal),
                     }
                 }
             }
             LeaseCommand::Revoke { id } => {
-                let revoked = here.revoke_lease(*id).await.map_err(|error| error.write(&format!("end lease {id}")))?;
+                let revoked =
+                    here.revoke_lease(*id).await.map_err(|error| error.write(&format!("revoke lease {id}")))?;
                 if !revoked {
-                    return Err(none(*id));
+                    return Err(not_found(*id));
                 }
-                self.output.show(json!({ "id": id.to_string() }), |_| format!("lease {id} has ended"))?;
+                self.output.show(json!({ "id": id.to_string() }), |_| format!("lease {id} is revoked"))?;
             }
         }
         Ok(Exit::Ok)
@@ -121,9 +124,10 @@ fn to_json(lease: &LeaseInfo) -> Value {
 }
 
 fn table(leases: &[LeaseInfo]) -> Grid {
-    let mut grid = Grid::new(&["ID", "OWNER", ">LASTS", ">LEFT"]);
+    let mut grid = Grid::new(&["ID", "OWNER", ">TTL", ">LEFT"]);
     for lease in leases {
-        let (ttl, left) = (human::left(lease.ttl), human::left(lease.left));
+        let ttl = human::left(lease.ttl);
+        let left = human::left(lease.left);
         grid.row(vec![lease.id.to_string().into(), lease.owner.clone().into(), ttl.into(), left.into()]);
     }
     grid

@@ -1,8 +1,8 @@
-//! `put`, `get`, `del`.
+//! `kvctl put`, `get` and `del`: write, read and delete single keys.
 //!
-//! Invariants: a value goes to a pipe or file byte for byte, to a terminal only if it is harmless there.
+//! Invariants: values go to pipes and files byte for byte; on a terminal, anything but plain text is escaped.
 //!
-//! Not here: conditional writes (cas), many keys (scan, batch).
+//! Not here: conditional writes (`cas`), bulk reads and writes (`scan`, `batch`).
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::io::lifetime::{self, Lifetime};
 use crate::io::output::{Format, Grid, Text};
 use crate::io::values::{self, Encoding, ValueSource};
 
-/// `put`.
+/// Arguments of `put`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(override_usage = "kvctl put [OPTIONS] <KEY> <VALUE | - | --value-file FILE>")]
 pub(crate) struct PutArgs {
@@ -33,7 +33,7 @@ pub(crate) struct PutArgs {
     lifetime: Lifetime,
 }
 
-/// `get`.
+/// Arguments of `get`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct GetArgs {
     /// The key, in --key-encoding
@@ -43,7 +43,7 @@ pub(crate) struct GetArgs {
     out: Option<PathBuf>,
 }
 
-/// `del`.
+/// Arguments of `del`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DelArgs {
     /// The keys, in --key-encoding
@@ -59,15 +59,16 @@ async fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 impl Context {
-    /// `put`.
+    /// Runs `put`.
     pub(crate) async fn put(&self, args: &PutArgs) -> Result<Exit, Failure> {
-        let (key, value) = (self.key(&args.key)?, args.value.read(self.global.value_encoding).await?);
+        let key = self.key(&args.key)?;
+        let value = args.value.read(self.global.value_encoding).await?;
         let shown = self.show_key(&key);
         self.check_row_write(&key, Some(&value)).map_err(Failure::usage)?;
         self.check_lease(args.lifetime.lease).await?;
         let put = self.here().put(key.clone(), value);
         let put = match args.lifetime {
-            Lifetime { until: Some(moment), .. } => put.expires_at(moment),
+            Lifetime { until: Some(time), .. } => put.expires_at(time),
             Lifetime { ttl: Some(ttl), .. } => put.ttl(ttl),
             Lifetime { lease: Some(lease), .. } => put.lease(lease),
             Lifetime { ttl: None, until: None, lease: None } => put,
@@ -80,7 +81,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// `get`.
+    /// Runs `get`.
     pub(crate) async fn get(&self, args: &GetArgs) -> Result<Exit, Failure> {
         let key = self.key(&args.key)?;
         let shown = self.show_key(&key);
@@ -118,12 +119,13 @@ impl Context {
             Format::Json => self.output.show(timed_json(entry, ttl, true).into(), |_| String::new()),
             Format::Table => {
                 let ttl = lifetime::left(ttl);
-                let (mut names, mut row) = (vec!["KEY", "VALUE", ">VERSION", "WRITTEN"], self.entry_row(entry));
+                let mut names = vec!["KEY", "VALUE", ">VERSION", "WRITTEN"];
+                let mut row = self.entry_row(entry);
                 names.extend(ttl.is_some().then_some(">TTL"));
                 row.extend(ttl.map(Text::from));
                 let mut grid = Grid::new(&names);
                 grid.row(row);
-                self.output.show(Value::Null, |look| grid.render(look))
+                self.output.show(Value::Null, |style| grid.render(style))
             }
             Format::Value => self.show_value(entry),
         }
@@ -135,11 +137,11 @@ impl Context {
             return self.output.raw(format!("{}\n", encoding.show(&entry.value)).as_bytes());
         }
         if !std::io::stdout().is_terminal() {
-            // Of many values each ends with its line, so that they can be told apart.
+            // A shell session prints many values, so separate them with newlines.
             let end: &[u8] = if self.session == Session::None { b"" } else { b"\n" };
             return self.output.raw(&[&entry.value, end].concat());
         }
-        if let Some(instead) = self.typed_instead(&entry.value) {
+        if let Some(instead) = self.redis_placeholder(&entry.value) {
             return self.output.raw(format!("{instead}\n").as_bytes());
         }
         match std::str::from_utf8(&entry.value) {
@@ -154,22 +156,26 @@ impl Context {
         }
     }
 
-    /// Key, value, version and when it was written.
+    /// Returns the table cells of an entry: key, value, version and write time.
     fn entry_row(&self, entry: &Entry) -> Vec<Text> {
         vec![
             self.show_key(&entry.key).into(),
-            self.typed_instead(&entry.value).unwrap_or_else(|| self.global.value_encoding.show(&entry.value)).into(),
+            self.redis_placeholder(&entry.value)
+                .unwrap_or_else(|| self.global.value_encoding.show(&entry.value))
+                .into(),
             entry.version.0.into(),
             written(entry.version.0).into(),
         ]
     }
 
-    /// `del`.
+    /// Runs `del`.
     pub(crate) async fn del(&self, args: &DelArgs) -> Result<Exit, Failure> {
         let keys = args.keys.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
         keys.iter().try_for_each(|key| self.check_row_write(key, None)).map_err(Failure::usage)?;
         let is_database = database(&self.global.keyspace).is_some();
-        let (mut lines, mut list, mut absent) = (Vec::new(), Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut list = Vec::new();
+        let mut absent = 0;
         for key in keys {
             let shown = self.show_key(&key);
             let former = if is_database { self.here().get(key.clone()).await.ok().flatten() } else { None };
@@ -192,19 +198,19 @@ impl Context {
     }
 }
 
-/// When a version was written: the clock part of its commit timestamp.
+/// Formats the wall-clock part of a version, which is its commit time.
 pub(crate) fn written(version: u64) -> String {
-    human::moment(version >> 16)
+    human::time(version >> 16)
 }
 
-/// An entry with what is left of its time.
+/// Returns an entry's JSON fields, including its remaining TTL.
 pub(crate) fn timed_json(entry: &Entry, ttl: TimeToLive, with_value: bool) -> Map<String, Value> {
     let mut json = entry_json(entry, with_value);
     lifetime::put_json(&mut json, ttl);
     json
 }
 
-/// As documented in docs/kvctl.md.
+/// Returns an entry's JSON fields, as documented in docs/json.md.
 pub(crate) fn entry_json(entry: &Entry, with_value: bool) -> Map<String, Value> {
     let mut json = Map::new();
     values::put_json(&mut json, "key", &entry.key);

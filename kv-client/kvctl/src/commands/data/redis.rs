@@ -1,8 +1,10 @@
-//! `redis`: runs a command of Redis, shows keys with their types, and looks at another server.
+//! `kvctl redis`: runs Redis commands against the cluster, lists Redis keys with their types, and checks an external
+//! Redis server for compatibility. Also keeps other commands from exposing or damaging the rows that store Redis
+//! collections.
 //!
-//! Not here: dumps whose values become JSON (import), what a command does (kv-values).
+//! Not here: importing a dump as JSON values (`transfer::import`), the implementation of Redis commands (kv-values).
 
-// Modules: the commands, then what they share.
+// The commands come first, then their shared modules.
 mod keys;
 mod check;
 pub(crate) mod import;
@@ -23,20 +25,20 @@ use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal
 use serde_json::json;
 
 pub(crate) use self::address::is_url;
-use self::kind::Kind;
+use self::kind::RedisType;
 use self::replies::{DATABASES, failure};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::values::{self, Encoding};
 
-/// How errors begin that are about the command line, not about the keys.
-const MISTAKES: [&str; 3] = ["ERR unknown subcommand", "ERR wrong number of arguments", "ERR syntax error"];
-const UNKNOWN: &str = "ERR unknown command";
+/// Prefixes of the Redis errors that count as usage errors.
+const USAGE_ERRORS: [&str; 3] = ["ERR unknown subcommand", "ERR wrong number of arguments", "ERR syntax error"];
+const UNKNOWN_COMMAND: &str = "ERR unknown command";
 
-/// Options of this tool that somebody may put behind the command, where they would be sent with it.
+/// kvctl options that a user might put after the Redis command, where they would become its arguments.
 const OPTIONS: [&str; 8] = ["-o", "-n", "--output", "--database", "--endpoints", "--timeout", "--context", "--trace"];
 
-/// `redis`.
+/// Arguments of `redis`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     arg_required_else_help = true,
@@ -46,70 +48,72 @@ pub(crate) struct RedisArgs {
     /// The database, 0 to 15
     #[arg(long, short = 'n', global = true, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..i64::from(DATABASES)))]
     database: u32,
-    /// Send also words that look like options of kvctl
+    /// Also send arguments that look like kvctl options
     #[arg(long)]
     as_is: bool,
     #[command(subcommand)]
-    own: Option<Own>,
-    /// A command of Redis and its arguments, as in LPUSH q a; options stand before it
+    subcommand: Option<RedisSubcommand>,
+    /// A Redis command and its arguments, such as LPUSH q a; put options before it
     #[arg(value_name = "COMMAND", trailing_var_arg = true)]
     words: Vec<OsString>,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
-enum Own {
-    /// A key's type, size and expiry, and its first elements
+enum RedisSubcommand {
+    /// Show a key's type, size, TTL and first elements
     Show(keys::ShowArgs),
-    /// List keys with type, size and expiry; KEYS in capitals is the command of Redis
+    /// List keys with type, size and TTL; uppercase KEYS runs the Redis command instead
     Keys(keys::KeysArgs),
-    /// Tell what of another server would not work here (exit code 0 or 5)
+    /// Check a Redis server for data and features that this cluster does not support (exit code 0 or 5)
     Check(check::CheckArgs),
 }
 
 impl Context {
-    /// `redis ...`.
+    /// Runs `redis`.
     pub(crate) async fn redis(&self, args: &RedisArgs) -> Result<Exit, Failure> {
         let redis = self.client.redis(args.database);
-        match &args.own {
-            Some(Own::Show(show)) => self.show_typed(&redis, show).await,
-            Some(Own::Keys(keys)) => self.list_typed(&redis, keys).await,
-            Some(Own::Check(check)) => self.check_redis(check).await,
+        match &args.subcommand {
+            Some(RedisSubcommand::Show(show)) => self.show_typed(&redis, show).await,
+            Some(RedisSubcommand::Keys(keys)) => self.list_typed(&redis, keys).await,
+            Some(RedisSubcommand::Check(check)) => self.check_redis(check).await,
             None => self.run_redis(&redis, args).await,
         }
     }
 
     async fn run_redis(&self, redis: &Redis, args: &RedisArgs) -> Result<Exit, Failure> {
         let words: Vec<Bytes> = args.words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let name =
-            words.first().ok_or_else(|| Failure::usage("no command given").advise("kvctl redis GET KEY, say"))?;
+        let name = words
+            .first()
+            .ok_or_else(|| Failure::usage("no command given").advise("for example: kvctl redis GET KEY"))?;
         if let Some(option) = words.iter().find_map(|word| option_in(word)).filter(|_| !args.as_is) {
-            return Err(Failure::usage(format!("{option} stands behind the command, and would be sent with it"))
-                .advise("put options before the command; --as-is there sends such words"));
+            return Err(Failure::usage(format!("{option} comes after the command and would be sent as its argument"))
+                .advise("put options before the command, or add --as-is before it to send such arguments"));
         }
         let doing = values::show(&name.to_ascii_uppercase());
         let reply = self.writing(&doing, redis.execute(words)).await.map_err(|error| refusal(&error, &doing))?;
-        // As redis-cli: bare where a program reads it.
+        // Like redis-cli, print raw output to a pipe.
         if self.global.output.is_none() && !std::io::stdout().is_terminal() {
             self.output.raw(&printed::bare(&reply))?;
         } else {
-            self.output.show(json!({ "reply": printed::json(&reply) }), |_| printed::for_people(&reply))?;
+            self.output.show(json!({ "reply": printed::json(&reply) }), |_| printed::formatted(&reply))?;
         }
         Ok(Exit::Ok)
     }
 
-    /// What to show in the place of a row that only the commands of Redis can read.
-    pub(crate) fn typed_instead(&self, value: &[u8]) -> Option<String> {
+    /// Returns the placeholder to show for a value that only Redis commands can read.
+    pub(crate) fn redis_placeholder(&self, value: &[u8]) -> Option<String> {
         if self.is_stray_collection(value) {
             return Some(format!("(Redis {}: readable only in a Redis database)", collection_type(value)?));
         }
-        let (database, kind) = (self.database_for_people()?, Kind::of_head(value)?);
+        let database = self.displayed_database()?;
+        let kind = RedisType::of_head(value)?;
         let chosen = if database == 0 { String::new() } else { format!(" -n {database}") };
         Some(format!("({}: kvctl redis{chosen} show KEY)", kind.name))
     }
 
-    /// Whether a value is a Redis collection outside a Redis database, as after a restore under another name.
+    /// Returns whether a value is a Redis collection outside a Redis database, as after a restore under another name.
     pub(crate) fn is_stray_collection(&self, value: &[u8]) -> bool {
-        self.is_for_people() && database(&self.global.keyspace).is_none() && collection_type(value).is_some()
+        self.hides_internals() && database(&self.global.keyspace).is_none() && collection_type(value).is_some()
     }
 
     /// Explains how to read such collections.
@@ -120,9 +124,10 @@ impl Context {
         );
     }
 
-    /// Whether tables leave this row out: a page of a value, or a remembered reply. A database that was restored under another name has them too.
-    pub(crate) fn is_inner_row(&self, key: &[u8]) -> bool {
-        self.is_for_people() && is_internal(key)
+    /// Returns whether tables hide this internal row: a page of a collection, or a cached reply. A database restored
+    /// under another name has such rows too.
+    pub(crate) fn is_hidden_row(&self, key: &[u8]) -> bool {
+        self.hides_internals() && is_internal(key)
     }
 
     /// Refuses a write that could damage a Redis value. `value` is None for a delete or a change of expiry.
@@ -131,12 +136,14 @@ impl Context {
         refusal.map_or(Ok(()), |why| Err(format!("key {} {why}", self.show_key(key))))
     }
 
-    /// Names the Redis keys, each with its keyspace, of which a backup lacks pages. Returns the exit code of the restore.
+    /// Names the Redis keys, each with its keyspace, of which a backup lacks pages. Returns the exit code of the
+    /// restore.
     pub(crate) fn report_unrestored(&self, keys: &[(String, Bytes)]) -> Exit {
         for (keyspace, key) in keys {
             let key = self.show_key(key);
             self.output.note(&format!(
-                "Redis key {key} of keyspace {keyspace} is left out: its pages are missing. Try an earlier backup"
+                "Redis key {key} of keyspace {keyspace} was skipped: its pages are missing. Try an earlier \
+                 backup"
             ));
         }
         if keys.is_empty() { Exit::Ok } else { Exit::Problems }
@@ -144,18 +151,18 @@ impl Context {
 
     /// Refuses to hand the head of a collection to a program or a file as if it were the key's value.
     pub(crate) fn check_plain_value(&self, key: &[u8], value: &[u8]) -> Result<(), Failure> {
-        let Some((database, kind)) = self.database_for_people().zip(collection_type(value)) else { return Ok(()) };
+        let Some((database, kind)) = self.displayed_database().zip(collection_type(value)) else { return Ok(()) };
         Err(Failure::no("WRONGTYPE", format!("key {} is a Redis {kind}, not a string", self.show_key(key)))
             .advise(format!("`kvctl redis -n {database} show KEY` shows it, and `kvctl export --prefix KEY` saves it")))
     }
 
-    /// The database that the keyspace is, unless somebody wants its rows as they are.
-    fn database_for_people(&self) -> Option<u32> {
-        database(&self.global.keyspace).filter(|_| self.is_for_people())
+    /// Returns the keyspace's Redis database number, unless the output shows raw rows.
+    fn displayed_database(&self) -> Option<u32> {
+        database(&self.global.keyspace).filter(|_| self.hides_internals())
     }
 
     /// JSON, hex and base64 show rows as they are stored.
-    fn is_for_people(&self) -> bool {
+    fn hides_internals(&self) -> bool {
         [self.global.key_encoding, self.global.value_encoding] == [Encoding::Utf8; 2] && !self.output.is_json()
     }
 }
@@ -168,11 +175,12 @@ fn option_in(word: &[u8]) -> Option<&'static str> {
 fn refusal(error: &RedisError, doing: &str) -> Failure {
     let begins = |start: &str| matches!(error, RedisError::Reply(text) if text.starts_with(start));
     let failure = failure(error, doing);
-    if begins(UNKNOWN) {
-        failure
-            .ending(Exit::Usage)
-            .advise("check its spelling; commands about a connection or a node, as MULTI and INFO, need redis-cli at the port for Redis")
-    } else if MISTAKES.into_iter().any(begins) {
+    if begins(UNKNOWN_COMMAND) {
+        failure.ending(Exit::Usage).advise(
+            "check the spelling; connection and server commands, such as MULTI and INFO, need redis-cli on \
+             the Redis port",
+        )
+    } else if USAGE_ERRORS.into_iter().any(begins) {
         failure.ending(Exit::Usage)
     } else {
         failure

@@ -1,8 +1,8 @@
-//! `scan`: lists keys, page by page.
+//! `kvctl scan`: lists keys by prefix, range or pattern, one page at a time.
 //!
-//! Invariants: memory holds about one page, however long the scan; a JSON document is written as it comes.
+//! Invariants: memory use stays at about one page for any scan, because even JSON output is streamed.
 //!
-//! Not here: pages and cursors themselves (kv-client, scan).
+//! Not here: pagination and cursors (kv-client's `scan`).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,102 +11,104 @@ use serde_json::Value;
 
 use crate::commands::data::put_get_del::{timed_json, written};
 use crate::context::Context;
-use crate::context::options::Promise;
+use crate::context::options::ConsistencyArg;
 use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::json::JSON_FORMAT;
 use crate::io::lifetime;
-use crate::io::output::{Grid, JSON_FORMAT, Text};
+use crate::io::output::{Grid, Text};
 use crate::io::values;
 use kv_view::human::{self, NOTHING};
 
-/// Rows that get a common column width, and entries asked for at once.
-const PAGE: usize = 1000;
+/// Number of entries requested at once, and printed with common column widths.
+const PAGE_ENTRIES: usize = 1000;
 
-/// Bytes of values after which rows are shown without waiting for a whole page.
-const SHOWN_BYTES: usize = 1 << 20;
+/// Buffered value bytes at which rows are printed without waiting for a full page.
+const BUFFER_BYTES_MAX: usize = 1 << 20;
 
-/// Characters of a value on a terminal; `get` shows all of it.
-const VALUE_SHOWN: usize = 60;
+/// Maximum number of characters shown of a value on a terminal. `get` shows the whole value.
+const VALUE_CHARS_MAX: usize = 60;
 
-/// `scan`.
+/// Arguments of `scan`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ScanArgs {
-    /// Only keys that begin so, in --key-encoding
+    /// Key prefix, in --key-encoding
     #[arg(long, short, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
-    /// Only keys like this: * is any text, ? one byte, [a-z] one of some, [^a-z] one of the others; \ takes the next as it is
+    /// Glob pattern: * matches any bytes, ? one byte, [a-z] a class, [^a-z] its complement; \ escapes the next
+    /// character
     #[arg(long = "match", value_name = "PATTERN")]
     pattern: Option<String>,
-    /// First key, inclusive
+    /// Start of the range, inclusive
     #[arg(long)]
     start: Option<String>,
-    /// Last key, exclusive
+    /// End of the range, exclusive
     #[arg(long)]
     end: Option<String>,
-    /// Most keys; the cursor for the rest is printed
+    /// Maximum number of keys; prints a cursor for the rest
     #[arg(long, short = 'n', value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Go on where a scan with the same bounds ended
+    /// Resume an earlier scan with the same bounds
     #[arg(long)]
     cursor: Option<String>,
-    /// Leave the values out
+    /// Omit values
     #[arg(long)]
     keys_only: bool,
 }
 
-/// Entries that are shown together, so that their columns are the same.
+/// Buffers entries so that they are printed with common column widths.
 #[derive(Default)]
-struct Waiting {
+struct RowBuffer {
     entries: Vec<(Entry, TimeToLive)>,
-    /// Of their values.
+    /// The total size of the buffered values.
     bytes: usize,
-    /// Entries shown before.
+    /// The number of entries already printed.
     printed: usize,
-    /// Whether a column says when keys expire: from the first that does.
+    /// Whether the TTL column is shown. It appears with the first key that expires.
     has_ttl: bool,
-    /// Rows of a database of Redis that are no keys, and were left out.
-    inner: usize,
+    /// The number of internal Redis rows that were hidden.
+    hidden: usize,
     /// Whether a Redis collection was found outside a Redis database.
     has_stray_collections: bool,
 }
 
 impl Context {
-    /// `scan`.
+    /// Runs `scan`.
     pub(crate) async fn scan(&self, args: &ScanArgs) -> Result<Exit, Failure> {
         let mut left = args.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
         let mut cursor = args.cursor.as_deref().map(decode_cursor).transpose()?;
         let scan = self.bounded_scan(args)?;
-        if cursor.is_some() && self.global.consistency == Promise::Now {
-            return Err(Failure::usage("a cursor goes on in the snapshot that its scan read, not in one of now")
+        if cursor.is_some() && self.global.consistency == ConsistencyArg::Now {
+            return Err(Failure::usage("--cursor must continue in the snapshot of its scan, not in snapshot:now")
                 .advise("repeat the command with --consistency snapshot:TIMESTAMP as that scan printed it"));
         }
         // All pages read one snapshot.
         let consistency = self.consistency().await?;
         let scan = scan.consistency(consistency);
-        let mut waiting = Waiting::default();
+        let mut buffer = RowBuffer::default();
         if self.output.is_json() {
             self.output.raw(format!("{{\"format\":{JSON_FORMAT},\"entries\":[").as_bytes())?;
         }
         loop {
-            let page = scan.clone().page_size(left.min(PAGE)).page(cursor.take());
+            let page = scan.clone().page_size(left.min(PAGE_ENTRIES)).page(cursor.take());
             let (page, ttls) = match page.with_ttl().await {
                 Ok(read) => read,
                 Err(error) => {
-                    self.show_entries(args, &mut waiting)?;
+                    self.show_entries(args, &mut buffer)?;
                     return Err(error.read("scan"));
                 }
             };
-            let (inner, entries): (Vec<_>, Vec<_>) =
-                page.entries.into_iter().zip(ttls).partition(|(entry, _)| self.is_inner_row(&entry.key));
+            let (hidden, entries): (Vec<_>, Vec<_>) =
+                page.entries.into_iter().zip(ttls).partition(|(entry, _)| self.is_hidden_row(&entry.key));
             left = left.saturating_sub(entries.len());
-            waiting.inner += inner.len();
-            waiting.has_stray_collections |= entries.iter().any(|(entry, _)| self.is_stray_collection(&entry.value));
-            waiting.bytes += entries.iter().map(|(entry, _)| entry.value.len()).sum::<usize>();
-            waiting.entries.extend(entries);
+            buffer.hidden += hidden.len();
+            buffer.has_stray_collections |= entries.iter().any(|(entry, _)| self.is_stray_collection(&entry.value));
+            buffer.bytes += entries.iter().map(|(entry, _)| entry.value.len()).sum::<usize>();
+            buffer.entries.extend(entries);
             cursor = page.next;
             let is_over = left == 0 || cursor.is_none();
-            // A page ends with its shard: small ones are shown together.
-            if is_over || waiting.entries.len() >= PAGE || waiting.bytes >= SHOWN_BYTES {
-                self.show_entries(args, &mut waiting)?;
+            // A page ends at a shard boundary, so combine small pages.
+            if is_over || buffer.entries.len() >= PAGE_ENTRIES || buffer.bytes >= BUFFER_BYTES_MAX {
+                self.show_entries(args, &mut buffer)?;
             }
             if is_over {
                 break;
@@ -119,12 +121,12 @@ impl Context {
             let snapshot = snapshot.map_or_else(String::new, |at| format!(",\"snapshot\":\"{at}\""));
             self.output.raw(format!("],\"cursor\":{cursor}{snapshot}}}\n").as_bytes())?;
         } else {
-            self.output.note(&human::count(waiting.printed, "key"));
-            if waiting.inner > 0 {
-                let rows = human::count(waiting.inner, "inner row");
-                self.output.note(&format!("and {rows} of the types of Redis, which -o json lists too"));
+            self.output.note(&human::count(buffer.printed, "key"));
+            if buffer.hidden > 0 {
+                let rows = human::count(buffer.hidden, "internal row");
+                self.output.note(&format!("and {rows} of Redis data, which -o json includes"));
             }
-            if waiting.has_stray_collections {
+            if buffer.has_stray_collections {
                 self.note_stray_collections();
             }
             if let Some(cursor) = cursor {
@@ -154,11 +156,11 @@ impl Context {
         Ok(if args.keys_only { scan.keys_only() } else { scan })
     }
 
-    fn show_entries(&self, args: &ScanArgs, waiting: &mut Waiting) -> Result<(), Failure> {
-        let entries = std::mem::take(&mut waiting.entries);
-        let printed = waiting.printed;
-        waiting.printed += entries.len();
-        waiting.bytes = 0;
+    fn show_entries(&self, args: &ScanArgs, buffer: &mut RowBuffer) -> Result<(), Failure> {
+        let entries = std::mem::take(&mut buffer.entries);
+        let printed = buffer.printed;
+        buffer.printed += entries.len();
+        buffer.bytes = 0;
         if entries.is_empty() {
             return Ok(());
         }
@@ -170,35 +172,36 @@ impl Context {
             let separator = if printed > 0 { ",\n" } else { "" };
             return self.output.raw(format!("{separator}{text}").as_bytes());
         }
-        let had_ttl = waiting.has_ttl;
-        waiting.has_ttl |= entries.iter().any(|(_, ttl)| *ttl != TimeToLive::Forever);
-        let look = self.output.look;
-        let on_terminal = look.width.is_some();
+        let had_ttl = buffer.has_ttl;
+        buffer.has_ttl |= entries.iter().any(|(_, ttl)| *ttl != TimeToLive::Forever);
+        let style = self.output.style;
+        let on_terminal = style.width.is_some();
         let mut names = vec!["KEY"];
         names.extend((!args.keys_only).then_some("VALUE"));
         names.extend([">VERSION?", "WRITTEN?"]);
-        names.extend(waiting.has_ttl.then_some(">TTL"));
+        names.extend(buffer.has_ttl.then_some(">TTL"));
         let mut grid = Grid::new(&names);
         for (entry, ttl) in &entries {
             let mut row: Vec<Text> = vec![self.show_key(&entry.key).into()];
             if !args.keys_only {
-                let value =
-                    self.typed_instead(&entry.value).unwrap_or_else(|| self.global.value_encoding.show(&entry.value));
-                row.push(if on_terminal { values::shorten(&value, VALUE_SHOWN) } else { value }.into());
+                let value = self
+                    .redis_placeholder(&entry.value)
+                    .unwrap_or_else(|| self.global.value_encoding.show(&entry.value));
+                row.push(if on_terminal { values::shorten(&value, VALUE_CHARS_MAX) } else { value }.into());
             }
             row.extend([entry.version.0.into(), written(entry.version.0).into()]);
-            row.extend(waiting.has_ttl.then(|| lifetime::left(*ttl).unwrap_or_else(|| NOTHING.to_owned()).into()));
+            row.extend(buffer.has_ttl.then(|| lifetime::left(*ttl).unwrap_or_else(|| NOTHING.to_owned()).into()));
             grid.row(row);
         }
-        let text = grid.render(look);
-        // The columns are named again once there is one more.
-        let is_named = printed > 0 && had_ttl == waiting.has_ttl;
-        let shown = if is_named { text.split_once('\n').map_or("", |(_, rows)| rows) } else { &text };
+        let text = grid.render(style);
+        // Repeat the header when the TTL column appears.
+        let has_header = printed > 0 && had_ttl == buffer.has_ttl;
+        let shown = if has_header { text.split_once('\n').map_or("", |(_, rows)| rows) } else { &text };
         self.output.raw(format!("{shown}\n").as_bytes())
     }
 }
 
-/// Refuses a pattern that would silently find other keys than its author means.
+/// Refuses patterns that would silently match other keys than intended.
 fn check_pattern(pattern: &[u8]) -> Result<(), &'static str> {
     let mut bytes = pattern.iter();
     while let Some(byte) = bytes.next() {
@@ -211,17 +214,17 @@ fn check_pattern(pattern: &[u8]) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// What follows an opening bracket.
+/// Checks a character class, starting after its opening bracket.
 fn check_class(bytes: &mut std::slice::Iter<'_, u8>) -> Result<(), &'static str> {
     if bytes.as_slice().starts_with(b"!") {
-        return Err("[! could mean two things: write [^a] for all but a, or [\\!a] for ! and a");
+        return Err("[! is ambiguous: write [^a] for all but a, or [\\!a] for ! and a");
     }
     let is_negated = bytes.as_slice().starts_with(b"^");
     let mut listed = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b']' if listed == usize::from(is_negated) => {
-                return Err("[] stands for nothing; write \\] for a ] inside of [...]");
+                return Err("[] matches nothing; write \\] for a ] inside [...]");
             }
             b']' => return Ok(()),
             b'\\' => drop(bytes.next()),
@@ -234,8 +237,8 @@ fn check_class(bytes: &mut std::slice::Iter<'_, u8>) -> Result<(), &'static str>
 
 fn decode_cursor(text: &str) -> Result<Cursor, Failure> {
     let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| {
-        Failure::usage("the cursor is damaged: copy it as the last scan printed it")
-            .advise("leave --cursor out to begin again")
+        Failure::usage("the cursor is invalid: copy it exactly as the last scan printed it")
+            .advise("omit --cursor to restart the scan")
     })?;
     Ok(Cursor::from_bytes(bytes))
 }

@@ -1,8 +1,8 @@
-//! `txn`: runs the commands of a file as one transaction, and tells what each of them did.
+//! `kvctl txn`: runs the reads, conditions and writes in a file as one transaction, and prints the result of each.
 //!
-//! Invariants: if anything is not as a line expects it, nothing is written, and that line is named.
+//! Invariants: if a condition fails, nothing is written and the error names its line.
 //!
-//! Not here: the lines that write (`batch_format`); how a transaction commits (kv-client).
+//! Not here: parsing `put` and `del` lines (`batch_format`); the commit protocol (kv-client).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use crate::io::output::Grid;
 use crate::io::values::{self, Encoding};
 use crate::io::words;
 
-/// Characters of a value in the account; `-o json` has all of it.
-const VALUE_SHOWN: usize = 60;
+/// Maximum number of characters shown of a value. `-o json` shows the whole value.
+const VALUE_CHARS_MAX: usize = 60;
 
-/// `txn`.
+/// Arguments of `txn`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = FORMAT)]
 pub(crate) struct TxnArgs {
@@ -37,16 +37,16 @@ pub(crate) struct TxnArgs {
 
 const FORMAT: &str = "\
 Each line is one command:
-  is KEY VALUE      the key must hold this value, or nothing is done
-  exists KEY        it must be there
-  absent KEY        it must not
-  get KEY           shows it
+  is KEY VALUE      require that the key has this value
+  exists KEY        require that the key exists
+  absent KEY        require that the key does not exist
+  get KEY           show the value
   put KEY VALUE [--ttl 10s]
   del KEY
-  expire KEY 10s    has it cease to exist after that time, if it is there
-  persist KEY       has it exist until it is deleted, if it is there
-A line sees what those before it did. Words are quoted as in a batch file, and blank lines and lines
-that begin with # are skipped.";
+  expire KEY 10s    set the key's TTL, if the key exists
+  persist KEY       remove the key's TTL, if the key exists
+If a requirement fails, nothing is written. Each line sees the writes of earlier lines. Words are
+quoted as in a batch file. Empty lines and lines that begin with # are skipped.";
 
 /// One command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,12 +56,12 @@ enum Step {
     Absent(Bytes),
     Get(Bytes),
     Write(Operation),
-    /// After which time the key ceases to exist; None for never.
+    /// Sets a key's TTL, or removes it if `None`.
     Expire(Bytes, Option<Duration>),
 }
 
 impl Step {
-    /// The key that it changes, and the value of a put.
+    /// Returns the key that the step changes, and the value of a put.
     fn written_row(&self) -> Option<(&[u8], Option<&[u8]>)> {
         match self {
             Self::Write(operation) => Some(operation.row()),
@@ -71,15 +71,15 @@ impl Step {
     }
 }
 
-/// What a command came to.
-struct Done {
+/// The result of one command.
+struct StepResult {
     line: u64,
     step: Step,
-    /// What the key held, for a step that reads it; None if there was none.
+    /// The value that the step read; `None` if the key does not exist or was not read.
     found: Option<Bytes>,
 }
 
-impl Done {
+impl StepResult {
     fn wrote(&self) -> bool {
         match self.step {
             Step::Write(_) => true,
@@ -89,51 +89,52 @@ impl Done {
     }
 }
 
-/// Why a transaction ended without effect.
-enum Stop {
+/// Why a transaction failed.
+enum TxnError {
     Failed(Error),
-    Unmet(Box<Unmet>),
+    UnmetCondition(Box<UnmetCondition>),
 }
 
-/// A key that is not as a line expects it.
-struct Unmet {
+/// A condition that did not hold.
+struct UnmetCondition {
     line: u64,
     key: Bytes,
-    /// As it is; None if it does not exist.
+    /// The key's current entry; `None` if it does not exist.
     current: Option<Entry>,
-    /// What it must be, in words.
+    /// The condition, worded to follow "must".
     expected: String,
 }
 
-impl From<Error> for Stop {
+impl From<Error> for TxnError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
 impl Context {
-    /// `txn`.
+    /// Runs `txn`.
     pub(crate) async fn txn(&self, args: &TxnArgs) -> Result<Exit, Failure> {
         let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
         let mut lines = Lines::open(&args.file).await?;
         let mut steps = Vec::new();
         while let Some(line) = lines.next().await? {
-            let step = read_step(&line, encodings).map_err(|why| lines.fault(&why))?;
+            let step = read_step(&line, encodings).map_err(|why| lines.error(&why))?;
             if let Some((key, value)) = step.as_ref().and_then(Step::written_row) {
-                self.check_row_write(key, value).map_err(|why| lines.fault(&why))?;
+                self.check_row_write(key, value).map_err(|why| lines.error(&why))?;
             }
             steps.extend(step.map(|step| (lines.number, step)));
             if steps.len() > BATCH_OPERATIONS_MAX {
-                return Err(lines.fault(&format!("a transaction has at most {BATCH_OPERATIONS_MAX} commands")));
+                return Err(lines.error(&format!("a transaction has at most {BATCH_OPERATIONS_MAX} commands")));
             }
         }
-        let (steps, value_encoding) = (Arc::new(steps), encodings.value);
+        let steps = Arc::new(steps);
+        let value_encoding = encodings.value;
         let transaction =
             self.here().transaction(move |transaction| run(transaction, Arc::clone(&steps), value_encoding));
         let done = self.writing("transaction", transaction.timeout(self.global.timeout).versioned()).await;
-        let (done, version) = done.map_err(|stop| match stop {
-            Stop::Failed(error) => error.write("transaction"),
-            Stop::Unmet(unmet) => self.refuse(&lines, &unmet),
+        let (done, version) = done.map_err(|error| match error {
+            TxnError::Failed(error) => error.write("transaction"),
+            TxnError::UnmetCondition(unmet) => self.refuse(&lines, &unmet),
         })?;
         let writes = done.iter().filter(|done| done.wrote()).count();
         let version = (writes > 0).then(|| version.0.to_string());
@@ -142,31 +143,32 @@ impl Context {
             "version": version,
             "commands": done.iter().map(to_json).collect::<Vec<_>>(),
         });
-        self.output.show(json, |look| {
+        self.output.show(json, |style| {
             let mut grid = Grid::new(&[">LINE", "COMMAND", "RESULT"]);
             for one in &done {
-                let (command, result) = self.account(one);
+                let (command, result) = self.describe_step(one);
                 grid.row(vec![one.line.into(), command.into(), result.into()]);
             }
             let written = version.map_or_else(
-                || "nothing was to be written".to_owned(),
+                || "the transaction made no writes".to_owned(),
                 |version| format!("{} applied together, as version {version}", human::count(writes, "write")),
             );
-            format!("{}\n\n{written}", grid.render(look))
+            format!("{}\n\n{written}", grid.render(style))
         })?;
         Ok(Exit::Ok)
     }
 
-    fn refuse(&self, lines: &Lines, Unmet { line, key, current, expected }: &Unmet) -> Failure {
+    fn refuse(&self, lines: &Lines, UnmetCondition { line, key, current, expected }: &UnmetCondition) -> Failure {
         let is = current
             .as_ref()
-            .map_or_else(|| "is not there".to_owned(), |entry| format!("is {}", self.brief(&entry.value)));
-        let (place, shown) = (lines.place_of(*line), self.show_key(key));
+            .map_or_else(|| "does not exist".to_owned(), |entry| format!("is {}", self.brief(&entry.value)));
+        let location = lines.location_of(*line);
+        let shown = self.show_key(key);
         let mut details = Map::new();
         details.insert("line".into(), (*line).into());
         values::put_json(&mut details, "key", key);
         details.insert("current".into(), current.as_ref().map_or(Value::Null, current_json));
-        Failure::no("CONDITION_NOT_MET", format!("{place}: {shown} {is}, and must {expected}; nothing was written"))
+        Failure::no("CONDITION_NOT_MET", format!("{location}: {shown} {is}, but must {expected}; nothing was written"))
             .with_details(details)
     }
 
@@ -174,10 +176,10 @@ impl Context {
         brief(self.global.value_encoding, value)
     }
 
-    fn account(&self, Done { step, found, .. }: &Done) -> (String, String) {
+    fn describe_step(&self, StepResult { step, found, .. }: &StepResult) -> (String, String) {
         let key = |key: &Bytes| self.show_key(key);
         let not_found = || "not found".to_owned();
-        let if_found = |told: String| if found.is_some() { told } else { not_found() };
+        let if_found = |text: String| if found.is_some() { text } else { not_found() };
         let as_expected = || "as expected".to_owned();
         match step {
             Step::Is(name, expected) => (format!("is {} {}", key(name), self.brief(expected)), as_expected()),
@@ -193,25 +195,27 @@ impl Context {
                 (format!("put {} {}", key(name), self.brief(value)), format!("written{expires}"))
             }
             Step::Write(Operation::Delete { key: name }) => {
-                (format!("del {}", key(name)), "deleted, if it was there".to_owned())
+                (format!("del {}", key(name)), "deleted, if it existed".to_owned())
             }
             Step::Expire(name, Some(ttl)) => {
                 let ttl = human::left(*ttl);
                 (format!("expire {} {ttl}", key(name)), if_found(format!("expires in {ttl}")))
             }
-            Step::Expire(name, None) => {
-                (format!("persist {}", key(name)), if_found("exists until it is deleted".to_owned()))
-            }
+            Step::Expire(name, None) => (format!("persist {}", key(name)), if_found("does not expire".to_owned())),
         }
     }
 }
 
 fn brief(encoding: Encoding, value: &[u8]) -> String {
-    values::shorten(&encoding.show(value), VALUE_SHOWN)
+    values::shorten(&encoding.show(value), VALUE_CHARS_MAX)
 }
 
-/// Runs all commands; may be called again if somebody else was faster.
-async fn run(transaction: Transaction, steps: Arc<Vec<(u64, Step)>>, encoding: Encoding) -> Result<Vec<Done>, Stop> {
+/// Runs all commands. The client calls this again after a conflict.
+async fn run(
+    transaction: Transaction,
+    steps: Arc<Vec<(u64, Step)>>,
+    encoding: Encoding,
+) -> Result<Vec<StepResult>, TxnError> {
     let mut done = Vec::with_capacity(steps.len());
     for (line, step) in steps.iter() {
         let found = match step {
@@ -230,7 +234,12 @@ async fn run(transaction: Transaction, steps: Arc<Vec<(u64, Step)>>, encoding: E
             Step::Is(..) | Step::Exists(_) | Step::Absent(_) | Step::Get(_) | Step::Write(_) | Step::Expire(..) => None,
         };
         if let Some((key, expected)) = unmet {
-            return Err(Stop::Unmet(Box::new(Unmet { line: *line, key: key.clone(), current: found, expected })));
+            return Err(TxnError::UnmetCondition(Box::new(UnmetCondition {
+                line: *line,
+                key: key.clone(),
+                current: found,
+                expected,
+            })));
         }
         match (step, value) {
             (Step::Write(Operation::Put { key, value, expiry: None }), _) | (Step::Expire(key, None), Some(value)) => {
@@ -246,12 +255,12 @@ async fn run(transaction: Transaction, steps: Arc<Vec<(u64, Step)>>, encoding: E
             (Step::Write(Operation::Delete { key }), _) => transaction.delete(key),
             (Step::Is(..) | Step::Exists(_) | Step::Absent(_) | Step::Get(_) | Step::Expire(..), _) => {}
         }
-        done.push(Done { line: *line, step: step.clone(), found: found.map(|entry| entry.value) });
+        done.push(StepResult { line: *line, step: step.clone(), found: found.map(|entry| entry.value) });
     }
     Ok(done)
 }
 
-/// The command on a line; None for blank lines and comments.
+/// Parses one line. Returns `None` for empty lines and comments.
 fn read_step(line: &str, encodings: Encodings) -> Result<Option<Step>, String> {
     let first = line.split_whitespace().next().unwrap_or_default();
     if matches!(first, "" | "put" | "del") || first.starts_with(['#', '{']) {
@@ -266,10 +275,10 @@ fn read_step(line: &str, encodings: Encodings) -> Result<Option<Step>, String> {
         [b"get", name] => Ok(Some(Step::Get(key(name)?))),
         [b"expire", name, ttl] => Ok(Some(Step::Expire(key(name)?, Some(read_ttl(ttl)?)))),
         [b"persist", name] => Ok(Some(Step::Expire(key(name)?, None))),
-        [b"is", ..] => Err("is takes a key and a value; quote what holds blanks".to_owned()),
-        [b"expire", ..] => Err("expire takes a key and a time, as in 10s; quote what holds blanks".to_owned()),
+        [b"is", ..] => Err("is takes a key and a value; quote words that contain spaces".to_owned()),
+        [b"expire", ..] => Err("expire takes a key and a TTL, as in 10s; quote words that contain spaces".to_owned()),
         [b"exists" | b"absent" | b"get" | b"persist", ..] => {
-            Err(format!("{first} takes one key; quote what holds blanks"))
+            Err(format!("{first} takes one key; quote words that contain spaces"))
         }
         _ => {
             let known = "is, exists, absent, get, put, del, expire and persist";
@@ -278,7 +287,7 @@ fn read_step(line: &str, encodings: Encodings) -> Result<Option<Step>, String> {
     }
 }
 
-fn to_json(Done { line, step, found }: &Done) -> Value {
+fn to_json(StepResult { line, step, found }: &StepResult) -> Value {
     let (name, key) = match step {
         Step::Is(key, _) => ("is", key),
         Step::Exists(key) => ("exists", key),
@@ -302,7 +311,7 @@ fn to_json(Done { line, step, found }: &Done) -> Value {
     json.into()
 }
 
-/// A key as it is. One that the transaction wrote itself has no version yet.
+/// Returns the JSON of a key's current entry. An entry written by this transaction has no version yet.
 fn current_json(entry: &Entry) -> Value {
     let mut json = entry_json(entry, true);
     if entry.version.0 == 0 {
@@ -334,7 +343,7 @@ mod tests {
         for (line, part) in [
             ("is ann", "a key and a value"),
             ("get ann bob", "get takes one key"),
-            ("expire ann", "a key and a time"),
+            ("expire ann", "a key and a TTL"),
             ("expire ann 1M", "minutes or months"),
             ("is '' 1", "the key is empty"),
             ("if ann 1", "one of is, exists"),

@@ -1,8 +1,8 @@
-//! `watch`: prints changes as they are committed.
+//! `kvctl watch`: prints changes to keys as they are committed.
 //!
-//! Invariants: a line for each change, written at once; a JSON document for each commit.
+//! Invariants: output is flushed immediately, as one line per change or one JSON document per commit.
 //!
-//! Not here: going on after a failure (kv-client, watch).
+//! Not here: reconnecting and resuming after a failure (kv-client's `watch`).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,57 +16,59 @@ use serde_json::{Map, Value, json};
 use crate::commands::data::put_get_del::entry_json;
 use crate::context::Context;
 use crate::context::signals;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Tone, document as document_of};
+use crate::io::json::document as document_of;
+use crate::io::style::Tone;
 use crate::io::values;
 
-/// A month: longer than anybody waits at a terminal.
+/// The idle timeout without `--idle`: one month.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 86_400);
 
-/// `watch`.
+/// Arguments of `watch`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct WatchArgs {
-    /// The key; without one, and without --prefix, all keys of the keyspace
+    /// The key to watch. Default: the whole keyspace, unless --prefix is set
     #[arg(value_name = "KEY", conflicts_with = "prefix")]
     watched: Option<String>,
-    /// All keys that begin so, in --key-encoding
+    /// Key prefix, in --key-encoding
     #[arg(long, short)]
     prefix: Option<String>,
-    /// Go on where an earlier watch of the same keys had come to: it printed its position when it ended
+    /// Resume from the position that an earlier watch of the same keys printed
     #[arg(long, value_name = "POSITION")]
     from: Option<String>,
-    /// End after so many changes
+    /// Exit after this many changes
     #[arg(long, short = 'n', value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// End once nothing has changed for so long
-    #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+    /// Exit after this long without a change
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     idle: Option<Duration>,
-    /// Leave the values out
+    /// Omit values
     #[arg(long)]
     keys_only: bool,
-    /// Show what each key held before as well; needs a keyspace with --retention
+    /// Also show each key's previous value; needs a keyspace with --retention
     #[arg(long)]
     previous: bool,
     /// Only changes of one kind: put or delete
     #[arg(long, value_name = "KIND", hide_possible_values = true)]
-    only: Option<Kind>,
+    only: Option<ChangeKind>,
 }
 
-/// `--only`.
+/// The values of `--only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Kind {
-    /// What was written
+enum ChangeKind {
+    /// Writes
     Put,
-    /// What was deleted or has expired
+    /// Deletions and expirations
     Delete,
 }
 
-/// As a watch prints it.
+/// Parses a position that a watch printed.
 pub(crate) fn position(text: &str) -> Result<WatchPosition, Failure> {
     let position = URL_SAFE_NO_PAD.decode(text).ok().and_then(WatchPosition::from_bytes);
     position.ok_or_else(|| {
-        Failure::usage("the position is damaged: copy it as the last watch printed it")
-            .advise("leave --from out to begin with what changes from now on")
+        Failure::usage("the position is invalid: copy it exactly as the last watch printed it")
+            .advise("omit --from to start with the next change")
     })
 }
 
@@ -80,18 +82,19 @@ fn interrupted(error: &kv_client::Error) -> Failure {
 }
 
 impl Context {
-    /// `watch`.
+    /// Runs `watch`.
     pub(crate) async fn watch(&self, args: &WatchArgs) -> Result<Exit, Failure> {
         let mut changes = self.watched(args)?.await.map_err(|error| error.read("watch"))?;
         if self.output.is_json() {
-            // Where it begins, for whoever wants to go on from there.
+            // Print the starting position, so that a script can resume from it.
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
-            self.show_changes((&[], &[]), args.keys_only, ("position", position.into()))?;
+            self.show_changes(&[], &[], args.keys_only, ("position", position.into()))?;
         } else {
-            self.output.note("watching; Ctrl-C ends it");
+            self.output.note("watching; press Ctrl-C to stop");
         }
         let mut stopped = pin!(signals::requested(self.session));
-        let (mut left, mut exit) = (args.limit.unwrap_or(u64::MAX), Exit::Ok);
+        let mut left = args.limit.unwrap_or(u64::MAX);
+        let mut exit = Exit::Ok;
         while left > 0 {
             let idle = tokio::time::sleep(args.idle.unwrap_or(FOREVER));
             let next = tokio::select! {
@@ -105,11 +108,14 @@ impl Context {
             let Some(commit) = next.map_err(|error| interrupted(&error))? else { break };
             left = left.saturating_sub(u64::try_from(commit.events.len()).unwrap_or(u64::MAX));
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
-            self.show_changes((&commit.events, &commit.previous), args.keys_only, ("position", position.into()))?;
+            self.show_changes(&commit.events, &commit.previous, args.keys_only, ("position", position.into()))?;
         }
         if !self.output.is_json() {
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
-            self.output.note(&format!("to go on from here, within a minute or as long as the keyspace keeps old versions: repeat the command with --from {position}"));
+            self.output.note(&format!(
+                "to resume within a minute or the keyspace's retention period, repeat the command with --from \
+             {position}"
+            ));
         }
         Ok(exit)
     }
@@ -126,8 +132,8 @@ impl Context {
             watch = watch.after(position(from)?);
         }
         watch = match args.only {
-            Some(Kind::Put) => watch.only_puts(),
-            Some(Kind::Delete) => watch.only_deletes(),
+            Some(ChangeKind::Put) => watch.only_puts(),
+            Some(ChangeKind::Delete) => watch.only_deletes(),
             None => watch,
         };
         if args.previous {
@@ -136,10 +142,11 @@ impl Context {
         Ok(if args.keys_only { watch.keys_only() } else { watch })
     }
 
-    /// Prints changes that belong together; a document also has what else is known of them.
+    /// Prints a group of changes. `more` is an additional field for the JSON document.
     pub(crate) fn show_changes(
         &self,
-        (events, previous): (&[Event], &[Option<Entry>]),
+        events: &[Event],
+        previous: &[Option<Entry>],
         keys_only: bool,
         more: (&str, Value),
     ) -> Result<(), Failure> {
@@ -166,22 +173,22 @@ impl Context {
             let document = document_of(json!({ "changes": changes, name: value }));
             return self.output.raw(format!("{document}\n").as_bytes());
         }
-        let look = self.output.look;
+        let style = self.output.style;
         let mut text = String::new();
         for (at, event) in events.iter().enumerate() {
             let mut line = match event {
                 Event::Put(entry) if keys_only => {
-                    format!("{}  {}", look.paint("put", Tone::Good), self.show_key(&entry.key))
+                    format!("{}  {}", style.paint("put", Tone::Good), self.show_key(&entry.key))
                 }
                 Event::Put(entry) => {
                     let value = self.global.value_encoding.show(&entry.value);
-                    format!("{}  {}  {value}", look.paint("put", Tone::Good), self.show_key(&entry.key))
+                    format!("{}  {}  {value}", style.paint("put", Tone::Good), self.show_key(&entry.key))
                 }
-                Event::Deleted { key, .. } => format!("{}  {}", look.paint("del", Tone::Warn), self.show_key(key)),
+                Event::Deleted { key, .. } => format!("{}  {}", style.paint("del", Tone::Warn), self.show_key(key)),
             };
             if let Some(Some(before)) = previous.get(at).filter(|_| !keys_only) {
                 let was = format!("  (was {})", self.global.value_encoding.show(&before.value));
-                line.push_str(&look.paint(&was, Tone::Dim));
+                line.push_str(&style.paint(&was, Tone::Dim));
             }
             text.push_str(&line);
             text.push('\n');

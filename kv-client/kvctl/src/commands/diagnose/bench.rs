@@ -1,10 +1,11 @@
-//! `bench`: how fast the cluster is under a load of one's choice, and what that costs.
+//! `kvctl bench`: measures the cluster's throughput, latency and resource usage under a chosen workload.
 //!
-//! Invariants: what a run wrote is gone when it ends, also when somebody ends it, unless it was told to keep it.
+//! Invariants: a run deletes its keys when it ends, even after Ctrl-C, unless `--keep` is set.
 //!
-//! Not here: where it writes (room), how operations are drawn, sent and timed (kv-load), the comparison with other systems (`tests/bench`).
+//! Not here: choosing and cleaning the keyspace (`keyspace`), generating and timing operations (kv-load), comparisons
+//! with other systems (`tests/bench`).
 
-mod room;
+mod keyspace;
 mod view;
 
 use std::time::Duration;
@@ -19,69 +20,71 @@ use kv_view::human;
 
 use crate::context::signals;
 use crate::context::{Context, client};
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::progress::Progress;
 
-use self::room::Room;
-use self::view::View;
+use self::keyspace::BenchKeyspace;
+use self::view::ReportView;
 
 /// Keys in one batch while loading: large enough to share an entry, small enough to spread over the shards.
 const LOAD_BATCH: u64 = 500;
 
-/// The command line.
+/// Arguments of `bench`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BenchArgs {
-    /// What to do
+    /// The workload to run
     workload: Workload,
-    /// Operations under way at once
+    /// Number of concurrent operations
     #[arg(long, short, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     clients: u32,
-    /// Connections to each node that the clients share
+    /// Number of connections per node, shared by all clients
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     connections: u32,
     /// How long to measure
-    #[arg(long, short, default_value = "10s", value_parser = kv_proto::duration::parse_timer)]
+    #[arg(long, short, default_value = "10s", value_parser = duration::parse_timer)]
     duration: Duration,
     /// How long to run before measuring
-    #[arg(long, default_value = "2s", value_parser = kv_proto::duration::parse_timer)]
+    #[arg(long, default_value = "2s", value_parser = duration::parse_timer)]
     warm_up: Duration,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
-    /// Bytes of a key
+    /// Key size in bytes
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(2..=4096))]
     key_bytes: u32,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
     value_bytes: u32,
-    /// How keys are drawn; the YCSB workloads say so themselves
+    /// Key distribution; YCSB workloads define their own
     #[arg(long, default_value = "uniform")]
     distribution: Distribution,
     /// Share of reads in the mixed workload, in percent
     #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u32).range(0..=100))]
     reads: u32,
-    /// Puts in a batch
+    /// Puts per batch
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=4096))]
     batch: u32,
-    /// Keys in a scan
+    /// Keys per scan
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     page: u32,
-    /// Operations a second in all (open loop: latency counts from when each was due); without it, as fast as answers come
+    /// Total operations per second (open loop: latency counts from each scheduled start). Default: as fast as responses
+    /// arrive
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Process ids of nodes on this machine, to report their processor time and memory
+    /// Process IDs of local nodes, to report their CPU time and memory
     #[arg(long, value_delimiter = ',')]
     pids: Vec<u32>,
-    /// Do not write the keys that reads expect first: a run with --keep left them; implies --keep
+    /// Skip loading, and reuse the keys of an earlier run with --keep; implies --keep
     #[arg(long)]
     no_load: bool,
-    /// Overwrite, and in the end delete, keys named as the run's own that are there already
+    /// Allow the run to overwrite, and then delete, existing keys that have the names it uses
     #[arg(long)]
     overwrite: bool,
-    /// Leave the keys where they are, for a later run with --no-load
+    /// Keep the keys for a later run with --no-load
     #[arg(long)]
     keep: bool,
-    /// Seed of keys and values
+    /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -92,11 +95,11 @@ impl BenchArgs {
     }
 }
 
-/// Ready once somebody wants the run to end.
-type Stop = Shared<LocalBoxFuture<'static, Exit>>;
+/// Completes when a signal asks the run to stop.
+type StopSignal = Shared<LocalBoxFuture<'static, Exit>>;
 
 impl Context {
-    /// `bench`. Who ends it waits until it has tidied up; who ends it twice does not.
+    /// Runs `bench`. The first signal stops the run and cleans up; a second one skips the cleanup.
     pub(crate) async fn bench(&self, args: &BenchArgs) -> Result<Exit, Failure> {
         let stop = signals::requested(self.session).boxed_local().shared();
         let again = async {
@@ -106,33 +109,38 @@ impl Context {
         self.unless(again, self.bench_until(&stop, args)).await
     }
 
-    async fn bench_until(&self, stop: &Stop, args: &BenchArgs) -> Result<Exit, Failure> {
-        let room = if self.unless(stop.clone(), self.lacks_room(args)).await? {
-            self.make_room().await?
+    async fn bench_until(&self, stop: &StopSignal, args: &BenchArgs) -> Result<Exit, Failure> {
+        let target = if self.unless(stop.clone(), self.needs_bench_keyspace(args)).await? {
+            self.create_bench_keyspace().await?
         } else {
-            self.unless(stop.clone(), self.find_room(args)).await?
+            self.unless(stop.clone(), self.existing_bench_keyspace(args)).await?
         };
-        self.if_stopped(room.left_behind());
-        let measured = self.load_and_measure(stop, args, &room).await;
-        self.tidy_up(args, &room, measured.as_ref().map_or(args.keys, |report| report.keys)).await?;
+        self.if_stopped(target.left_behind());
+        let measured = self.load_and_measure(stop, args, &target).await;
+        self.clean_up_bench(args, &target, measured.as_ref().map_or(args.keys, |report| report.keys)).await?;
         if let Some(exit) = stop.clone().now_or_never() {
-            return Err(Failure::interrupted(format!("interrupted; {}", room.afterwards(args))).ending(exit));
+            return Err(Failure::interrupted(format!("interrupted; {}", target.afterwards(args))).ending(exit));
         }
         let report = measured?;
-        let view = View { args, keyspace: room.keyspace.name(), report: &report };
-        self.output.show(view.json(), |look| view.text(look))?;
+        let view = ReportView { args, keyspace: target.keyspace.name(), report: &report };
+        self.output.show(view.json(), |style| view.text(style))?;
         Ok(Exit::Ok)
     }
 
-    async fn load_and_measure(&self, stop: &Stop, args: &BenchArgs, room: &Room) -> Result<Report, Failure> {
-        self.unless(stop.clone(), self.enter(room)).await?;
+    async fn load_and_measure(
+        &self,
+        stop: &StopSignal,
+        args: &BenchArgs,
+        target: &BenchKeyspace,
+    ) -> Result<Report, Failure> {
+        self.unless(stop.clone(), self.await_bench_keyspace(target)).await?;
         let plan = plan(args);
-        let targets = self.targets(args, room).await?;
-        let first = targets.first().ok_or_else(|| Failure::usage("at least one connection"))?;
+        let targets = self.targets(args, target).await?;
+        let first = targets.first().ok_or_else(|| Failure::usage("at least one connection is required"))?;
         if plan.mix.needs_keys() && !args.no_load {
             let progress = Progress::share(&self.output, plan.keys);
-            let tell = |written| progress.set(written, "loading keys");
-            let loaded = load_keys_until(stop.clone().map(drop), &plan, first, LOAD_BATCH, tell);
+            let on_progress = |written| progress.set(written, "loading keys");
+            let loaded = load_keys_until(stop.clone().map(drop), &plan, first, LOAD_BATCH, on_progress);
             loaded.await.map_err(|error| error.write("load the keys"))?;
         }
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -145,12 +153,12 @@ impl Context {
         })
     }
 
-    /// One client library instance per connection: each keeps one stream to each node.
-    async fn targets(&self, args: &BenchArgs, room: &Room) -> Result<Vec<ClusterTarget>, Failure> {
+    /// Returns one client library instance per connection: each keeps one stream to each node.
+    async fn targets(&self, args: &BenchArgs, target: &BenchKeyspace) -> Result<Vec<ClusterTarget>, Failure> {
         let consistency = self.consistency().await?;
         let connect = |_| {
             let client = client(&self.global, &self.tls, self.credentials.clone())?;
-            Ok(ClusterTarget::new(client.keyspace(room.keyspace.name()), consistency))
+            Ok(ClusterTarget::new(client.keyspace(target.keyspace.name()), consistency))
         };
         (0..args.connections).map(connect).collect()
     }

@@ -1,8 +1,8 @@
-//! `doctor`: gathers facts, has them judged, prints the findings.
+//! `kvctl doctor`: collects the cluster's state, runs the diagnostic checks on it, and prints the findings.
 //!
-//! Invariants: facts that cannot be had are left out, so that doctor says something about any cluster.
+//! Invariants: unavailable information is omitted, so that doctor can report on a cluster in any state.
 //!
-//! Not here: the judgement (doctor).
+//! Not here: the checks themselves (kv-view's `doctor`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,31 +13,32 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{
     GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
 };
+use kv_proto::timestamp;
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
 use kv_view::shards::leader_of;
 use serde_json::json;
 
-use crate::commands::diagnose::health::check_rights;
+use crate::commands::diagnose::health::check_access;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::layout::wrap;
 use crate::io::local;
-use crate::io::output::{Look, Tone};
 use crate::io::progress::Progress;
+use crate::io::style::{Style, Tone};
 
 mod redis_values;
 
-/// How long doctor reads the values of Redis databases, unless it is to read all.
+/// Time limit for checking Redis values without `--all-values`.
 const VALUE_CHECK_LIMIT: Duration = Duration::from_secs(5);
 
-/// Between the two looks at the shards; a replica that catches up moves within it.
-const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
+/// Interval between the two samples of shard state. A replica that is catching up advances within it.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `doctor`.
+/// Arguments of `doctor`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct DoctorArgs {
-    /// Look once; a replica that stands still is then not told from one that catches up
+    /// Sample the shards only once; this cannot distinguish a stalled replica from one that is catching up
     #[arg(long)]
     quick: bool,
     /// Check all values of the Redis databases for missing pages, instead of stopping after 5 s
@@ -46,7 +47,7 @@ pub(crate) struct DoctorArgs {
 }
 
 impl Context {
-    /// `doctor`.
+    /// Runs `doctor`.
     pub(crate) async fn doctor(&self, args: &DoctorArgs) -> Result<Exit, Failure> {
         let facts = self.facts(args.quick).await?;
         let mut findings = diagnose(&facts);
@@ -55,37 +56,37 @@ impl Context {
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
         let json = json!(DiagnosisView::of(&findings));
-        self.output.show(json, |look| render(&facts, &findings, look))?;
+        self.output.show(json, |style| render(&facts, &findings, style))?;
         Ok(if problems { Exit::Problems } else { Exit::Ok })
     }
 
     async fn facts(&self, quick: bool) -> Result<Facts, Failure> {
         let progress = Progress::endless(&self.output);
-        progress.set(0, "asking the endpoints");
+        progress.set(0, "probing the endpoints");
         let probes = self.probes().await;
-        check_rights(&probes)?;
+        check_access(&probes)?;
         let endpoints = probes
             .into_iter()
             .map(|probe| Endpoint { address: probe.address, answer: probe.answer.map(|(cluster, _)| cluster) })
             .collect::<Vec<_>>();
-        let mut facts = Facts { endpoints, now_ms: human::now_ms(), ..Facts::default() };
+        let mut facts = Facts { endpoints, now_ms: timestamp::now_ms(), ..Facts::default() };
         facts.script_nodes = started_here(facts.endpoints.iter().map(|endpoint| endpoint.address.as_str()));
         if facts.endpoints.iter().all(|endpoint| endpoint.answer.is_err()) {
             return Ok(facts);
         }
         if !quick {
-            progress.set(0, "looking at the shards");
+            progress.set(0, "sampling the shards");
             facts.earlier = self.shards("", 0).await.unwrap_or_default();
-            tokio::time::sleep(BETWEEN_LOOKS).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
-        progress.set(0, "looking at nodes, shards and actions");
+        progress.set(0, "checking nodes, shards and actions");
         let admin = self.admin();
         let schedules = async { admin.list_backup_schedules(ListBackupSchedulesRequest {}).await.ok() };
         let catalog = async { admin.get_catalog(GetCatalogRequest {}).await.ok() };
         let (nodes, keyspaces, shards, actions, schedules, catalog) =
             tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), schedules, catalog);
         if let Err(failure) = &nodes
-            && failure.is_about_the_caller()
+            && failure.is_access_denied()
         {
             return Err(failure.clone());
         }
@@ -97,11 +98,12 @@ impl Context {
         facts.keyspaces = keyspaces.unwrap_or_default().into_iter().filter_map(|listing| listing.keyspace).collect();
         facts.shards = shards.unwrap_or_default();
         facts.actions = actions.unwrap_or_default();
-        // Only the catalog's leader answers this call. Without a leader it would delay the report of the outage until the timeout.
+        // Only the catalog's leader answers this call. Without a leader it would delay the report of the outage until
+        // the timeout.
         if !facts.shards.iter().any(is_unavailable_catalog) {
             facts.balance = admin.get_balance(GetBalanceRequest {}).await.ok();
         }
-        // Clusters of earlier builds know of none.
+        // Older builds have no backup schedules.
         facts.schedules = schedules.unwrap_or_default().schedules;
         facts.full_tenants = catalog.unwrap_or_default().full_tenants;
         if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
@@ -111,15 +113,16 @@ impl Context {
     }
 }
 
-/// Whether this is the catalog's shard and it cannot serve. Its leader may not have noticed yet that most replicas are down.
+/// Returns whether this is the catalog's shard and it cannot serve. Its leader may not have noticed yet that most
+/// replicas are down.
 fn is_unavailable_catalog(listing: &ShardListing) -> bool {
     let down = listing.replicas.iter().filter(|replica| replica.role == "down").count();
     let serves = leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len();
     !serves && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
 }
 
-fn following(tied: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {
-    let copies = tied.into_iter().filter(|standby| standby.follows());
+fn following(linked: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {
+    let copies = linked.into_iter().filter(|standby| standby.follows());
     copies
         .map(|copy| Standby {
             reached_ms: copy.reached().map(|at| at.millis()),
@@ -129,12 +132,12 @@ fn following(tied: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {
         .collect()
 }
 
-/// Which of these nodes scripts/cluster started, and by which numbers it knows them.
+/// Returns the node number of each address whose node was started by `scripts/cluster`.
 fn started_here<'a>(addresses: impl Iterator<Item = &'a str>) -> BTreeMap<String, u32> {
     addresses.filter_map(|address| Some((address.to_owned(), local::script_node(address)?))).collect()
 }
 
-fn render(facts: &Facts, findings: &[Finding], look: Look) -> String {
+fn render(facts: &Facts, findings: &[Finding], style: Style) -> String {
     let mut text = String::new();
     for finding in findings {
         let tone = match finding.severity {
@@ -143,12 +146,12 @@ fn render(facts: &Facts, findings: &[Finding], look: Look) -> String {
             Severity::Note => Tone::Dim,
         };
         let label = format!("{:<8}", finding.severity.name());
-        let what = wrap(&finding.what, look.width, 10).join("\n          ");
+        let what = wrap(&finding.what, style.width, 10).join("\n          ");
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "{}  {what}", look.paint(&label, tone));
+        let _ = writeln!(text, "{}  {what}", style.paint(&label, tone));
         for help in &finding.help {
-            let when = wrap(&format!("{}:", help.when), look.width, 12).join("\n            ");
-            let command = look.paint(&help.command, Tone::Strong);
+            let when = wrap(&format!("{}:", help.when), style.width, 12).join("\n            ");
+            let command = style.paint(&help.command, Tone::Strong);
             let _ = writeln!(text, "          - {when}\n            {command}");
         }
         text.push('\n');
@@ -158,8 +161,8 @@ fn render(facts: &Facts, findings: &[Finding], look: Look) -> String {
     let members = facts.nodes.iter().filter(is_member).count();
     let seen = format!("{}, {}", human::count(members, "node"), human::count(facts.shards.len(), "shard"));
     let verdict = match problems {
-        0 => look.paint(&format!("nothing is wrong ({seen})"), Tone::Good),
-        number => look.paint(&format!("{} found ({seen})", human::count(number, "problem")), Tone::Bad),
+        0 => style.paint(&format!("no problems found ({seen})"), Tone::Good),
+        number => style.paint(&format!("{} found ({seen})", human::count(number, "problem")), Tone::Bad),
     };
     text + &verdict
 }
@@ -186,7 +189,7 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
             scripts/cluster start 3
 
 1 problem found (0 nodes, 0 shards)";
-        assert_eq!(render(&Facts::default(), &[finding], Look { width: Some(80), colour: false }), expected);
+        assert_eq!(render(&Facts::default(), &[finding], Style { width: Some(80), colour: false }), expected);
     }
 
     #[test]
@@ -215,6 +218,6 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
 
     #[test]
     fn a_healthy_cluster_gets_one_line() {
-        assert_eq!(render(&Facts::default(), &[], Look::default()), "nothing is wrong (0 nodes, 0 shards)");
+        assert_eq!(render(&Facts::default(), &[], Style::default()), "no problems found (0 nodes, 0 shards)");
     }
 }

@@ -1,6 +1,7 @@
-//! `health`: whether requests can be served; and what one endpoint says, which doctor asks as well.
+//! `kvctl health`: checks that an endpoint responds and that every shard can serve requests. `doctor` reuses its
+//! probes.
 //!
-//! Not here: why they cannot (checkup).
+//! Not here: diagnosing the cause of a problem (`doctor`).
 
 use std::time::Duration;
 
@@ -18,44 +19,45 @@ use tokio::time::Instant;
 use crate::commands::diagnose::status::{leaderless, without_quorum};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
-use crate::io::output::{Grid, Look, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::{Style, Tone};
 
-/// An endpoint that takes longer counts as silent.
+/// An endpoint that takes longer counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The voters that the catalog gets once as many nodes are active.
+/// The number of voters that the catalog gets once that many nodes are active.
 const CATALOG_VOTERS: usize = 3;
 
-/// What one endpoint said.
+/// The result of probing one endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct Probe {
-    /// As given.
+    /// The endpoint as the user gave it.
     pub(crate) address: String,
-    /// Cluster id and node id, or why there is no answer.
+    /// The cluster ID and node ID, or the error.
     pub(crate) answer: Result<(String, u64), String>,
     took: Duration,
-    /// It answers, but not to whoever asks here.
+    /// Set if the endpoint refused the client's credentials or permissions.
     refusal: Option<Failure>,
 }
 
-/// Fails if all that is wrong is who asks: nothing can be said of the cluster then.
-pub(crate) fn check_rights(probes: &[Probe]) -> Result<(), Failure> {
+/// Fails if access was denied and no probe succeeded, because the cluster's health is then unknown.
+pub(crate) fn check_access(probes: &[Probe]) -> Result<(), Failure> {
     let refusal = probes.iter().find_map(|probe| probe.refusal.clone());
     refusal.filter(|_| probes.iter().all(|probe| probe.answer.is_err())).map_or(Ok(()), Err)
 }
 
-/// Shards that answer neither writes nor linearizable reads.
+/// Shards that can serve neither writes nor linearizable reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Unserved {
-    /// Nobody leads them.
+struct UnavailableShards {
+    /// Shards without a leader.
     leaderless: Vec<u64>,
-    /// No majority answers their leader.
+    /// Shards whose leader cannot reach a quorum.
     no_quorum: Vec<u64>,
     /// The catalog of a new cluster still lacks voters, so it would stop serving with one node.
     catalog_lacks_voters: bool,
 }
 
-impl Unserved {
+impl UnavailableShards {
     fn of(shards: &[ShardListing]) -> Self {
         Self { leaderless: leaderless(shards), no_quorum: without_quorum(shards), catalog_lacks_voters: false }
     }
@@ -73,36 +75,37 @@ impl Unserved {
 }
 
 impl Context {
-    /// Asks every endpoint on a connection of its own.
+    /// Probes all endpoints concurrently, each on its own connection.
     pub(crate) async fn probes(&self) -> Vec<Probe> {
         join_all(self.global.endpoints.iter().map(|address| self.probe(address.trim()))).await
     }
 
     async fn probe(&self, address: &str) -> Probe {
         let began = Instant::now();
-        let answer = tokio::time::timeout(self.global.timeout.min(PROBE_TIMEOUT), self.ask(address)).await;
+        let answer = tokio::time::timeout(self.global.timeout.min(PROBE_TIMEOUT), self.identify_node(address)).await;
         let answer = answer.unwrap_or_else(|_| Err(Failure::unavailable(NO_ANSWER_IN_TIME)));
-        let refusal = answer.as_ref().err().filter(|failure| failure.is_about_the_caller()).cloned();
+        let refusal = answer.as_ref().err().filter(|failure| failure.is_access_denied()).cloned();
         let answer = answer.map_err(|failure| failure.to_string());
         Probe { address: address.to_owned(), answer, took: began.elapsed(), refusal }
     }
 
-    async fn ask(&self, address: &str) -> Result<(String, u64), Failure> {
+    async fn identify_node(&self, address: &str) -> Result<(String, u64), Failure> {
         let settings = Settings { tls: Some(&self.tls), ..Settings::default() };
         let channel =
             dial(address, settings).await.map_err(|error| Failure::unavailable(error.to_string().to_lowercase()))?;
         let mut request = tonic::Request::new(GetNodeStatusRequest { brief: true, ..Default::default() });
         request.set_timeout(PROBE_TIMEOUT);
-        let asked = async {
+        let call = async {
             self.credentials.authorize(&channel, &mut request).await?;
             AdminServiceClient::new(channel).get_node_status(request).await
         };
         let refused = |status| Failure::service(&ServiceError::from_status(&status));
-        let response = asked.await.map_err(refused)?.into_inner();
+        let response = call.await.map_err(refused)?.into_inner();
         Ok((response.cluster_id, response.status.unwrap_or_default().node_id))
     }
 
-    /// Whether the catalog has fewer than three voters although enough nodes answer and no operator forced that.
+    /// Returns whether the catalog has fewer than three voters although enough nodes answer and no operator forced
+    /// that.
     async fn catalog_lacks_voters(&self, shards: &[ShardListing]) -> bool {
         let mut descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
         let Some(catalog) = descriptors.find(|shard| shard.shard_id == SYSTEM_SHARD.0) else { return false };
@@ -116,40 +119,40 @@ impl Context {
         answering.filter(|node| node.state() == NodeState::Active).count() >= CATALOG_VOTERS
     }
 
-    /// `health`.
+    /// Runs `health`.
     pub(crate) async fn health(&self) -> Result<Exit, Failure> {
         let (probes, shards) = tokio::join!(self.probes(), self.shards("", 0));
-        check_rights(&probes)?;
+        check_access(&probes)?;
         if let Err(failure) = &shards
-            && failure.is_about_the_caller()
+            && failure.is_access_denied()
         {
             return Err(failure.clone());
         }
-        let (count, unserved, unknown) = match &shards {
+        let (count, unavailable, unknown) = match &shards {
             Ok(shards) => {
                 let catalog_lacks_voters = self.catalog_lacks_voters(shards).await;
-                (shards.len(), Unserved { catalog_lacks_voters, ..Unserved::of(shards) }, None)
+                (shards.len(), UnavailableShards { catalog_lacks_voters, ..UnavailableShards::of(shards) }, None)
             }
-            Err(failure) => (0, Unserved::default(), Some(failure.to_string())),
+            Err(failure) => (0, UnavailableShards::default(), Some(failure.to_string())),
         };
         let serves_data = shards
             .iter()
             .flatten()
             .any(|listing| listing.shard.as_ref().is_some_and(|shard| shard.keyspace_id != SYSTEM_KEYSPACE.0));
         let answers = probes.iter().any(|probe| probe.answer.is_ok());
-        let healthy = answers && unknown.is_none() && unserved == Unserved::default() && serves_data;
+        let healthy = answers && unknown.is_none() && unavailable == UnavailableShards::default() && serves_data;
         let json = json!({
             "healthy": healthy,
             "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
             "shards": count,
-            "leaderless_shards": unserved.leaderless,
-            "no_quorum_shards": unserved.no_quorum,
-            "catalog_lacks_voters": unserved.catalog_lacks_voters,
+            "leaderless_shards": unavailable.leaderless,
+            "no_quorum_shards": unavailable.no_quorum,
+            "catalog_lacks_voters": unavailable.catalog_lacks_voters,
             "error": unknown,
         });
-        self.output.show(json, |look| {
-            let verdict = verdict(healthy, count, &unserved, unknown.as_deref(), look);
-            format!("{}\n\n{verdict}", table(&probes).render(look))
+        self.output.show(json, |style| {
+            let verdict = verdict(healthy, count, &unavailable, unknown.as_deref(), style);
+            format!("{}\n\n{verdict}", table(&probes).render(style))
         })?;
         Ok(if healthy { Exit::Ok } else { Exit::Problems })
     }
@@ -178,17 +181,23 @@ fn table(probes: &[Probe]) -> Grid {
     grid
 }
 
-fn verdict(healthy: bool, shards: usize, unserved: &Unserved, unknown: Option<&str>, look: Look) -> String {
+fn verdict(
+    healthy: bool,
+    shards: usize,
+    unavailable: &UnavailableShards,
+    unknown: Option<&str>,
+    style: Style,
+) -> String {
     if healthy {
         let text = format!("healthy: all {} have a leader", human::count(shards, "shard"));
-        return look.paint(&text, Tone::Good);
+        return style.paint(&text, Tone::Good);
     }
-    let why = match (unknown, unserved.why().as_slice()) {
+    let why = match (unknown, unavailable.why().as_slice()) {
         (Some(why), _) => why.to_owned(),
         (None, []) => "there is no keyspace for data yet; a new cluster waits for its first nodes".to_owned(),
         (None, reasons) => reasons.join(", "),
     };
-    format!("{}\nkvctl doctor says what to do", look.paint(&format!("not healthy: {why}"), Tone::Bad))
+    format!("{}\nrun kvctl doctor for a diagnosis", style.paint(&format!("not healthy: {why}"), Tone::Bad))
 }
 
 #[cfg(test)]
@@ -197,13 +206,13 @@ mod tests {
 
     #[test]
     fn a_verdict_names_the_shards_without_a_leader_and_those_without_a_quorum() {
-        let mut unserved = Unserved { leaderless: vec![4, 6], ..Unserved::default() };
-        let text = verdict(false, 7, &unserved, None, Look::default());
-        assert_eq!(text, "not healthy: shards 4 and 6 have no leader\nkvctl doctor says what to do");
-        unserved.no_quorum = vec![5];
-        let text = verdict(false, 7, &unserved, None, Look::default());
+        let mut unavailable = UnavailableShards { leaderless: vec![4, 6], ..UnavailableShards::default() };
+        let text = verdict(false, 7, &unavailable, None, Style::default());
+        assert_eq!(text, "not healthy: shards 4 and 6 have no leader\nrun kvctl doctor for a diagnosis");
+        unavailable.no_quorum = vec![5];
+        let text = verdict(false, 7, &unavailable, None, Style::default());
         assert!(text.starts_with("not healthy: shards 4 and 6 have no leader, shard 5 has no quorum\n"), "{text}");
-        let text = verdict(true, 7, &Unserved::default(), None, Look::default());
+        let text = verdict(true, 7, &UnavailableShards::default(), None, Style::default());
         assert_eq!(text, "healthy: all 7 shards have a leader");
     }
 
@@ -220,6 +229,6 @@ mod tests {
 ENDPOINT  NODE  ANSWER               TOOK
 a:1          1  ok                  3.0ms
 b:2          -  connection refused  3.0ms";
-        assert_eq!(table(&probes).render(Look::default()), expected);
+        assert_eq!(table(&probes).render(Style::default()), expected);
     }
 }

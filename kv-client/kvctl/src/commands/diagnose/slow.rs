@@ -1,11 +1,12 @@
-//! `slow`, `explain` and `--trace`: which requests took long, and why.
+//! `kvctl slow`, `kvctl explain` and `--trace`: list slow requests and show where their time went.
 //!
-//! Not here: finding that out (kv-node, activity); which keys are busy (top).
+//! Not here: recording requests (kv-node's `activity`); hot keys (`shard_top`).
 
 use std::io::Write as _;
 
 use kv_client::Trace;
 use kv_proto::pb::admin::v1::{ExplainRequest, ListRequestsRequest};
+use kv_proto::timestamp;
 use kv_view::activity::{ExplanationView, RequestView, StageView};
 use kv_view::human;
 use serde_json::json;
@@ -13,54 +14,55 @@ use serde_json::json;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::layout::wrap;
-use crate::io::output::{Grid, Look, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::{Style, Tone};
 
-/// `slow`.
+/// Arguments of `slow`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct SlowArgs {
-    /// Most requests to show
+    /// Maximum number of requests to show
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
-    /// The latest requests instead, however fast
+    /// List the most recent requests instead, regardless of duration
     #[arg(long)]
     recent: bool,
 }
 
-/// `explain`.
+/// Arguments of `explain`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ExplainArgs {
-    /// From `kvctl slow`, --trace or the header X-Request-Id; or the id of a trace
+    /// A request ID from `kvctl slow`, --trace or the X-Request-Id header, or a trace ID
     id: String,
 }
 
 impl Context {
-    /// Does a command's work, under a name if one is asked for.
+    /// Runs `work`, inside a trace if `--trace` is set.
     pub(crate) async fn traced<T>(&self, work: impl Future<Output = T>) -> T {
         if !self.global.trace {
             return work.await;
         }
         let parent = std::env::var("TRACEPARENT").ok().and_then(|header| Trace::from_traceparent(&header));
         let trace = parent.unwrap_or_else(|| Trace::new().sampled());
-        // Also beside JSON, and before a command that may never end.
+        // Print the ID even with JSON output, and print it first because the command may never end.
         drop(writeln!(std::io::stderr(), "request id: {}", trace.id()));
         trace.scope(work).await
     }
 
-    /// `slow`.
+    /// Runs `slow`.
     pub(crate) async fn slow(&self, &SlowArgs { limit, recent }: &SlowArgs) -> Result<Exit, Failure> {
         let listed = self.admin().list_requests(ListRequestsRequest { limit, recent, ..Default::default() }).await;
         let listed = listed.map_err(|error| error.read("list requests"))?;
         let requests: Vec<_> = listed.requests.iter().map(RequestView::of).collect();
         let json = json!({ "requests": requests, "unreached_nodes": listed.unreached_node_ids });
         let threshold = if requests.is_empty() && !recent { self.slow_request().await } else { None };
-        self.output.show(json, |look| match (requests.is_empty(), recent) {
-            (true, true) => "there were no requests lately".to_owned(),
+        self.output.show(json, |style| match (requests.is_empty(), recent) {
+            (true, true) => "no recent requests".to_owned(),
             (true, false) => format!(
-                "no request of the last hour took as long as the setting slow_request says{}\n\
-                 kvctl slow --recent lists the latest, however fast",
+                "no request in the last hour reached the slow_request threshold{}\nkvctl slow --recent lists \
+                 the most recent requests",
                 threshold.as_ref().map(|value| format!(" ({value})")).unwrap_or_default()
             ),
-            (false, _) => table(&requests).render(look),
+            (false, _) => table(&requests).render(style),
         })?;
         self.note_missing(&listed.unreached_node_ids);
         Ok(Exit::Ok)
@@ -71,18 +73,18 @@ impl Context {
         settings.into_iter().find(|setting| setting.name == "slow_request").map(|setting| setting.value)
     }
 
-    /// `explain`.
+    /// Runs `explain`.
     pub(crate) async fn explain(&self, args: &ExplainArgs) -> Result<Exit, Failure> {
-        let told = self.admin().explain(ExplainRequest { id: args.id.clone() }).await;
-        let told = ExplanationView::of(&told.map_err(|error| error.read("explain"))?);
-        self.output.show(json!(told), |look| explanation(&told, look))?;
-        self.note_missing(&told.unreached_nodes);
-        Ok(if told.requests.is_empty() { Exit::No } else { Exit::Ok })
+        let view = self.admin().explain(ExplainRequest { id: args.id.clone() }).await;
+        let view = ExplanationView::of(&view.map_err(|error| error.read("explain"))?);
+        self.output.show(json!(view), |style| explanation(&view, style))?;
+        self.note_missing(&view.unreached_nodes);
+        Ok(if view.requests.is_empty() { Exit::No } else { Exit::Ok })
     }
 
     fn note_missing(&self, nodes: &[u64]) {
         if !nodes.is_empty() {
-            self.output.note(&format!("what {} saw is missing: no answer", human::nodes(nodes)));
+            self.output.note(&format!("the result is incomplete: {} did not respond", human::nodes(nodes)));
         }
     }
 }
@@ -101,21 +103,21 @@ fn table(requests: &[RequestView]) -> Grid {
             if request.shard == 0 { human::NOTHING.into() } else { Text::from(&request.keyspace) },
             if request.shard == 0 { human::NOTHING.into() } else { request.shard.into() },
             request.node.into(),
-            human::age(human::now_ms(), request.began_us / 1000).into(),
+            human::age(timestamp::now_ms(), request.began_us / 1000).into(),
             outcome(request),
         ]);
     }
     grid
 }
 
-fn explanation(told: &ExplanationView, look: Look) -> String {
-    let mut text = wrap(&told.summary, look.width, 0).join("\n");
-    for cause in &told.causes {
-        text += &format!("\n- {}", look.paint(&wrap(&cause.what, look.width, 2).join("\n  "), Tone::Warn));
+fn explanation(view: &ExplanationView, style: Style) -> String {
+    let mut text = wrap(&view.summary, style.width, 0).join("\n");
+    for cause in &view.causes {
+        text += &format!("\n- {}", style.paint(&wrap(&cause.what, style.width, 2).join("\n  "), Tone::Warn));
     }
-    let Some(first) = told.requests.first() else { return text };
+    let Some(first) = view.requests.first() else { return text };
     let mut grid = Grid::new(&[">AFTER", ">NODE", "CALL", ">TOOK", "OUTCOME", "STAGES="]);
-    for request in &told.requests {
+    for request in &view.requests {
         let stage = |stage: &StageView| format!("{} {}", stage.name, human::micros(stage.took_us));
         grid.row(vec![
             human::micros(request.began_us.saturating_sub(first.began_us)).into(),
@@ -126,5 +128,5 @@ fn explanation(told: &ExplanationView, look: Look) -> String {
             request.stages.iter().map(stage).collect::<Vec<_>>().join(", ").into(),
         ]);
     }
-    format!("{text}\n\n{}", grid.render(look))
+    format!("{text}\n\n{}", grid.render(style))
 }

@@ -1,8 +1,9 @@
-//! `status`: the cluster at a glance, and what a replica costs in memory and processor time.
+//! `kvctl status`: prints a summary of the cluster or, with `--cost`, the memory and CPU usage per node and replica.
 //!
-//! Invariants: a cost per replica is the node's whole process divided by its replicas, so it errs on the high side.
+//! Invariants: usage per replica is that of the node's whole process divided by its replica count, so it is an
+//! overestimate.
 //!
-//! Not here: what is wrong (checkup).
+//! Not here: diagnosing problems (`doctor`).
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -15,41 +16,43 @@ use serde_json::{Value, json};
 
 use crate::commands::cluster::node::id;
 use crate::context::Context;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Look, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
 use crate::io::progress::Progress;
+use crate::io::style::{Style, Tone};
 
-/// `status`.
+/// Arguments of `status`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Only what each node and replica costs in memory and processor time
+    /// Show only memory and CPU usage per node and replica
     #[arg(long)]
     cost: bool,
-    /// Measure processor time over this long instead of since start
-    #[arg(long, value_name = "DURATION", requires = "cost", value_parser = kv_proto::duration::parse)]
+    /// Measure CPU time over this interval instead of since each node's start
+    #[arg(long, value_name = "DURATION", requires = "cost", value_parser = duration::parse)]
     interval: Option<Duration>,
 }
 
-/// What a node's process uses, and what that is per replica.
+/// The resource usage of a node's process.
 #[derive(Clone, Debug, PartialEq)]
-struct Cost {
+struct ResourceUsage {
     node: u64,
     replicas: usize,
-    asleep: usize,
+    hibernated: usize,
     leaders: usize,
     resident_bytes: u64,
-    /// Over `seconds`.
+    /// CPU time used during `seconds`.
     processor_seconds: f64,
     seconds: f64,
 }
 
-impl Cost {
+impl ResourceUsage {
     fn of(listing: &NodeListing) -> Option<Self> {
         let status = listing.status.as_ref()?;
         Some(Self {
             node: id(listing),
             replicas: status.replicas.len(),
-            asleep: status.replicas.iter().filter(|replica| replica.hibernated).count(),
+            hibernated: status.replicas.iter().filter(|replica| replica.hibernated).count(),
             leaders: leaders(&status.replicas),
             resident_bytes: status.resident_bytes,
             processor_seconds: status.processor_seconds,
@@ -57,7 +60,7 @@ impl Cost {
         })
     }
 
-    /// What was used since an earlier look; None if the process was restarted between the two.
+    /// Returns the usage since an earlier sample, or `None` if the process restarted in between.
     fn since(&self, earlier: &Self, seconds: f64) -> Option<Self> {
         let processor_seconds = self.processor_seconds - earlier.processor_seconds;
         (processor_seconds >= 0.0).then(|| Self { processor_seconds, seconds, ..self.clone() })
@@ -66,12 +69,12 @@ impl Cost {
     fn sum(costs: &[Self]) -> Self {
         let processor_seconds: f64 = costs.iter().map(|cost| cost.processor_seconds).sum();
         let cores: f64 = costs.iter().map(|cost| cost.processor_seconds / cost.seconds).sum();
-        // Nodes run for different times: so long that together they used as many cores as each of them.
+        // Uptimes differ, so choose the period for which the total load equals the sum of the nodes' loads.
         let seconds = if cores > 0.0 { processor_seconds / cores } else { 0.0 };
         Self {
             node: 0,
             replicas: costs.iter().map(|cost| cost.replicas).sum(),
-            asleep: costs.iter().map(|cost| cost.asleep).sum(),
+            hibernated: costs.iter().map(|cost| cost.hibernated).sum(),
             leaders: costs.iter().map(|cost| cost.leaders).sum(),
             resident_bytes: costs.iter().map(|cost| cost.resident_bytes).sum(),
             processor_seconds,
@@ -83,12 +86,12 @@ impl Cost {
         self.resident_bytes.checked_div(self.replicas as u64)
     }
 
-    /// Percent of one core.
+    /// Returns the CPU load in percent of one core.
     fn load(&self) -> f64 {
         if self.seconds > 0.0 { 100.0 * self.processor_seconds / self.seconds } else { 0.0 }
     }
 
-    /// Microseconds of processor time per second.
+    /// Returns each replica's CPU time in microseconds per second.
     #[allow(clippy::cast_precision_loss)]
     fn micros_per_replica(&self) -> Option<f64> {
         (self.replicas > 0 && self.seconds > 0.0)
@@ -99,7 +102,7 @@ impl Cost {
         json!({
             "node": self.node,
             "replicas": self.replicas,
-            "hibernated_replicas": self.asleep,
+            "hibernated_replicas": self.hibernated,
             "leaders": self.leaders,
             "resident_bytes": self.resident_bytes,
             "resident_bytes_per_replica": self.memory_per_replica(),
@@ -112,47 +115,48 @@ impl Cost {
 }
 
 impl Context {
-    /// `status`.
+    /// Runs `status`.
     pub(crate) async fn status(&self, args: &StatusArgs) -> Result<Exit, Failure> {
         if args.cost { self.status_cost(args.interval).await } else { self.status_summary().await }
     }
 
     async fn status_cost(&self, interval: Option<Duration>) -> Result<Exit, Failure> {
-        let mut costs: Vec<Cost> = self.nodes().await?.iter().filter_map(Cost::of).collect();
+        let mut costs: Vec<ResourceUsage> = self.nodes().await?.iter().filter_map(ResourceUsage::of).collect();
         if let Some(interval) = interval {
             let began = tokio::time::Instant::now();
-            self.pass(interval).await;
-            let later: Vec<Cost> = self.nodes().await?.iter().filter_map(Cost::of).collect();
+            self.sleep_with_progress(interval).await;
+            let later: Vec<ResourceUsage> = self.nodes().await?.iter().filter_map(ResourceUsage::of).collect();
             let seconds = began.elapsed().as_secs_f64();
-            let used = |cost: &Cost| cost.since(costs.iter().find(|earlier| earlier.node == cost.node)?, seconds);
+            let used =
+                |cost: &ResourceUsage| cost.since(costs.iter().find(|earlier| earlier.node == cost.node)?, seconds);
             costs = later.iter().filter_map(used).collect();
         }
         if costs.is_empty() {
-            return Err(Failure::unavailable("no node said what it uses").advise("kvctl node list shows which answer"));
+            return Err(Failure::unavailable("no node reported its resource usage")
+                .advise("kvctl node list shows which nodes are reachable"));
         }
-        let all = Cost::sum(&costs);
+        let all = ResourceUsage::sum(&costs);
         let json = json!({
             "interval_seconds": interval.map(|_| all.seconds),
-            "nodes": costs.iter().map(Cost::to_json).collect::<Vec<_>>(),
+            "nodes": costs.iter().map(ResourceUsage::to_json).collect::<Vec<_>>(),
             "all": all.to_json(),
         });
-        self.output.show(json, |look| {
+        self.output.show(json, |style| {
             let over = match interval {
                 Some(_) => format!("over {}", human::seconds(all.seconds)),
-                None => "since each node's start; --interval 10s measures the present".to_owned(),
+                None => "since each node's start; --interval 10s measures the current load".to_owned(),
             };
-            let footer =
-                format!("Processor time {over}.\nPer replica: a node's whole process divided by its replicas.");
-            format!("{}\n\n{}", cost_table(&costs, &all).render(look), look.paint(&footer, Tone::Dim))
+            let footer = format!("CPU time {over}.\nPer replica: a node's whole process divided by its replicas.");
+            format!("{}\n\n{}", cost_table(&costs, &all).render(style), style.paint(&footer, Tone::Dim))
         })?;
         Ok(Exit::Ok)
     }
 
-    async fn pass(&self, interval: Duration) {
+    async fn sleep_with_progress(&self, interval: Duration) {
         let progress = Progress::share(&self.output, u64::try_from(interval.as_millis()).unwrap_or(u64::MAX));
         let began = tokio::time::Instant::now();
         while began.elapsed() < interval {
-            progress.set(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX), "measuring processor time");
+            progress.set(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX), "measuring CPU time");
             tokio::time::sleep((interval - began.elapsed().min(interval)).min(Duration::from_millis(100))).await;
         }
     }
@@ -168,12 +172,12 @@ impl Context {
             .into_iter()
             .filter(|listing| listing.node.as_ref().is_some_and(|node| node.state() != NodeState::Removed))
             .collect();
-        let costs: Vec<Cost> = members.iter().filter_map(Cost::of).collect();
-        let all = Cost::sum(&costs);
-        let summary = Summary {
+        let costs: Vec<ResourceUsage> = members.iter().filter_map(ResourceUsage::of).collect();
+        let all = ResourceUsage::sum(&costs);
+        let summary = ClusterSummary {
             cluster_id: catalog.cluster_id,
             nodes: members.len(),
-            silent: members.iter().filter(|listing| listing.status.is_none()).map(id).collect(),
+            unreachable: members.iter().filter(|listing| listing.status.is_none()).map(id).collect(),
             keyspaces: catalog.keyspaces.len(),
             shards: shards.len(),
             leaderless: leaderless(&shards),
@@ -184,26 +188,26 @@ impl Context {
         let json = json!({
             "cluster_id": summary.cluster_id,
             "nodes": summary.nodes,
-            "silent_nodes": summary.silent,
+            "silent_nodes": summary.unreachable,
             "keyspaces": summary.keyspaces,
             "shards": summary.shards,
             "leaderless_shards": summary.leaderless,
             "no_quorum_shards": summary.no_quorum,
             "data_bytes": summary.data_bytes,
             "running_actions": summary.running_actions,
-            "cost": { "nodes": costs.iter().map(Cost::to_json).collect::<Vec<_>>(), "all": all.to_json() },
+            "cost": { "nodes": costs.iter().map(ResourceUsage::to_json).collect::<Vec<_>>(), "all": all.to_json() },
         });
-        self.output.show(json, |look| format!("{}\n{}", summary.render(look), node_table(&costs).render(look)))?;
+        self.output.show(json, |style| format!("{}\n{}", summary.render(style), node_table(&costs).render(style)))?;
         Ok(Exit::Ok)
     }
 }
 
-/// Shards that no living replica leads.
+/// Returns the IDs of the shards that have no leader.
 pub(crate) fn leaderless(shards: &[ShardListing]) -> Vec<u64> {
     ids(shards.iter().filter(|listing| leader_of(listing).is_none()))
 }
 
-/// Shards whose leader no majority answers.
+/// Returns the IDs of the shards whose leader cannot reach a quorum.
 pub(crate) fn without_quorum(shards: &[ShardListing]) -> Vec<u64> {
     ids(shards.iter().filter(|listing| lacks_quorum(listing)))
 }
@@ -212,10 +216,10 @@ fn ids<'a>(shards: impl Iterator<Item = &'a ShardListing>) -> Vec<u64> {
     shards.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect()
 }
 
-struct Summary {
+struct ClusterSummary {
     cluster_id: String,
     nodes: usize,
-    silent: Vec<u64>,
+    unreachable: Vec<u64>,
     keyspaces: usize,
     shards: usize,
     leaderless: Vec<u64>,
@@ -224,19 +228,19 @@ struct Summary {
     running_actions: usize,
 }
 
-impl Summary {
-    fn render(&self, look: Look) -> String {
-        let nodes = match self.silent.as_slice() {
-            [] => (format!("{}, all answer", self.nodes), Tone::Good),
-            silent => (format!("{}; not answering: {}", self.nodes, human::list(silent)), Tone::Bad),
+impl ClusterSummary {
+    fn render(&self, style: Style) -> String {
+        let nodes = match self.unreachable.as_slice() {
+            [] => (format!("{}, all reachable", self.nodes), Tone::Good),
+            unreachable => (format!("{}; unreachable: {}", self.nodes, human::list(unreachable)), Tone::Bad),
         };
         let mut shards = (format!("{}, all with a leader", self.shards), Tone::Good);
-        let troubles = [("without a leader", &self.leaderless), ("without a quorum", &self.no_quorum)];
-        let troubles = troubles.iter().filter(|(_, shards)| !shards.is_empty());
-        let troubles: Vec<String> =
-            troubles.map(|(what, shards)| format!("; {what}: {}", human::list(shards))).collect();
-        if !troubles.is_empty() {
-            shards = (format!("{}{}", self.shards, troubles.concat()), Tone::Bad);
+        let problems = [("without a leader", &self.leaderless), ("without a quorum", &self.no_quorum)];
+        let problems = problems.iter().filter(|(_, shards)| !shards.is_empty());
+        let problems: Vec<String> =
+            problems.map(|(what, shards)| format!("; {what}: {}", human::list(shards))).collect();
+        if !problems.is_empty() {
+            shards = (format!("{}{}", self.shards, problems.concat()), Tone::Bad);
         }
         let data = match self.data_bytes {
             0 => "in memory so far, or too little to estimate".to_owned(),
@@ -253,32 +257,33 @@ impl Summary {
         let mut text = String::new();
         for (name, (value, tone)) in facts {
             // Writing to a string cannot fail.
-            let _ = writeln!(text, "{}  {}", look.paint(&format!("{name:<9}"), Tone::Strong), look.paint(&value, tone));
+            let _ =
+                writeln!(text, "{}  {}", style.paint(&format!("{name:<9}"), Tone::Strong), style.paint(&value, tone));
         }
         text
     }
 }
 
-/// What a glance needs; `--cost` shows more.
-fn node_table(costs: &[Cost]) -> Grid {
-    let mut grid = Grid::new(&[">NODE", ">REPLICAS", ">ASLEEP", ">LEADERS", ">MEMORY"]);
+/// Builds the brief node table of the summary.
+fn node_table(costs: &[ResourceUsage]) -> Grid {
+    let mut grid = Grid::new(&[">NODE", ">REPLICAS", ">HIBERNATED", ">LEADERS", ">MEMORY"]);
     for cost in costs {
-        let counts = [cost.replicas, cost.asleep, cost.leaders].map(|count| Text::from(count.to_string()));
-        let [replicas, asleep, leaders] = counts;
-        grid.row(vec![cost.node.into(), replicas, asleep, leaders, human::size(cost.resident_bytes).into()]);
+        let counts = [cost.replicas, cost.hibernated, cost.leaders].map(|count| Text::from(count.to_string()));
+        let [replicas, hibernated, leaders] = counts;
+        grid.row(vec![cost.node.into(), replicas, hibernated, leaders, human::size(cost.resident_bytes).into()]);
     }
     if costs.is_empty() {
         grid = Grid::new(&["NODES"]);
-        grid.row(vec![toned("none answers", Tone::Bad)]);
+        grid.row(vec![toned("none reachable", Tone::Bad)]);
     }
     grid
 }
 
-fn cost_table(costs: &[Cost], all: &Cost) -> Grid {
+fn cost_table(costs: &[ResourceUsage], all: &ResourceUsage) -> Grid {
     let mut grid = Grid::new(&[
         ">NODE",
         ">REPLICAS",
-        ">ASLEEP",
+        ">HIBERNATED",
         ">LEADERS",
         ">MEMORY",
         ">MEM/REPLICA",
@@ -291,7 +296,7 @@ fn cost_table(costs: &[Cost], all: &Cost) -> Grid {
         let row: [String; 9] = [
             name,
             cost.replicas.to_string(),
-            cost.asleep.to_string(),
+            cost.hibernated.to_string(),
             cost.leaders.to_string(),
             human::size(cost.resident_bytes),
             cost.memory_per_replica().map_or_else(nothing, human::size),
@@ -308,11 +313,11 @@ fn cost_table(costs: &[Cost], all: &Cost) -> Grid {
 mod tests {
     use super::*;
 
-    fn cost(node: u64, processor_seconds: f64) -> Cost {
-        Cost {
+    fn cost(node: u64, processor_seconds: f64) -> ResourceUsage {
+        ResourceUsage {
             node,
             replicas: 100,
-            asleep: 90,
+            hibernated: 90,
             leaders: 33,
             resident_bytes: 100 << 20,
             processor_seconds,
@@ -322,10 +327,10 @@ mod tests {
 
     #[test]
     fn the_summary_tells_shards_without_a_leader_from_those_without_a_quorum() {
-        let mut summary = Summary {
+        let mut summary = ClusterSummary {
             cluster_id: "c".into(),
             nodes: 3,
-            silent: vec![2, 3],
+            unreachable: vec![2, 3],
             keyspaces: 2,
             shards: 7,
             leaderless: Vec::new(),
@@ -333,13 +338,13 @@ mod tests {
             data_bytes: 0,
             running_actions: 0,
         };
-        let text = summary.render(Look::default());
+        let text = summary.render(Style::default());
         assert!(text.contains("Shards     7; without a quorum: 2 and 3\n"), "{text}");
         summary.leaderless = vec![5];
-        let text = summary.render(Look::default());
+        let text = summary.render(Style::default());
         assert!(text.contains("Shards     7; without a leader: 5; without a quorum: 2 and 3\n"), "{text}");
         (summary.leaderless, summary.no_quorum) = (Vec::new(), Vec::new());
-        assert!(summary.render(Look::default()).contains("Shards     7, all with a leader\n"));
+        assert!(summary.render(Style::default()).contains("Shards     7, all with a leader\n"));
     }
 
     #[test]
@@ -358,7 +363,7 @@ mod tests {
 
     #[test]
     fn a_node_without_replicas_has_no_cost_per_replica() {
-        let empty = Cost { replicas: 0, ..cost(1, 1.0) };
+        let empty = ResourceUsage { replicas: 0, ..cost(1, 1.0) };
         assert_eq!((empty.memory_per_replica(), empty.micros_per_replica()), (None, None));
     }
 
@@ -366,12 +371,12 @@ mod tests {
     fn the_table_ends_with_the_whole_cluster() {
         let costs = [cost(1, 0.5), cost(2, 0.3)];
         let expected = "\
-NODE  REPLICAS  ASLEEP  LEADERS     MEMORY  MEM/REPLICA  CPU TIME    CPU  CPU/REPLICA
-   1       100      90       33  100.0 MiB      1.0 MiB     500ms  5.0 %     500 µs/s
-   2       100      90       33  100.0 MiB      1.0 MiB     300ms  3.0 %     300 µs/s
- all       200     180       66  200.0 MiB      1.0 MiB     800ms  8.0 %     400 µs/s";
-        assert_eq!(cost_table(&costs, &Cost::sum(&costs)).render(Look::default()), expected);
-        let narrow = cost_table(&costs, &Cost::sum(&costs)).render(Look { width: Some(80), colour: false });
+NODE  REPLICAS  HIBERNATED  LEADERS     MEMORY  MEM/REPLICA  CPU TIME    CPU  CPU/REPLICA
+   1       100          90       33  100.0 MiB      1.0 MiB     500ms  5.0 %     500 µs/s
+   2       100          90       33  100.0 MiB      1.0 MiB     300ms  3.0 %     300 µs/s
+ all       200         180       66  200.0 MiB      1.0 MiB     800ms  8.0 %     400 µs/s";
+        assert_eq!(cost_table(&costs, &ResourceUsage::sum(&costs)).render(Style::default()), expected);
+        let narrow = cost_table(&costs, &ResourceUsage::sum(&costs)).render(Style { width: Some(80), colour: false });
         assert_eq!(narrow.lines().count(), 4, "{narrow}");
     }
 }

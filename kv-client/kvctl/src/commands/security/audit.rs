@@ -1,46 +1,50 @@
-//! `audit`: who did what, and whether that record is as it was written.
+//! `kvctl audit`: queries the nodes' audit logs and checks them for tampering.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Subcommand;
 use kv_client::latest::access::{NodeAudit, QueryAuditRequest, VerifyAuditRequest};
+use kv_proto::timestamp;
 use kv_view::access::AuditView;
 use kv_view::human;
 use serde_json::{Value, json};
 
 use crate::context::Context;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::lifetime::millis;
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::Tone;
 use crate::io::values::show;
 
-/// `audit`.
+/// Subcommands of `audit`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum AuditCommand {
-    /// Show who did what: logins, refusals, changes of the cluster, and keys of keyspaces that record it
+    /// Show audit events: logins, denied requests, cluster changes, and key accesses in audited keyspaces
     Query {
-        /// Only lines with this text: a user, an address, a call
+        /// Only events that contain this text, such as a user, address or RPC name
         #[arg(default_value = "", hide_default_value = true)]
         text: String,
-        /// Only what happened since so long ago
-        #[arg(long, value_name = "DURATION", value_parser = kv_proto::duration::parse)]
+        /// Only events newer than this
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         since: Option<Duration>,
-        /// Only what touched this key, in --key-encoding
+        /// Only events for this key, in --key-encoding
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
-        /// The latest so many
+        /// Maximum number of events; the most recent are shown
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
     },
-    /// Whether anything was changed in what the nodes recorded (exit code 0 or 5)
+    /// Check the audit logs for tampering (exit code 0 or 5)
     Verify,
 }
 
 impl Context {
-    /// `audit ...`.
+    /// Runs `audit`.
     pub(crate) async fn audit(&self, command: &AuditCommand) -> Result<Exit, Failure> {
         match command {
             AuditCommand::Query { text, since, key, limit } => {
-                let ago = since.map_or(0, |since| since_ms(SystemTime::now(), since));
+                let ago = since.map_or(0, |since| timestamp::now_ms().saturating_sub(millis(since)));
                 let key = key.as_ref().map(|key| self.key(key)).transpose()?.unwrap_or_default();
                 let request =
                     QueryAuditRequest { since_ms: ago, text: text.clone(), key, limit: *limit, ..Default::default() };
@@ -52,40 +56,34 @@ impl Context {
                     .iter()
                     .map(|line| serde_json::from_str(line).unwrap_or_else(|_| json!({ "changed": line })))
                     .collect();
-                self.output.show(json!({ "events": lines }), |look| table(&lines).render(look))?;
+                self.output.show(json!({ "events": lines }), |style| table(&lines).render(style))?;
                 Ok(Exit::Ok)
             }
             AuditCommand::Verify => {
                 let found = self.admin().verify_audit(VerifyAuditRequest::default()).await;
                 let found = found.map_err(|error| error.read("verify the audit log"))?;
                 self.note_unreached(&found.unreached_node_ids);
-                let is_whole = found.nodes.iter().all(|node| node.wrong.is_empty());
+                let is_intact = found.nodes.iter().all(|node| node.wrong.is_empty());
                 let json =
-                    json!({ "intact": is_whole, "nodes": found.nodes.iter().map(AuditView::of).collect::<Vec<_>>() });
-                self.output.show(json, |look| verdict(&found.nodes).render(look))?;
-                Ok(if is_whole && found.unreached_node_ids.is_empty() { Exit::Ok } else { Exit::Problems })
+                    json!({ "intact": is_intact, "nodes": found.nodes.iter().map(AuditView::of).collect::<Vec<_>>() });
+                self.output.show(json, |style| verdict(&found.nodes).render(style))?;
+                Ok(if is_intact && found.unreached_node_ids.is_empty() { Exit::Ok } else { Exit::Problems })
             }
         }
     }
 }
 
-fn since_ms(now: SystemTime, since: Duration) -> u64 {
-    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
-}
-
 fn verdict(nodes: &[NodeAudit]) -> Grid {
     let mut grid = Grid::new(&[">NODE", ">LINES", "VERDICT"]);
     for node in nodes {
-        let verdict =
-            if node.wrong.is_empty() { toned("as written", Tone::Good) } else { toned(&node.wrong, Tone::Bad) };
+        let verdict = if node.wrong.is_empty() { toned("intact", Tone::Good) } else { toned(&node.wrong, Tone::Bad) };
         grid.row(vec![Text::from(node.node_id), node.lines.into(), verdict]);
     }
     grid
 }
 
 fn table(lines: &[Value]) -> Grid {
-    let mut grid = Grid::new(&["TIME", "WHO", "DID", "OUTCOME", "ABOUT", "FROM?", ">NODE"]);
+    let mut grid = Grid::new(&["TIME", "CALLER", "ACTION", "OUTCOME", "TARGET", "FROM?", ">NODE"]);
     for line in lines {
         let text = |name: &str| match line.get(name).and_then(Value::as_str) {
             Some(text) if !text.is_empty() => text.to_owned(),

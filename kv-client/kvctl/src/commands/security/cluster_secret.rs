@@ -1,4 +1,5 @@
-//! `cluster-secret`: makes the secret of a cluster, and shows what others may know of one. It asks no cluster.
+//! `kvctl cluster-secret`: generates a cluster secret, or prints the fingerprint or certificate of the CA derived from
+//! one. Needs no running cluster.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -14,22 +15,22 @@ use crate::context::Context;
 use crate::context::trust::secrets;
 use crate::io::exit::{Exit, Failure};
 
-/// `cluster-secret`.
+/// Arguments of `cluster-secret`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SecretArgs {
     /// Write the new secret to a file that only you can read
     #[arg(long, value_name = "FILE", conflicts_with = "show")]
     out: Option<PathBuf>,
-    /// Show the fingerprint of a secret's authority, for KV_TLS_CA
+    /// Print the CA fingerprint of this secret, for KV_TLS_CA
     #[arg(long, value_name = "FILE")]
     show: Option<PathBuf>,
-    /// The authority's certificate, for clients that take a file
+    /// Print the CA certificate instead, for clients that need a PEM file
     #[arg(long, requires = "show")]
     certificate: bool,
 }
 
 /// Writes a secret to a new file that only its owner can read.
-pub(crate) fn keep(path: &Path, secret: &str) -> Result<(), Failure> {
+pub(crate) fn write_secret(path: &Path, secret: &str) -> Result<(), Failure> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| {
         file.write_all(format!("{secret}\n").as_bytes())?;
@@ -39,7 +40,7 @@ pub(crate) fn keep(path: &Path, secret: &str) -> Result<(), Failure> {
 }
 
 impl Context {
-    /// `cluster-secret ...`.
+    /// Runs `cluster-secret`.
     pub(crate) fn cluster_secret(&self, args: &SecretArgs) -> Result<Exit, Failure> {
         let failed = |error: &dyn ToString| Failure::usage(error.to_string());
         let (secret, is_new) = match &args.show {
@@ -54,11 +55,12 @@ impl Context {
             return Ok(Exit::Ok);
         }
         if let Some(path) = &args.out {
-            keep(path, &secret.reveal())?;
-            let told = json!({ "file": path.display().to_string(), "fingerprint": fingerprint });
-            self.output.show(told, |_| {
+            write_secret(path, &secret.reveal())?;
+            let json = json!({ "file": path.display().to_string(), "fingerprint": fingerprint });
+            self.output.show(json, |_| {
                 format!(
-                    "The secret is in {}. Give it to every node (cluster_secret_file), and to nobody else.\nClients trust the cluster by KV_TLS_CA={fingerprint}",
+                    "The secret is in {}. Copy it to every node (cluster_secret_file) and keep it \
+                     private.\nClients trust the cluster with KV_TLS_CA={fingerprint}",
                     path.display()
                 )
             })?;

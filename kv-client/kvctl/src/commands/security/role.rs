@@ -1,6 +1,6 @@
-//! `role`: what users may do.
+//! `kvctl role`: manages the roles and permissions of role-based access control.
 //!
-//! A grant is written VERBS[:KEYSPACE[:PREFIX]], as in `read,write:orders:app/`.
+//! A grant is written `VERBS[:KEYSPACE[:PREFIX]]`, as in `read,write:orders:app/`.
 
 use clap::Subcommand;
 use kv_client::latest::access::{DeleteRoleRequest, ListRolesRequest, NamedGrant, Role, SaveRoleRequest};
@@ -13,7 +13,7 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, Text};
 use crate::io::values;
 
-/// `role`.
+/// Subcommands of `role`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RoleCommand {
     /// List roles
@@ -21,38 +21,38 @@ pub(crate) enum RoleCommand {
     List,
     /// Create a role
     Create {
-        /// Its name
+        /// Role name
         name: String,
-        /// What it allows, as VERBS[:KEYSPACE[:PREFIX]]: read,write:orders:app/; repeatable
+        /// A permission as VERBS[:KEYSPACE[:PREFIX]], such as read,write:orders:app/; repeatable
         #[arg(long = "grant", value_name = "GRANT", value_parser = parse_grant)]
         grants: Vec<NamedGrant>,
     },
-    /// Allow more: read, write (of keys), observe, operate, manage (of the cluster)
+    /// Grant permissions: read or write on keys; observe, operate or manage on the cluster
     Grant {
         /// The role
         name: String,
-        /// As VERBS[:KEYSPACE[:PREFIX]]
+        /// Permissions as VERBS[:KEYSPACE[:PREFIX]]
         #[arg(required = true, value_name = "GRANT", value_parser = parse_grant)]
         grants: Vec<NamedGrant>,
     },
-    /// Allow less
+    /// Revoke permissions
     Revoke {
         /// The role
         name: String,
-        /// As it was granted
+        /// The permissions, as they were granted
         #[arg(required = true, value_name = "GRANT", value_parser = parse_grant)]
         grants: Vec<NamedGrant>,
     },
-    /// Delete a role, and take it from all who have it
+    /// Delete a role and remove it from all users
     #[command(visible_alias = "rm")]
     Delete {
-        /// Its name
+        /// Role name
         name: String,
     },
 }
 
 impl Context {
-    /// `role ...`.
+    /// Runs `role`.
     pub(crate) async fn role(&self, command: &RoleCommand) -> Result<Exit, Failure> {
         let (name, create, add, remove) = match command {
             RoleCommand::List => {
@@ -60,7 +60,7 @@ impl Context {
                 let roles = listed.map_err(|error| error.read("list roles"))?.roles;
                 let names = self.keyspace_names().await;
                 let json = json!({ "roles": roles.iter().map(|role| RoleView::of(role, &names)).collect::<Vec<_>>() });
-                self.output.show(json, |look| table(&roles, &names).render(look))?;
+                self.output.show(json, |style| table(&roles, &names).render(style))?;
                 return Ok(Exit::Ok);
             }
             RoleCommand::Delete { name } => {
@@ -88,7 +88,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// As far as the caller may see them.
+    /// Returns the names, by ID, of the keyspaces that the caller may list.
     pub(crate) async fn keyspace_names(&self) -> Names {
         let listed = self.keyspaces().await.unwrap_or_default().into_iter().filter_map(|listing| listing.keyspace);
         listed.map(|keyspace| (keyspace.keyspace_id, keyspace.name)).collect()
@@ -115,7 +115,7 @@ mod tests {
     use kv_client::latest::access::Grant;
 
     use super::*;
-    use crate::io::output::Look;
+    use crate::io::style::Style;
 
     #[test]
     fn a_grant_names_verbs_keyspace_and_prefix() {
@@ -139,6 +139,6 @@ ROLE  KEYSPACE  PREFIX  ALLOWS
 app   orders    a/      read, write
 app   all       -       observe
 new   -         -       nothing";
-        assert_eq!(table(&roles, &Names::from([(3, "orders".to_owned())])).render(Look::default()), expected);
+        assert_eq!(table(&roles, &Names::from([(3, "orders".to_owned())])).render(Style::default()), expected);
     }
 }

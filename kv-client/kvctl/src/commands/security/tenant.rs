@@ -1,4 +1,5 @@
-//! `tenant`: groups of keyspaces with limits, and keys of their own.
+//! `kvctl tenant`: manages tenants, which are groups of keyspaces with shared quotas and, optionally, their own
+//! encryption keys.
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
@@ -13,70 +14,72 @@ use serde_json::json;
 use crate::commands::security::tenant_keys::KeysCommand;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::Tone;
 
-/// `tenant`.
+/// Subcommands of `tenant`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TenantCommand {
-    /// List tenants with what they use
+    /// List tenants and their usage
     #[command(visible_alias = "ls")]
     List,
-    /// Create a tenant; keyspaces are created for it with `keyspace create --tenant`
+    /// Create a tenant; add keyspaces to it with `keyspace create --tenant`
     Create {
-        /// Its name
+        /// Tenant name
         name: String,
         #[command(flatten)]
-        limits: Limits,
-        /// Seal its values by keys of its own, for good: logs, disks, snapshots and backups hold none in the clear
-        #[arg(long)]
-        sealed: bool,
+        limits: QuotaArgs,
+        /// Encrypt the tenant's values at rest with its own keys, in logs, data files, snapshots and backups; cannot be
+        /// changed later
+        #[arg(long, visible_alias = "sealed")]
+        encrypted: bool,
     },
-    /// Change its limits
+    /// Change a tenant's quotas
     Update {
-        /// Its name
+        /// Tenant name
         name: String,
         #[command(flatten)]
-        limits: Limits,
+        limits: QuotaArgs,
     },
-    /// Seal what is written from now on by a new key
+    /// Rotate the encryption key; later writes use the new key
     Rotate {
-        /// Its name
+        /// Tenant name
         name: String,
     },
-    /// Take the keys of a sealed tenant to another cluster, which can restore its backups then
+    /// Export or import encryption keys, so that another cluster can restore the tenant's backups
     #[command(subcommand)]
     Keys(KeysCommand),
-    /// Destroy the keys of a sealed tenant: nobody can read its values any more, in backups neither
+    /// Destroy a tenant's encryption keys, which makes its values unreadable, including in backups
     Erase {
-        /// Its name
+        /// Tenant name
         name: String,
-        /// Its name again: this cannot be taken back
+        /// The tenant name again, to confirm; erasure is irreversible
         #[arg(long, value_name = "NAME")]
         confirm: String,
     },
     /// Delete a tenant that has no keyspaces
     #[command(visible_alias = "rm")]
     Delete {
-        /// Its name
+        /// Tenant name
         name: String,
     },
 }
 
-/// Over all nodes together; 0: none.
+/// A tenant's quotas, summed over all nodes. 0 means no limit.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Limits {
-    /// Operations a second; 0: no limit
+pub(crate) struct QuotaArgs {
+    /// Rate limit in operations per second; 0 for no limit
     #[arg(long, value_name = "N")]
     ops: Option<u64>,
-    /// What its data may take, as in 10GiB; 0: no limit
+    /// Storage quota, such as 10GiB; 0 for no limit
     #[arg(long, value_name = "SIZE")]
     bytes: Option<ByteSize>,
-    /// Connections of its users; 0: no limit
+    /// Maximum connections of the tenant's users; 0 for no limit
     #[arg(long, value_name = "N")]
     connections: Option<u64>,
 }
 
-impl Limits {
+impl QuotaArgs {
     fn request(&self, name: &str) -> SaveTenantRequest {
         SaveTenantRequest {
             name: name.to_owned(),
@@ -89,7 +92,7 @@ impl Limits {
 }
 
 impl Context {
-    /// `tenant ...`.
+    /// Runs `tenant`.
     pub(crate) async fn tenant(&self, command: &TenantCommand) -> Result<Exit, Failure> {
         let admin = self.admin();
         let (name, unreached, done) = match command {
@@ -97,11 +100,11 @@ impl Context {
                 let listed = self.admin().list_tenants(ListTenantsRequest {}).await;
                 let tenants = listed.map_err(|error| error.read("list tenants"))?.tenants;
                 let json = json!({ "tenants": tenants.iter().map(TenantView::of).collect::<Vec<_>>() });
-                self.output.show(json, |look| table(&tenants).render(look))?;
+                self.output.show(json, |style| table(&tenants).render(style))?;
                 return Ok(Exit::Ok);
             }
-            TenantCommand::Create { name, limits, sealed } => {
-                let request = SaveTenantRequest { create: true, sealed: *sealed, ..limits.request(name) };
+            TenantCommand::Create { name, limits, encrypted } => {
+                let request = SaveTenantRequest { create: true, sealed: *encrypted, ..limits.request(name) };
                 let saved = self.write(&format!("create tenant {name}"), self.admin().save_tenant(request)).await?;
                 (name, saved.unreached_node_ids, "is created")
             }
@@ -111,9 +114,9 @@ impl Context {
             }
             TenantCommand::Rotate { name } => {
                 let request = RotateTenantKeyRequest { name: name.clone(), ..RotateTenantKeyRequest::default() };
-                let doing = format!("replace the key of tenant {name}");
+                let doing = format!("rotate the key of tenant {name}");
                 let rotated = self.write(&doing, self.admin().rotate_tenant_key(request)).await?;
-                (name, rotated.unreached_node_ids, "seals what is written from now on by a new key")
+                (name, rotated.unreached_node_ids, "now encrypts writes with a new key")
             }
             TenantCommand::Keys(command) => return self.tenant_keys(command).await,
             TenantCommand::Erase { name, confirm } => return self.erase(name, confirm).await,
@@ -129,7 +132,7 @@ impl Context {
 
     async fn erase(&self, name: &str, confirm: &str) -> Result<Exit, Failure> {
         if name != confirm {
-            return Err(Failure::usage(format!("--confirm says {confirm:?}, not {name:?}: nothing was erased")));
+            return Err(Failure::usage(format!("--confirm is {confirm:?}, not {name:?}: nothing was erased")));
         }
         let request = EraseTenantRequest { name: name.to_owned() };
         let erased = self.write(&format!("erase tenant {name}"), self.admin().erase_tenant(request)).await?;
@@ -140,16 +143,21 @@ impl Context {
     }
 }
 
-/// What was confirmed, and what not.
+/// Describes which nodes have confirmed the erasure and which have not.
 fn statement(name: &str, erased: &EraseTenantResponse) -> String {
     let confirmed = human::nodes(&erased.confirmed_node_ids);
-    let mut text = format!("Nobody uses the keys of tenant {name} any more; destroyed on {confirmed}.");
+    let mut text =
+        format!("The encryption keys of tenant {name} are no longer in use, and were destroyed on {confirmed}.");
     if erased.unreached_node_ids.is_empty() {
-        text.push_str("\nNo node has them. Names of keys and copies of the nodes' data folders are not covered: see docs/security.md.");
+        text.push_str(
+            "\nNo node has them. Erasure does not cover key names or copies of the data directories: see \
+         docs/security.md.",
+        );
     } else {
         let missing = human::nodes(&erased.unreached_node_ids);
         text.push_str(&format!(
-            "\nNot final: {missing} did not confirm, and does so when it comes back. Ask again then, or destroy its disk."
+            "\nNot final: {missing} did not confirm, and will do so after reconnecting. Rerun the command \
+             then, or destroy the disk."
         ));
     }
     text
@@ -164,7 +172,7 @@ fn table(tenants: &[TenantListing]) -> Grid {
         let size = |bytes: u64| ByteSize(bytes).to_string();
         let values = match (tenant.is_erased, tenant.is_sealed) {
             (true, _) => toned("erased", Tone::Warn),
-            (false, true) => toned("sealed", Tone::Good),
+            (false, true) => toned("encrypted", Tone::Good),
             (false, false) => "plain".into(),
         };
         let keyspaces =
@@ -186,7 +194,7 @@ mod tests {
     use kv_client::latest::access::Tenant;
 
     use super::*;
-    use crate::io::output::Look;
+    use crate::io::style::Style;
 
     #[test]
     fn the_table_shows_what_is_used_of_each_limit() {
@@ -199,9 +207,9 @@ mod tests {
             used_connections: 4,
         };
         let expected = "\
-TENANT  KEYSPACES  VALUES       OPS/S     DATA  CONNECTIONS
-acme    orders     sealed  120 of 500  3.0 MiB            4";
-        assert_eq!(table(&[listing]).render(Look::default()), expected);
+TENANT  KEYSPACES  VALUES          OPS/S     DATA  CONNECTIONS
+acme    orders     encrypted  120 of 500  3.0 MiB            4";
+        assert_eq!(table(&[listing]).render(Style::default()), expected);
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! `tenant keys`: the keys of a sealed tenant in a file, protected by a passphrase.
+//! `kvctl tenant keys`: exports and imports an encrypted tenant's keys as a passphrase-protected file.
 //!
-//! Not here: what protects them (the node that is asked).
+//! Not here: encrypting and decrypting that file, which the node does.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -15,31 +15,32 @@ use crate::context::trust;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::password;
 
-/// `tenant keys`.
+/// Subcommands of `tenant keys`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum KeysCommand {
-    /// Write its keys to a new file; keep it apart from backups, and destroy it when you erase the tenant
+    /// Export a tenant's encryption keys to a new file; store it apart from backups, and destroy it when you erase the
+    /// tenant
     Export {
         /// The tenant's name
         name: String,
-        /// The file, which only you can read
+        /// The file to create; only you can read it
         file: PathBuf,
         #[command(flatten)]
         passphrase: PassphraseArg,
     },
-    /// Take the keys of such a file, and make the tenant if the cluster has none of its name
+    /// Import encryption keys, creating the tenant if it does not exist
     Import {
-        /// The file
+        /// A file written by `tenant keys export`
         file: PathBuf,
         #[command(flatten)]
         passphrase: PassphraseArg,
     },
 }
 
-/// What protects the file.
+/// The source of the file's passphrase.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PassphraseArg {
-    /// A file with the passphrase; without it you are asked
+    /// A file that contains the passphrase. Default: prompt for it
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
 }
@@ -50,10 +51,10 @@ impl PassphraseArg {
             return trust::first_line(file);
         }
         if !std::io::stdin().is_terminal() {
-            return Err(Failure::usage("there is no terminal to ask for the passphrase: name --passphrase-file"));
+            return Err(Failure::usage("there is no terminal to ask for the passphrase: pass --passphrase-file"));
         }
         let passphrase = password::ask("Passphrase: ")?;
-        if is_new && password::ask("The same again: ")? != passphrase {
+        if is_new && password::ask("Repeat the passphrase: ")? != passphrase {
             return Err(Failure::usage("the two passphrases differ: nothing was written"));
         }
         Ok(passphrase)
@@ -61,7 +62,7 @@ impl PassphraseArg {
 }
 
 impl Context {
-    /// `tenant keys ...`.
+    /// Runs `tenant keys`.
     pub(crate) async fn tenant_keys(&self, command: &KeysCommand) -> Result<Exit, Failure> {
         match command {
             KeysCommand::Export { name, file, passphrase } => self.export_keys(name, file, passphrase).await,
@@ -74,7 +75,7 @@ impl Context {
         let request = ExportTenantKeysRequest { name: name.to_owned(), passphrase: passphrase.get(true)? };
         let exported = self.admin().export_tenant_keys(request).await;
         let keys = exported.map_err(|error| error.read(&format!("export the keys of tenant {name}")))?.keys;
-        cluster_secret::keep(file, &keys)?;
+        cluster_secret::write_secret(file, &keys)?;
         let shown = file.display().to_string();
         self.output.show(json!({ "tenant": name, "file": shown }), |_| {
             format!("The keys of tenant {name} are in {shown}. Keep it apart from backups, and destroy it when you erase the tenant.")
@@ -85,11 +86,11 @@ impl Context {
     async fn import_keys(&self, file: &Path, passphrase: &PassphraseArg) -> Result<Exit, Failure> {
         trust::check_secured(&self.global)?;
         let request = ImportTenantKeysRequest { keys: trust::first_line(file)?, passphrase: passphrase.get(false)? };
-        let taken = self.write("import the keys of a tenant", self.admin().import_tenant_keys(request)).await?;
-        self.note_unreached(&taken.unreached_node_ids);
-        let tenant = taken.tenant.unwrap_or_default();
+        let imported = self.write("import the keys of a tenant", self.admin().import_tenant_keys(request)).await?;
+        self.note_unreached(&imported.unreached_node_ids);
+        let tenant = imported.tenant.unwrap_or_default();
         let json = json!({ "tenant": tenant.name, "keys": tenant.key_ids });
-        self.output.show(json, |_| format!("the cluster has the keys of tenant {}", tenant.name))?;
+        self.output.show(json, |_| format!("imported the keys of tenant {}", tenant.name))?;
         Ok(Exit::Ok)
     }
 }

@@ -1,4 +1,4 @@
-//! `user`: who may use the cluster.
+//! `kvctl user`: manages the cluster's users, with their passwords and roles.
 
 use std::io::IsTerminal as _;
 
@@ -14,59 +14,59 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, Text};
 use crate::io::password;
 
-/// `user`.
+/// Subcommands of `user`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum UserCommand {
     /// List users
     #[command(visible_alias = "ls")]
     List,
-    /// Create a user; asks for a password, or takes it from KV_PASSWORD_FILE
+    /// Create a user; prompts for a password unless KV_PASSWORD_FILE is set
     Create {
-        /// Its name
+        /// User name
         name: String,
-        /// What it may do; `admin` may do everything; repeatable
+        /// A role to assign; `admin` has all permissions; repeatable
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
-        /// The same as --role admin
+        /// Shorthand for --role admin
         #[arg(long)]
         admin: bool,
-        /// Whose connections it counts among
+        /// The tenant whose connection quota applies to this user
         #[arg(long, value_name = "TENANT")]
         tenant: Option<String>,
-        /// For a program, which gets a key (kvctl key create)
+        /// Set no password, for an application that uses an API key (kvctl api-key create)
         #[arg(long)]
         no_password: bool,
     },
-    /// Change a user
+    /// Change a user's roles or password
     Update {
-        /// Its name
+        /// User name
         name: String,
-        /// Give it another role; repeatable
+        /// Assign a role; repeatable
         #[arg(long, visible_alias = "role", value_name = "ROLE")]
         add_role: Vec<String>,
-        /// Take a role away; repeatable
+        /// Remove a role; repeatable
         #[arg(long, value_name = "ROLE")]
         remove_role: Vec<String>,
-        /// Change its password, which ends its logins
+        /// Change the password, which invalidates the user's logins
         #[arg(long)]
         password: bool,
     },
-    /// Delete a user with its keys
+    /// Delete a user and the user's API keys
     #[command(visible_alias = "rm")]
     Delete {
-        /// Its name
+        /// User name
         name: String,
     },
 }
 
 impl Context {
-    /// `user ...`.
+    /// Runs `user`.
     pub(crate) async fn user(&self, command: &UserCommand) -> Result<Exit, Failure> {
         match command {
             UserCommand::List => {
                 let users = self.users().await?;
                 let json = json!({ "users": users.iter().map(UserView::of).collect::<Vec<_>>() });
-                self.output.show(json, |look| table(&users).render(look))?;
+                self.output.show(json, |style| table(&users).render(style))?;
             }
             UserCommand::Create { name, roles, admin, tenant, no_password } => {
                 let mut add_roles = roles.clone();
@@ -102,7 +102,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// All users.
+    /// Lists all users.
     pub(crate) async fn users(&self) -> Result<Vec<User>, Failure> {
         let listed = self.admin().list_users(ListUsersRequest {}).await;
         Ok(listed.map_err(|error| error.read("list users"))?.users)
@@ -117,7 +117,7 @@ impl Context {
     }
 }
 
-/// From the file that is named, or typed twice.
+/// Reads a new password from `KV_PASSWORD_FILE`, or prompts for it twice.
 fn new_password(name: &str) -> Result<String, Failure> {
     if let Some(password) = trust::password_from_file()? {
         return Ok(password);
@@ -127,8 +127,8 @@ fn new_password(name: &str) -> Result<String, Failure> {
             "there is no terminal to ask for the password: set KV_PASSWORD_FILE, or --no-password",
         ));
     }
-    let password = password::ask(&format!("New password of {name}: "))?;
-    if password::ask("The same again: ")? == password {
+    let password = password::ask(&format!("New password for {name}: "))?;
+    if password::ask("Repeat the password: ")? == password {
         Ok(password)
     } else {
         Err(Failure::usage("the two passwords differ: nothing was changed"))
@@ -136,7 +136,7 @@ fn new_password(name: &str) -> Result<String, Failure> {
 }
 
 fn table(users: &[User]) -> Grid {
-    let mut grid = Grid::new(&["NAME", "ROLES", "PASSWORD", ">KEYS"]);
+    let mut grid = Grid::new(&["NAME", "ROLES", "PASSWORD", ">API KEYS"]);
     for user in users {
         let roles = if user.roles.is_empty() { human::NOTHING.to_owned() } else { user.roles.join(", ") };
         let password = if user.password_hash.is_empty() { human::NOTHING } else { "set" };
@@ -148,7 +148,7 @@ fn table(users: &[User]) -> Grid {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::output::Look;
+    use crate::io::style::Style;
 
     #[test]
     fn the_table_shows_who_there_is_and_how_they_log_in() {
@@ -159,10 +159,10 @@ mod tests {
             ..User::default()
         };
         let expected = "\
-NAME  ROLES          PASSWORD  KEYS
-ann   admin, orders  set          0
-app   -              -            0";
+NAME  ROLES          PASSWORD  API KEYS
+ann   admin, orders  set              0
+app   -              -                0";
         let users = [user("ann", &["admin", "orders"], "set"), user("app", &[], "")];
-        assert_eq!(table(&users).render(Look::default()), expected);
+        assert_eq!(table(&users).render(Style::default()), expected);
     }
 }

@@ -1,10 +1,10 @@
-//! `export`: writes a keyspace as it is at one moment to a file.
+//! `kvctl export`: writes a snapshot of a keyspace to a JSON Lines, CSV, TSV or SQLite file.
 //!
 //! Invariants:
-//! - what stands under the file's name is whole: it is written beside it and renamed at the end;
-//! - all entries are of one snapshot, unless `--no-snapshot` is given.
+//! - the file appears only when it is complete: it is written under a temporary name and then renamed;
+//! - all entries come from one snapshot, unless `--no-snapshot` is set.
 //!
-//! Not here: the formats (`export/writer`), lists for people (scan).
+//! Not here: encoding the formats (`writer`), listing keys on a terminal (`scan`).
 
 use std::fs::{OpenOptions, Permissions};
 use std::io::{self, IsTerminal as _};
@@ -17,6 +17,7 @@ use kv_backup::bookmark::is_bookmark;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::{PAGE_ENTRIES_MAX, SNAPSHOT_MS_MAX};
 use kv_proto::pb::admin::v1::ShardListing;
+use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
 use kv_view::doctor::redis_values::key_list;
 use kv_view::human;
@@ -25,9 +26,9 @@ use tempfile::NamedTempFile;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::collections::{Collections, Selection};
-use self::writer::{Formulas, Kept, Target, Writer};
+use self::writer::{ExportEntry, Formulas, Target, Writer};
 use crate::context::Context;
-use crate::context::options::Promise;
+use crate::context::options::ConsistencyArg;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::file_format::{self, FileFormat};
 use crate::io::progress::Progress;
@@ -35,41 +36,42 @@ use crate::io::progress::Progress;
 mod collections;
 mod writer;
 
-/// So much of a keyspace's data is read in a second at the very least: the snapshot is kept readable for as long as that takes, and
-/// no longer, since whatever is overwritten meanwhile stays on the nodes' disks.
-const SLOWEST_BYTES: u64 = 1 << 20;
+/// The lowest expected read rate, which determines how long the snapshot is pinned. Pinning it for longer would waste
+/// disk space on overwritten versions.
+const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// How long any snapshot is kept: nodes do not tell the size of what is only in their memory.
-const SHORTEST: Duration = Duration::from_secs(300);
+/// The minimum time to pin the snapshot, because shard sizes exclude data that is only in memory.
+const PIN_DURATION_MIN: Duration = Duration::from_secs(300);
 
-const LONGEST: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
+const PIN_DURATION_MAX: Duration = Duration::from_millis(SNAPSHOT_MS_MAX);
 
 const READING_PAGES: &str = "export of a Redis collection (its pages lie outside every key prefix)";
 
 /// An export holds the keyspace's data, so only its owner can read it.
 const MODE: u32 = 0o600;
 
-/// `export`.
+/// Arguments of `export`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ExportArgs {
     /// The file to write; `-` for standard output
     file: PathBuf,
-    /// What to write, if the file's name does not tell it
+    /// File format. Default: inferred from the file extension
     #[arg(long = "format", value_name = "FORMAT")]
     file_format: Option<FileFormat>,
-    /// Only keys that begin so, in --key-encoding
+    /// Key prefix, in --key-encoding
     #[arg(long, short, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
-    /// First key, inclusive
+    /// Start of the range, inclusive
     #[arg(long)]
     start: Option<String>,
-    /// Last key, exclusive
+    /// End of the range, exclusive
     #[arg(long)]
     end: Option<String>,
-    /// Replace the file if there is one
+    /// Replace the file if it exists
     #[arg(long)]
     overwrite: bool,
-    /// In CSV and TSV, do not put an apostrophe before text that begins with =, +, - or @; a spreadsheet may then evaluate it
+    /// In CSV and TSV, do not put an apostrophe before text that begins with =, +, - or @; a spreadsheet may then
+    /// evaluate it
     #[arg(long)]
     raw: bool,
     /// Read the latest state page by page, for a keyspace that cannot take a snapshot; stop its writers first
@@ -78,7 +80,8 @@ pub(crate) struct ExportArgs {
 }
 
 impl ExportArgs {
-    /// The format to write. Refuses a connection string, unless it is also the name of a file that can be written.
+    /// Returns the format to write. Refuses a connection string, unless it is also the name of a file that can be
+    /// written.
     fn format(&self) -> Result<FileFormat, Failure> {
         let format = self.file_format.or_else(|| FileFormat::of_name(&self.file));
         if file_format::is_connection_string(&self.file) && (format.is_none() || !directory_of(&self.file).is_dir()) {
@@ -88,59 +91,61 @@ impl ExportArgs {
         match format {
             Some(format) => Ok(format),
             None if self.file.as_os_str() == "-" => Ok(FileFormat::Jsonl),
-            None => Err(file_format::unclear(&self.file)),
+            None => Err(file_format::unknown_format(&self.file)),
         }
     }
 }
 
-/// How much was written.
+/// Counts of the exported data.
 #[derive(Clone, Copy, Debug, Default)]
-struct Done {
+struct ExportCounts {
     entries: u64,
-    /// Of keys and values.
+    /// The total size of keys and values.
     bytes: u64,
 }
 
-impl Done {
+impl ExportCounts {
     fn text(self) -> String {
         format!("{} of {}", human::entries(self.entries), human::size(self.bytes))
     }
 }
 
 impl Context {
-    /// `export`.
+    /// Runs `export`.
     pub(crate) async fn export(&self, args: &ExportArgs) -> Result<Exit, Failure> {
         let is_stream = args.file.as_os_str() == "-";
         let format = args.format()?;
         let (scan, selection) = self.exported(args)?;
-        let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
-        let (writer, place) = open(args, format)?;
-        let at = if args.no_snapshot { None } else { Some(self.exported_moment().await?) };
+        let write_failure = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
+        let (writer, destination) = open(args, format)?;
+        let at = if args.no_snapshot { None } else { Some(self.export_timestamp().await?) };
         let consistency = at.map_or(Consistency::Linearizable, |at| Consistency::Snapshot { at });
         let scan = scan.consistency(consistency).page_size(PAGE_ENTRIES_MAX);
         let mut collections = Collections::new(self.here(), consistency, selection);
         let is_shown = is_stream && io::stdout().is_terminal();
         let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
-        let (mut cursor, mut done) = (None, Done::default());
+        let mut cursor = None;
+        let mut counts = ExportCounts::default();
         // A page is written while the next one is read.
         let mut writing = spawn_blocking(move || Ok(writer));
         loop {
             let page = scan.clone().page(cursor.take()).in_full().await;
             let (entries, next_page) = page.map_err(|error| error.read("export"))?;
-            let now = human::now_ms();
+            let now = timestamp::now_ms();
             // The copy of a lease or a lock claim would block other clients, and no client would renew or release it.
             let entries = entries.into_iter().filter(|entry| entry.lease_owner.is_none());
             let entries = entries.filter(|entry| !is_bookmark(&entry.key, &entry.value));
             let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
-            let mut kept: Vec<Kept> = entries.map(|(expires_ms, entry)| Kept::new(entry, expires_ms)).collect();
-            collections.sift(&mut kept);
-            done.entries += kept.len() as u64;
-            let mut next = Some(kept);
+            let mut exported: Vec<ExportEntry> =
+                entries.map(|(expires_ms, entry)| ExportEntry::new(entry, expires_ms)).collect();
+            collections.sift(&mut exported);
+            counts.entries += exported.len() as u64;
+            let mut next = Some(exported);
             while let Some(rows) = next {
-                done.bytes += rows.iter().map(Kept::len).sum::<u64>();
-                let mut writer = ended(writing).await.map_err(unwritten)?;
+                counts.bytes += rows.iter().map(ExportEntry::len).sum::<u64>();
+                let mut writer = join(writing).await.map_err(write_failure)?;
                 writing = spawn_blocking(move || writer.write(&rows).map(|()| writer));
-                progress.set(done.entries, done.text());
+                progress.set(counts.entries, counts.text());
                 next = collections.next_rows().await.map_err(|error| error.read(READING_PAGES))?;
             }
             cursor = next_page;
@@ -148,19 +153,19 @@ impl Context {
                 break;
             }
         }
-        let writer = ended(writing).await.map_err(unwritten)?;
-        ended(spawn_blocking(|| writer.finish())).await.map_err(unwritten)?;
-        place.settle(args.overwrite)?;
+        let writer = join(writing).await.map_err(write_failure)?;
+        join(spawn_blocking(|| writer.finish())).await.map_err(write_failure)?;
+        destination.commit(args.overwrite)?;
         drop(progress);
         let exit = self.report_damaged(&collections.damaged);
         if is_stream {
-            self.output.note(&done.text());
+            self.output.note(&counts.text());
             return Ok(exit);
         }
         let file = args.file.display().to_string();
         let snapshot = at.map(|at| at.0.to_string());
-        let json = json!({ "file": file, "entries": done.entries, "bytes": done.bytes, "snapshot": snapshot });
-        self.output.show(json, |_| format!("{} in {file}", done.text()))?;
+        let json = json!({ "file": file, "entries": counts.entries, "bytes": counts.bytes, "snapshot": snapshot });
+        self.output.show(json, |_| format!("{} in {file}", counts.text()))?;
         Ok(exit)
     }
 
@@ -182,16 +187,18 @@ impl Context {
         Ok((scan, selection))
     }
 
-    /// Now, unless an earlier snapshot is asked for.
-    async fn exported_moment(&self) -> Result<Timestamp, Failure> {
-        if let Promise::Snapshot(at) = self.global.consistency {
+    /// Returns the timestamp to export: the one in `--consistency`, or that of a newly pinned snapshot.
+    async fn export_timestamp(&self) -> Result<Timestamp, Failure> {
+        if let ConsistencyArg::Snapshot(at) = self.global.consistency {
             return Ok(Timestamp(at));
         }
-        // Who may read keys need not be allowed to list shards.
+        // A user who may read keys may lack the permission to list shards.
         let shards = self.shards(&self.global.keyspace, 0).await.ok();
         let size = |shard: &ShardListing| shard.replicas.iter().map(|replica| replica.data_bytes).max();
-        let seconds = shards.map(|shards| shards.iter().filter_map(size).sum::<u64>() / SLOWEST_BYTES);
-        let keep = seconds.map_or(LONGEST, |seconds| (SHORTEST + Duration::from_secs(seconds)).min(LONGEST));
+        let seconds = shards.map(|shards| shards.iter().filter_map(size).sum::<u64>() / BYTES_PER_SECOND_MIN);
+        let keep = seconds.map_or(PIN_DURATION_MAX, |seconds| {
+            (PIN_DURATION_MIN + Duration::from_secs(seconds)).min(PIN_DURATION_MAX)
+        });
         let snapshot = self.here().snapshot().keep(keep).await;
         Ok(snapshot.map_err(|error| error.read("take a snapshot"))?.timestamp())
     }
@@ -205,73 +212,75 @@ fn written_name(file: &Path) -> String {
     if file.as_os_str() == "-" { "standard output".to_owned() } else { file.display().to_string() }
 }
 
-/// What a thread that may wait for a disk or a pipe came to.
-async fn ended<T>(work: JoinHandle<io::Result<T>>) -> io::Result<T> {
+/// Awaits the result of a blocking write.
+async fn join<T>(work: JoinHandle<io::Result<T>>) -> io::Result<T> {
     work.await?
 }
 
-/// Where the bytes lie that are written.
-enum Place {
-    /// Where they belong: a stream keeps nothing.
-    There,
-    /// Beside the file, whose name they get at the end.
-    Beside(NamedTempFile, PathBuf),
+/// Where the export is being written.
+enum Destination {
+    /// Directly to a pipe, a device or standard output.
+    Stream,
+    /// To a temporary file, which is renamed to this path at the end.
+    TempFile(NamedTempFile, PathBuf),
 }
 
-impl Place {
-    fn settle(self, overwrite: bool) -> Result<(), Failure> {
-        let Self::Beside(written, file) = self else { return Ok(()) };
-        let unwritten = |error: io::Error| Failure::local("write", &file, &error);
-        written.as_file().sync_all().map_err(unwritten)?;
+impl Destination {
+    fn commit(self, overwrite: bool) -> Result<(), Failure> {
+        let Self::TempFile(written, file) = self else { return Ok(()) };
+        let write_failure = |error: io::Error| Failure::local("write", &file, &error);
+        written.as_file().sync_all().map_err(write_failure)?;
         let named = if overwrite { written.persist(&file) } else { written.persist_noclobber(&file) };
         match named {
             Ok(_) => Ok(()),
             Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Err(exists(&file)),
-            Err(error) => Err(unwritten(error.error)),
+            Err(error) => Err(write_failure(error.error)),
         }
     }
 }
 
 fn exists(file: &Path) -> Failure {
-    Failure::usage(format!("{} exists already", file.display())).advise("--overwrite replaces it")
+    Failure::usage(format!("{} already exists", file.display())).advise("--overwrite replaces it")
 }
 
-fn open(args: &ExportArgs, format: FileFormat) -> Result<(Writer, Place), Failure> {
+fn open(args: &ExportArgs, format: FileFormat) -> Result<(Writer, Destination), Failure> {
     let file = &args.file;
-    let unwritten = |error: io::Error| Failure::local("write", Path::new(&written_name(file)), &error);
+    let write_failure = |error: io::Error| Failure::local("write", Path::new(&written_name(file)), &error);
     let formulas = if args.raw { Formulas::Raw } else { Formulas::Escaped };
     let stream = |target: Target| {
-        let writer = Writer::text(format, formulas, target).map_err(unwritten)?;
+        let writer = Writer::text(format, formulas, target).map_err(write_failure)?;
         let refused = || Failure::usage("a SQLite file cannot be written to a stream").advise("name a file");
-        Ok((writer.ok_or_else(refused)?, Place::There))
+        Ok((writer.ok_or_else(refused)?, Destination::Stream))
     };
     if file.as_os_str() == "-" {
         return stream(Box::new(io::stdout()));
     }
-    // A link stays one, and leads to the new file.
+    // Resolve symbolic links, so that the link's target is replaced instead of the link.
     let file = file.canonicalize().unwrap_or_else(|_| file.clone());
     match file.metadata() {
-        Ok(known) if known.is_dir() => return Err(Failure::usage(format!("{} is a folder", file.display()))),
-        // A pipe or device is no file that could be replaced.
+        Ok(known) if known.is_dir() => return Err(Failure::usage(format!("{} is a directory", file.display()))),
+        // A pipe or device cannot be replaced by a rename.
         Ok(known) if !known.is_file() => {
-            return stream(Box::new(OpenOptions::new().write(true).open(&file).map_err(unwritten)?));
+            return stream(Box::new(OpenOptions::new().write(true).open(&file).map_err(write_failure)?));
         }
         Ok(_) if !args.overwrite => return Err(exists(&args.file)),
         Ok(_) | Err(_) => {}
     }
-    let folder = directory_of(&file);
-    if !folder.is_dir() {
-        return Err(Failure::usage(format!("there is no folder {}", folder.display())));
+    let directory = directory_of(&file);
+    if !directory.is_dir() {
+        return Err(Failure::usage(format!("directory {} does not exist", directory.display())));
     }
-    let beside =
-        tempfile::Builder::new().prefix(".kvctl-export-").permissions(Permissions::from_mode(MODE)).tempfile_in(folder);
-    let beside = beside.map_err(unwritten)?;
-    let text = beside.reopen().and_then(|target| Writer::text(format, formulas, Box::new(target)));
-    let writer = match text.map_err(unwritten)? {
+    let temp_file = tempfile::Builder::new()
+        .prefix(".kvctl-export-")
+        .permissions(Permissions::from_mode(MODE))
+        .tempfile_in(directory);
+    let temp_file = temp_file.map_err(write_failure)?;
+    let text = temp_file.reopen().and_then(|target| Writer::text(format, formulas, Box::new(target)));
+    let writer = match text.map_err(write_failure)? {
         Some(writer) => writer,
-        None => Writer::database(beside.path()).map_err(unwritten)?,
+        None => Writer::database(temp_file.path()).map_err(write_failure)?,
     };
-    Ok((writer, Place::Beside(beside, file)))
+    Ok((writer, Destination::TempFile(temp_file, file)))
 }
 
 #[cfg(test)]
@@ -309,21 +318,21 @@ mod tests {
 
     #[test]
     fn a_file_gets_its_name_once_it_is_whole_and_replaces_none_unasked() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("a.jsonl");
-        let (writer, place) = open(&args(file.clone(), false), FileFormat::Jsonl).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("a.jsonl");
+        let (writer, destination) = open(&args(file.clone(), false), FileFormat::Jsonl).unwrap();
         writer.finish().unwrap();
         assert!(!file.exists());
-        place.settle(false).unwrap();
+        destination.commit(false).unwrap();
         assert!(file.exists());
         assert!(
-            open(&args(file.clone(), false), FileFormat::Jsonl).err().unwrap().to_string().contains("exists already")
+            open(&args(file.clone(), false), FileFormat::Jsonl).err().unwrap().to_string().contains("already exists")
         );
         let (_, unfinished) = open(&args(file.clone(), true), FileFormat::Sqlite).unwrap();
         drop(unfinished);
-        let (_, meanwhile) = open(&args(folder.path().join("b.csv"), false), FileFormat::Csv).unwrap();
-        std::fs::write(folder.path().join("b.csv"), "of another").unwrap();
-        assert!(meanwhile.settle(false).unwrap_err().to_string().contains("exists already"));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "nothing is left beside them");
+        let (_, meanwhile) = open(&args(directory.path().join("b.csv"), false), FileFormat::Csv).unwrap();
+        std::fs::write(directory.path().join("b.csv"), "of another").unwrap();
+        assert!(meanwhile.commit(false).unwrap_err().to_string().contains("already exists"));
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "nothing is left beside them");
     }
 }

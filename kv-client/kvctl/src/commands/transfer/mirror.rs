@@ -1,8 +1,8 @@
-//! `mirror`: has a table in PostgreSQL follow a keyspace.
+//! `kvctl mirror`: continuously copies a keyspace to a PostgreSQL table.
 //!
-//! Invariants: it ends only if somebody ends it, or if what is wrong does not pass by itself.
+//! Invariants: transient errors are retried; only a signal or a permanent error ends the command.
 //!
-//! Not here: what is written (kv-mirror, postgres).
+//! Not here: writing the table (`kv_mirror::postgres`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -13,42 +13,42 @@ use kv_mirror::postgres::{
     Counts, KEY_TEXT_MAX, Mirror, News, Rejection, Server, TableError, TableName, Values, Warning,
 };
 use kv_view::human;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::context::signals;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::Output;
 use crate::io::progress::Progress;
 use crate::io::values;
 
-/// Before another try, if the cluster or the database did not answer.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a retry when the cluster or the database is unavailable.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How many keys are named whose value went to `raw`; SQL finds the others. A key without a row is always named.
 const RAW_KEYS_NAMED_MAX: u64 = 100;
 
-/// `mirror`.
+/// Arguments of `mirror`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct MirrorArgs {
-    /// The database, as postgres://USER@HOST/DATABASE; a password is better in PGPASSWORD or ~/.pgpass
+    /// The database, as postgres://USER@HOST/DATABASE; prefer PGPASSWORD or ~/.pgpass for the password
     #[arg(value_name = "URL")]
     target: String,
-    /// TABLE or SCHEMA.TABLE; created if there is none. Default: the keyspace's name
+    /// TABLE or SCHEMA.TABLE; created if missing. Default: the keyspace's name
     #[arg(long, value_name = "NAME")]
     table: Option<TableName>,
-    /// What the values are, for the column of a new table: text (default), json or bytea
+    /// Type of the value column in a new table: text (default), json or bytea
     #[arg(long = "as", value_name = "TYPE", hide_possible_values = true)]
-    values: Option<Column>,
-    /// How often the table is brought up to date
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = kv_proto::duration::parse_timer)]
+    values: Option<ColumnType>,
+    /// Interval between updates of the table
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration::parse_timer)]
     interval: Duration,
 }
 
 /// The type of the column for values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Column {
+enum ColumnType {
     Text,
     #[value(alias = "jsonb")]
     Json,
@@ -56,7 +56,7 @@ enum Column {
     Bytea,
 }
 
-impl Column {
+impl ColumnType {
     fn values(self) -> Values {
         match self {
             Self::Text => Values::Text,
@@ -66,13 +66,13 @@ impl Column {
     }
 }
 
-/// Tells whoever watches; each thing that is peculiar once.
-struct Teller<'c> {
+/// Prints the mirror's progress, and each distinct warning once.
+struct MirrorReporter<'c> {
     context: &'c Context,
     bar: Progress,
-    /// Of the connection to the database.
+    /// Row counts of the current database connection.
     counts: Cell<Counts>,
-    trouble: RefCell<Option<String>>,
+    last_error: RefCell<Option<String>>,
     follows: Cell<bool>,
     rejections: Cell<u64>,
     /// The rejections whose key has a row.
@@ -82,28 +82,28 @@ struct Teller<'c> {
 }
 
 impl Context {
-    /// `mirror`.
+    /// Runs `mirror`.
     pub(crate) async fn mirror(&self, args: &MirrorArgs) -> Result<Exit, Failure> {
         let name = &self.global.keyspace;
         let mirror = Mirror {
             keyspace: self.here(),
             server: Server::read(&args.target, |name| std::env::var(name).ok()).map_err(|error| failed(&error))?,
             table: args.table.clone().unwrap_or_else(|| TableName::new(name)),
-            values: args.values.map(Column::values),
+            values: args.values.map(ColumnType::values),
             interval: args.interval,
         };
         for warning in mirror.server.warnings() {
-            warn(&self.output, warning);
+            self.output.warn(warning);
         }
         if kv_proto::redis_rows::database(name).is_some() {
-            warn(&self.output, "only the strings of a Redis database have rows; `kvctl export` copies all its types");
+            self.output.warn("only the strings of a Redis database have rows; `kvctl export` copies all its types");
         }
         let bar = Progress::endless(&self.output);
-        let teller = Teller {
+        let reporter = MirrorReporter {
             context: self,
             bar,
             counts: Cell::default(),
-            trouble: RefCell::default(),
+            last_error: RefCell::default(),
             follows: Cell::default(),
             rejections: Cell::default(),
             raw_keys: Cell::default(),
@@ -111,61 +111,73 @@ impl Context {
         };
         let follow = async {
             loop {
-                let Err(error) =
-                    mirror.follow_reporting(|news| teller.tell(news), |warning| teller.note_warning(warning)).await;
+                let Err(error) = mirror
+                    .follow_reporting(|event| reporter.report(event), |warning| reporter.note_warning(warning))
+                    .await;
                 if !error.passes() {
                     return Err(failed(&error));
                 }
-                teller.note_trouble(&error);
-                sleep(PAUSE).await;
+                reporter.note_error(&error);
+                sleep(RETRY_BACKOFF).await;
             }
         };
         tokio::select! {
             ended = follow => ended,
-            // What was written is whole, and the next one goes on after it.
+            // The table holds only complete writes, and the next run resumes after them.
             _ = signals::requested(self.session) => Ok(Exit::Ok),
         }
     }
 }
 
-impl Teller<'_> {
+impl MirrorReporter<'_> {
     fn note(&self, text: &str) {
         self.context.output.note(text);
     }
 
     fn warn(&self, text: &str) {
-        warn(&self.context.output, text);
+        self.context.output.warn(text);
     }
 
-    fn tell(&self, news: News) {
-        match news {
-            News::Waits => self.warn("another process writes the table; this one goes on once that has ended"),
+    fn report(&self, event: News) {
+        match event {
+            News::Waits => self.warn("another process is writing the table; waiting for it to stop"),
             News::Anew => self.warn(&format!(
-                "the cluster does not know any more what changed since, and everything is copied anew: {} has it know for longer",
-                format_args!("kvctl keyspace update {} --retention 1h", values::show(self.context.global.keyspace.as_bytes()))
+                "the changes since the last run were compacted, so the keyspace is copied again: {} retains \
+                 changes for longer",
+                format_args!(
+                    "kvctl keyspace update {} --retention 1h",
+                    values::show(self.context.global.keyspace.as_bytes())
+                )
             )),
             News::Copies(counts) => {
-                self.note_peculiar(counts);
+                self.note_anomalies(counts);
                 self.bar.set(counts.rows, format!("{} copied", human::entries(counts.rows)));
             }
             News::Reached(at, counts) => {
-                self.note_peculiar(counts);
-                let (is_back, follows) = (self.trouble.take().is_some(), self.follows.replace(true));
+                self.note_anomalies(counts);
+                let is_back = self.last_error.take().is_some();
+                let follows = self.follows.replace(true);
                 if !follows {
-                    self.note("the table follows the keyspace; Ctrl-C ends that, and the next mirror goes on from there");
+                    self.note(
+                        "the table follows the keyspace; Ctrl-C stops the mirror, and the next run resumes from \
+                     there",
+                    );
                 } else if is_back {
-                    self.note("it goes on");
+                    self.note("mirroring resumed");
                 }
                 let at = human::moment(at.millis());
-                self.bar.set(counts.rows, format!("all that was committed up to {at} is there{}", peculiar(counts, self.rejections.get())));
+                self.bar.set(
+                    counts.rows,
+                    format!("mirrored all commits up to {at}{}", anomalies(counts, self.rejections.get())),
+                );
             }
         }
     }
 
-    fn note_peculiar(&self, counts: Counts) {
+    fn note_anomalies(&self, counts: Counts) {
         let known = self.counts.replace(counts);
         if known.unfit == 0 && counts.unfit > 0 {
-            self.warn("some values are not what the column value holds: they are in the column raw");
+            self.warn("some values do not match the type of the value column: they are in the column raw");
         }
         if known.left_out == 0 && counts.left_out > 0 {
             self.warn(&format!("keys of more than {KEY_TEXT_MAX} bytes, or about half as many if they are not text, have no row: PostgreSQL cannot index them"));
@@ -193,34 +205,22 @@ impl Teller<'_> {
             let cause = values::show(rejection.cause.as_bytes());
             let text = format!("PostgreSQL refused key {key}, so {outcome}: {cause}");
             let document = json!({ "warning": text, "key": rejection.key, "has_row": rejection.has_row });
-            warn_with(&self.context.output, &text, document);
+            self.context.output.warn_with(&text, document);
         } else if earlier == RAW_KEYS_NAMED_MAX {
             self.warn("PostgreSQL refused more values, which are in the column raw; their keys are not named");
         }
     }
 
-    /// Says it once, however often it is tried.
-    fn note_trouble(&self, error: &TableError) {
+    /// Reports an outage once, regardless of the number of retries.
+    fn note_error(&self, error: &TableError) {
         let text = error.to_string();
-        if self.trouble.replace(Some(text.clone())).is_none() {
-            self.warn(&format!("it is tried again and again: {text}"));
+        if self.last_error.replace(Some(text.clone())).is_none() {
+            self.warn(&format!("retrying after an error: {text}"));
         }
     }
 }
 
-/// Reports a problem that does not end the mirror.
-fn warn(output: &Output, text: &str) {
-    warn_with(output, text, json!({ "warning": text }));
-}
-
-/// With `-o json` each warning is a document on standard output, so that standard error has only the document of a failure.
-fn warn_with(output: &Output, text: &str, document: Value) {
-    output.note(text);
-    // A closed standard output must not stop the mirror.
-    drop(output.show(document, |_| String::new()));
-}
-
-fn peculiar(counts: Counts, rejections: u64) -> String {
+fn anomalies(counts: Counts, rejections: u64) -> String {
     let part = |number: u64, what: &str| if number == 0 { String::new() } else { format!("; {number} {what}") };
     part(counts.unfit, "values in raw") + &part(counts.left_out, "keys too long") + &part(rejections, "rows refused")
 }

@@ -1,9 +1,10 @@
-//! `replicate`: keyspaces that follow those of another cluster, and take over from it.
+//! `kvctl replicate`: asynchronous replication from a primary cluster to a standby, with planned switchover and
+//! failover.
 //!
-//! Invariants: replication ends only if it is stopped, has no valid token, or no keyspace is left to follow. An incomplete copy is
-//! opened only on request.
+//! Invariants: replication ends only if it is stopped, has no valid token, or has no keyspace left. An incomplete copy
+//! is promoted only with `--force`.
 //!
-//! Not here: how changes are brought, and how a copy takes over (kv-mirror); the other cluster's connections (source).
+//! Not here: the replication and switchover protocols (kv-mirror); connecting to the primary (`source_cluster`).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use kv_mirror::pair::{Found, NO_MERGED_DATABASE, Pair, Site, Terms};
 use kv_mirror::standby::{Standby, promote, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
+use kv_proto::timestamp;
 use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -25,124 +27,128 @@ use tokio::time::{sleep, timeout};
 use crate::commands::transfer::source_cluster::SourceArgs;
 use crate::context::Context;
 use crate::context::signals;
+use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
-use crate::io::output::{Grid, Tone, toned};
+use crate::io::output::{Grid, toned};
 use crate::io::progress::Progress;
+use crate::io::style::Tone;
 use crate::io::values;
 
-/// How often new keyspaces are looked for.
-const LOOK: Duration = Duration::from_secs(30);
+/// Interval between checks for new keyspaces on the primary.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Before another try, if a cluster did not answer.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a retry when a cluster is unavailable.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Whoever is stopped tries for so long to tell the next one.
-const RESIGN: Duration = Duration::from_secs(2);
+/// How long a stopping process tries to release its keyspaces to the next replicator.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `replicate`.
+/// Subcommands of `replicate`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum ReplicateCommand {
-    /// Have keyspaces follow those of another cluster, and bring them what changes there until stopped
+    /// Replicate keyspaces from a primary cluster to this standby, until stopped
     Run(RunArgs),
-    /// How far the keyspaces are that follow another cluster
+    /// Show the state and lag of replicated keyspaces
     Status(OnlyArgs),
-    /// Take over from the other cluster by agreement: it takes no more writes, and nothing is lost
-    Switch(SwitchArgs),
-    /// Take over without the other cluster, with what has come from it
+    /// Make this cluster the primary without data loss; the old primary stops accepting writes
+    #[command(visible_alias = "switch")]
+    Switchover(SwitchoverArgs),
+    /// Fail over without contacting the primary; writes that were not replicated yet are lost
     Promote(PromoteArgs),
 }
 
-/// Which keyspaces.
+/// The `--only` option of the `replicate` commands.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct OnlyArgs {
-    /// Only these keyspaces; without it all
+    /// Only these keyspaces. Default: all
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
 }
 
-/// `replicate run`.
+/// Arguments of `replicate run`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RunArgs {
     #[command(flatten)]
     source: SourceArgs,
     #[command(flatten)]
     keyspaces: OnlyArgs,
-    /// How often changes are brought: so much may be lost if the other cluster is
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = kv_proto::duration::parse_timer)]
+    /// How often changes are replicated; losing the primary may lose the changes of one interval
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration::parse_timer)]
     interval: Duration,
-    /// What becomes of writes to a keyspace that follows: refuse them, or take them and overwrite what the other cluster changes later
+    /// Policy for writes to the standby: refuse them, or accept them and let later changes on the primary overwrite
+    /// them
     #[arg(long, value_name = "POLICY", hide_possible_values = true, default_value = "refuse")]
     conflicts: Conflicts,
-    /// Also keyspaces that have keys of their own, which are lost
+    /// Also replicate into keyspaces that already contain keys; those keys are lost
     #[arg(long)]
     overwrite: bool,
 }
 
-/// `--conflicts`.
+/// The values of `--conflicts`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Conflicts {
-    /// There are none
+    /// The standby refuses writes
     Refuse,
-    /// The source wins
+    /// Changes from the primary overwrite writes to the standby
     Overwrite,
 }
 
-/// `replicate switch`.
+/// Arguments of `replicate switchover`.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct SwitchArgs {
+pub(crate) struct SwitchoverArgs {
     #[command(flatten)]
     source: SourceArgs,
     #[command(flatten)]
     keyspaces: OnlyArgs,
-    /// Also if nodes of the other cluster do not answer: what these still acknowledge is lost
+    /// Proceed even if nodes of the primary are unreachable; writes that they still acknowledge are lost
     #[arg(long)]
     force: bool,
 }
 
-/// `replicate promote`.
+/// Arguments of `replicate promote`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct PromoteArgs {
     #[command(flatten)]
     keyspaces: OnlyArgs,
-    /// Also keyspaces that are no whole copy
+    /// Also promote keyspaces whose copy is incomplete
     #[arg(long)]
     force: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
 }
 
-/// What each keyspace shows.
-type Shown = RefCell<BTreeMap<String, News>>;
+/// The latest status of each keyspace, by name.
+type KeyspaceStatuses = RefCell<BTreeMap<String, News>>;
 
-/// Who brings the changes of each keyspace.
+/// The replicator of each keyspace, by name.
 type Followers = RefCell<BTreeMap<String, Follower>>;
 
-/// What failed last, as long as it does.
-type Trouble = RefCell<String>;
+/// The most recently reported error; cleared when replication makes progress.
+type LastError = RefCell<String>;
 
 impl Context {
-    /// `replicate ...`.
+    /// Runs `replicate`.
     pub(crate) async fn replicate(&self, command: &ReplicateCommand) -> Result<Exit, Failure> {
         match command {
             ReplicateCommand::Run(args) => {
                 let followers = Followers::default();
                 let ended = self.follow_cluster(args, &followers).await;
                 // If this fails, the next process only waits longer.
-                let _ = timeout(RESIGN, join_all(followers.into_inner().values().map(Follower::resign))).await;
+                let _ = timeout(RESIGN_TIMEOUT, join_all(followers.into_inner().values().map(Follower::resign))).await;
                 ended
             }
             ReplicateCommand::Status(args) => {
                 let found = standbys(&self.client, &self.chosen(&args.only)?).await.map_err(failed)?;
-                let now_ms = human::now_ms();
+                let now_ms = timestamp::now_ms();
                 let json = json!({ "keyspaces": found.iter().map(|one| to_json(one, now_ms)).collect::<Vec<_>>() });
-                self.output.show(json, |look| {
-                    let nothing = "no keyspace follows another cluster".to_owned();
-                    if found.is_empty() { nothing } else { table(&found, now_ms).render(look) }
+                self.output.show(json, |style| {
+                    let nothing = "no keyspace is replicated from another cluster".to_owned();
+                    if found.is_empty() { nothing } else { table(&found, now_ms).render(style) }
                 })?;
                 Ok(Exit::Ok)
             }
-            ReplicateCommand::Switch(args) => self.switch_over(args).await,
+            ReplicateCommand::Switchover(args) => self.switch_over(args).await,
             ReplicateCommand::Promote(args) => self.promote(args).await,
         }
     }
@@ -153,23 +159,28 @@ impl Context {
     }
 
     async fn follow_cluster(&self, args: &RunArgs, followers: &Followers) -> Result<Exit, Failure> {
-        let (pair, only) = (self.pair(&args.source)?, self.chosen(&args.keyspaces.only)?);
+        let pair = self.pair(&args.source)?;
+        let only = self.chosen(&args.keyspaces.only)?;
         let terms = Terms { merges: args.conflicts == Conflicts::Overwrite, overwrites: args.overwrite };
-        let (bar, shown, trouble) = (Progress::endless(&self.output), Shown::default(), Trouble::default());
-        let (mut known, mut following, mut pause) = (BTreeSet::new(), FuturesUnordered::new(), Duration::ZERO);
+        let bar = Progress::endless(&self.output);
+        let statuses = KeyspaceStatuses::default();
+        let last_error = LastError::default();
+        let mut known = BTreeSet::new();
+        let mut following = FuturesUnordered::new();
+        let mut pause = Duration::ZERO;
         let mut failure = None;
         let mut stopped = std::pin::pin!(signals::requested(self.session));
         loop {
             let rest = sleep(pause);
             let is_idle = following.is_empty();
-            let looking = async {
+            let discovery = async {
                 rest.await;
-                self.begin_to_follow((&pair, &only), terms, &mut known, &trouble, is_idle).await
+                self.start_new_keyspaces(&pair, &only, terms, &mut known, &last_error, is_idle).await
             };
-            let mut looking = std::pin::pin!(looking);
+            let mut discovery = std::pin::pin!(discovery);
             let found = loop {
                 tokio::select! {
-                    found = &mut looking => break found?,
+                    found = &mut discovery => break found?,
                     Some(ended) = following.next() => {
                         match ended {
                             // The others might get a new token in time, and would hide that this keyspace has stopped.
@@ -178,30 +189,31 @@ impl Context {
                             Ok(()) => {}
                         }
                         if following.is_empty() {
-                            self.output.note("nothing is left that follows");
+                            self.output.note("no keyspace is left to replicate");
                             return failure.map_or(Ok(Exit::Ok), Err);
                         }
                     }
-                    // What was written is whole, and the next one goes on after it.
+                    // The standby holds only complete writes, and the next run resumes after them.
                     _ = &mut stopped => return Ok(Exit::Ok),
                 }
             };
-            let bring = |follower| self.bring_changes(&pair, (follower, followers), args.interval, (&bar, &shown));
+            let bring = |follower| self.replicate_keyspace(&pair, follower, followers, args.interval, &bar, &statuses);
             following.extend(found.into_iter().map(bring));
-            pause = if following.is_empty() { PAUSE } else { LOOK };
+            pause = if following.is_empty() { RETRY_BACKOFF } else { DISCOVERY_INTERVAL };
         }
     }
 
-    /// Has keyspaces follow that are not known yet. Fails if none can, and waiting does not help.
+    /// Starts replicating the keyspaces that are not in `known`. Fails if none can start and the error is permanent.
     ///
-    /// A refused token fails it only if no keyspace is following (`is_idle`). Otherwise their requests show whether the token has ended,
-    /// or only one node does not know it yet.
-    async fn begin_to_follow(
+    /// A refused token is fatal only if no keyspace is replicating (`is_idle`). Otherwise their requests show whether
+    /// the token has expired or just has not reached one node yet.
+    async fn start_new_keyspaces(
         &self,
-        (pair, only): (&Pair, &[String]),
+        pair: &Pair,
+        only: &[String],
         terms: Terms,
         known: &mut BTreeSet<(String, u32)>,
-        trouble: &Trouble,
+        last_error: &LastError,
         is_idle: bool,
     ) -> Result<Vec<Follower>, Failure> {
         let is_first = known.is_empty();
@@ -211,17 +223,19 @@ impl Context {
                 return Err(failed(error));
             }
             Err(error) => {
-                self.tell_once(trouble, &error);
+                self.report_once(last_error, &error);
                 return Ok(Vec::new());
             }
         };
         for name in found.sealed {
             if known.insert((name.clone(), 0)) {
                 let name = values::show(name.as_bytes());
-                self.output.note(&format!("the values of keyspace {name} are sealed: it does not follow"));
+                self.output.note(&format!("keyspace {name} is encrypted and is not replicated"));
             }
         }
-        let (mut followers, mut refused, mut waiting) = (Vec::new(), None, None);
+        let mut followers = Vec::new();
+        let mut refused = None;
+        let mut waiting = None;
         for keyspace in found.keyspaces {
             let id = (keyspace.name.clone(), keyspace.keyspace_id);
             if known.contains(&id) {
@@ -237,7 +251,7 @@ impl Context {
                 }
                 Err(error) if is_idle && error.is_unauthenticated() => return Err(failed(error)),
                 Err(error) if error.is_passing() || error.is_unauthenticated() => {
-                    // Of several the same one is told each time.
+                    // Keep the first error, so that every retry reports the same one.
                     waiting.get_or_insert(error);
                     continue;
                 }
@@ -249,14 +263,14 @@ impl Context {
                         | MirrorError::NotYet(_)
                         | MirrorError::Overtaken(_) => String::new(),
                     };
-                    self.output.note(&format!("{error}: it does not follow{advice}"));
+                    self.output.note(&format!("{error}: the keyspace is not replicated{advice}"));
                     refused = Some(error);
                 }
             }
             known.insert(id);
         }
         if let Some(error) = &waiting {
-            self.tell_once(trouble, error);
+            self.report_once(last_error, error);
         }
         match refused.filter(|_| is_first && followers.is_empty() && waiting.is_none()) {
             Some(error) => Err(failed(error)),
@@ -264,86 +278,89 @@ impl Context {
         }
     }
 
-    /// Until the keyspace does not follow any more.
-    async fn bring_changes(
+    /// Replicates one keyspace until its link to the primary ends or a permanent error occurs.
+    async fn replicate_keyspace(
         &self,
         pair: &Pair,
-        (mut follower, followers): (Follower, &Followers),
+        mut follower: Follower,
+        followers: &Followers,
         interval: Duration,
-        (bar, shown): (&Progress, &Shown),
+        bar: &Progress,
+        statuses: &KeyspaceStatuses,
     ) -> Result<(), Failure> {
-        let (name, trouble) = (values::show(follower.name().as_bytes()), Trouble::default());
-        let show = |news| {
-            trouble.take();
-            let before = shown.borrow_mut().insert(name.clone(), news);
-            if news == News::Waits && before != Some(news) {
-                self.output.note(&format!("keyspace {name}: another process brings the changes; this one waits"));
+        let name = values::show(follower.name().as_bytes());
+        let last_error = LastError::default();
+        let show = |status| {
+            last_error.take();
+            let before = statuses.borrow_mut().insert(name.clone(), status);
+            if status == News::Waits && before != Some(status) {
+                self.output.note(&format!("keyspace {name}: another process is replicating it; this one waits"));
             }
-            if let News::Shows(phase, _) = news
+            if let News::Shows(phase, _) = status
                 && !matches!(before, Some(News::Shows(known, _)) if known == phase)
             {
                 self.output.note(&format!("keyspace {name}: {}", word(phase)));
             }
-            bar.set(0, summary(&shown.borrow()));
+            bar.set(0, summary(&statuses.borrow()));
         };
         loop {
             followers.borrow_mut().insert(name.clone(), follower.clone());
             let Err(error) = follower.follow(interval, show).await else { return Ok(()) };
             match pair.successor(&follower).await {
                 Ok(Some(successor)) => {
-                    let is_tied_anew = successor.link() != follower.link();
+                    let is_relinked = successor.link() != follower.link();
                     follower = successor;
-                    if is_tied_anew {
-                        // A switch has begun, which is no trouble.
+                    if is_relinked {
+                        // A switchover has started, so the error is expected.
                         continue;
                     }
                 }
                 Ok(None) => {
-                    let why = "it has taken over, or the one of the source is gone";
-                    self.output.note(&format!("keyspace {name} follows no more: {why}"));
+                    let why = "it was promoted, or was deleted on the primary";
+                    self.output.note(&format!("keyspace {name} is no longer replicated: {why}"));
                     return Ok(());
                 }
-                // Both clusters are waited for.
+                // Either cluster may be unavailable; the retry below waits for it.
                 Err(_) => {}
             }
             if !error.is_passing() {
-                self.output.note(&format!("{error}: keyspace {name} is brought no more changes"));
+                self.output.note(&format!("{error}: replication of keyspace {name} has stopped"));
                 return Err(failed(error));
             }
-            self.tell_once(&trouble, &error);
-            sleep(PAUSE).await;
+            self.report_once(&last_error, &error);
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
-    /// Whoever waits for a cluster need not read the same again and again.
-    fn tell_once(&self, trouble: &Trouble, error: &MirrorError) {
+    /// Prints a transient error unless it repeats the previous one.
+    fn report_once(&self, last_error: &LastError, error: &MirrorError) {
         let what = if let MirrorError::Cluster { doing, .. } = error { doing.clone() } else { error.to_string() };
-        if trouble.replace(what.clone()) != what {
-            self.output.note(&format!("{error}; this goes on once it can"));
+        if last_error.replace(what.clone()) != what {
+            self.output.note(&format!("{error}; retrying"));
         }
     }
 
-    async fn switch_over(&self, args: &SwitchArgs) -> Result<Exit, Failure> {
+    async fn switch_over(&self, args: &SwitchoverArgs) -> Result<Exit, Failure> {
         let pair = self.pair(&args.source)?;
         let only = self.chosen(&args.keyspaces.only)?;
-        let tied = standbys(&self.client, &only).await.map_err(failed)?;
-        let is_tidied = self.end_takeovers(&tied).await?;
-        if only.is_empty() && !tied.iter().any(Standby::follows) {
+        let linked = standbys(&self.client, &only).await.map_err(failed)?;
+        let is_tidied = self.end_takeovers(&linked).await?;
+        if only.is_empty() && !linked.iter().any(Standby::follows) {
             return if is_tidied {
                 Ok(Exit::Ok)
             } else {
-                Err(Failure::no("REFUSED", "no keyspace follows another cluster"))
+                Err(Failure::no("REFUSED", "no keyspace is replicated from another cluster"))
             };
         }
-        // All of the source unless some are named: one that does not follow is refused, and not left behind unnoticed.
+        // Default to all keyspaces of the primary, so that an unreplicated one causes an error instead of being left
+        // behind.
         let Found { keyspaces: sources, sealed } = pair.followed(&only).await.map_err(failed)?;
         for name in sealed {
-            self.output.note(&format!("the values of keyspace {name} are sealed: it stays with the other cluster"));
+            self.output.note(&format!("keyspace {name} is encrypted and stays on the old primary"));
         }
         let frozen = || {
-            let why = "interrupted: the other cluster may take no writes now";
-            let advice =
-                "the same command again goes on; kvctl replicate promote, asked of the other cluster, takes it back";
+            let why = "interrupted: the primary may be refusing writes now";
+            let advice = "rerun the command to finish, or run kvctl replicate promote against the primary to roll back";
             self.if_stopped(Failure::interrupted(why).advise(advice));
         };
         let reached = switch(&pair, &sources, args.force, frozen).await.map_err(failed)?;
@@ -352,13 +369,14 @@ impl Context {
             let names: Vec<_> = sources.iter().map(|keyspace| values::show(keyspace.name.as_bytes())).collect();
             let names = names.join(", ");
             format!(
-                "this cluster takes the writes of {names}, and the other one none any more; all that it had of these is here"
+                "this cluster is now the primary for {names} and has all the data; the old primary refuses \
+                 writes"
             )
         })?;
         Ok(Exit::Ok)
     }
 
-    /// Ends what was cut short when keyspaces took over; whether anything was left to do.
+    /// Completes the cleanup of interrupted promotions. Returns whether there was any to do.
     async fn end_takeovers(&self, found: &[Standby]) -> Result<bool, Failure> {
         let mut is_tidied = false;
         for standby in found.iter().filter(|standby| standby.link.role() == LinkRole::TookOver) {
@@ -376,18 +394,19 @@ impl Context {
             return Ok(Exit::Ok);
         }
         if found.is_empty() {
-            let failure = Failure::no("REFUSED", "no keyspace follows another cluster");
-            return Err(failure.advise("--only names one that was handed over, to take it back"));
+            let failure = Failure::no("REFUSED", "no keyspace is replicated from another cluster");
+            return Err(failure.advise("to reclaim a keyspace that was handed over, name it with --only"));
         }
         if let Some(partial) = found.iter().find(|standby| standby.follows() && !standby.is_whole() && !args.force) {
-            let why = format!("keyspace {} is no whole copy: {}", partial.name, what_is_there(partial.state.as_ref()));
-            return Err(Failure::no("REFUSED", why).advise("--force has it take over all the same"));
+            let why =
+                format!("keyspace {} is an incomplete copy: {}", partial.name, describe_copy(partial.state.as_ref()));
+            return Err(Failure::no("REFUSED", why).advise("--force promotes it anyway"));
         }
         if !args.yes {
             let names: Vec<_> = found.iter().map(|standby| values::show(standby.name.as_bytes())).collect();
             let names = names.join(", ");
-            let question = format!("Take writes of {names}, whatever the other cluster still does? Type yes:");
-            self.confirm_that(&question, ("this may lose what the other cluster has", "nothing was changed")).await?;
+            let question = format!("Accept writes to {names}, even if the primary still accepts them too? Type yes:");
+            self.confirm_that(&question, "this may lose the primary's latest writes", "nothing was changed").await?;
         }
         let mut done = Vec::new();
         for standby in found {
@@ -395,14 +414,14 @@ impl Context {
             let state = self.writing("promote", doing).await.map_err(failed)?;
             done.push(Standby { state, ..standby });
         }
-        let now_ms = human::now_ms();
+        let now_ms = timestamp::now_ms();
         let json = json!({ "keyspaces": done.iter().map(|one| to_json(one, now_ms)).collect::<Vec<_>>() });
         self.output.show(json, |_| {
             let line = |standby: &Standby| {
                 let name = values::show(standby.name.as_bytes());
                 let what =
-                    if standby.follows() { what_is_there(standby.state.as_ref()) } else { "it is taken back".into() };
-                format!("keyspace {name} takes writes: {what}")
+                    if standby.follows() { describe_copy(standby.state.as_ref()) } else { "it was reclaimed".into() };
+                format!("keyspace {name} accepts writes: {what}")
             };
             done.iter().map(line).collect::<Vec<_>>().join("\n")
         })?;
@@ -410,34 +429,32 @@ impl Context {
     }
 }
 
-/// What a copy has of its source, exactly.
-fn what_is_there(state: Option<&State>) -> String {
-    let Some(state) = state else { return "nothing has come yet".to_owned() };
-    let (at, whole) = (human::moment(state.place.reached.millis()), human::moment(state.whole.millis()));
+/// Describes exactly which of the primary's commits the standby has.
+fn describe_copy(state: Option<&State>) -> String {
+    let Some(state) = state else { return "nothing has been replicated yet".to_owned() };
+    let at = human::moment(state.place.reached.millis());
+    let whole = human::moment(state.whole.millis());
     match state.phase() {
-        Phase::Following => format!("everything is there that was committed up to {at}, and nothing that came later"),
-        Phase::Copying => "its first copy is not complete, keys are missing".to_owned(),
+        Phase::Following => format!("it has all commits up to {at}, and no later ones"),
+        Phase::Copying => "the initial copy has not finished, so keys are missing".to_owned(),
         Phase::CatchingUp => {
-            format!(
-                "everything is there that was committed up to {at}, and of what came later only parts, also of transactions"
-            )
+            format!("it has all commits up to {at} and some later writes, including partial transactions")
         }
-        Phase::Comparing => format!("it was whole as of {whole}, and of what came later only parts are there"),
+        Phase::Comparing => format!("it was complete as of {whole}, and has only some later writes"),
     }
 }
 
-/// Of all keyspaces that this process brings changes.
-fn summary(shown: &BTreeMap<String, News>) -> String {
+/// Returns the progress message for all keyspaces that this process replicates.
+fn summary(statuses: &BTreeMap<String, News>) -> String {
     let mut oldest = None;
-    for news in shown.values() {
-        match news {
+    for status in statuses.values() {
+        match status {
             News::Shows(Phase::Following, at) => oldest = Some(oldest.map_or(*at, |other| at.min(&other).to_owned())),
             News::Shows(phase, _) => return word(*phase).to_owned(),
             News::Waits => {}
         }
     }
-    let text =
-        |at: kv_client::Timestamp| format!("all that was committed up to {} is there", human::moment(at.millis()));
+    let text = |at: kv_client::Timestamp| format!("replicated all commits up to {}", human::moment(at.millis()));
     oldest.map_or_else(|| "waiting".to_owned(), text)
 }
 
@@ -459,7 +476,7 @@ fn state_word(standby: &Standby) -> &'static str {
     }
 }
 
-/// The last moment that all of a copy was as the source had been; None if there was none.
+/// Returns the latest timestamp at which the standby was a complete copy of the primary, if any.
 fn as_of(standby: &Standby) -> Option<kv_client::Timestamp> {
     standby.state.as_ref().map(|state| state.whole).filter(|at| at.0 > 0)
 }
@@ -516,21 +533,22 @@ mod tests {
         let whole = State { whole: Timestamp::from_millis(1_767_225_600_123), ..State::default() };
         let place = whole.place.clone().with_all_up_to(whole.whole);
         let following = State { place, ..whole };
-        let said = what_is_there(Some(&following));
-        assert!(said.contains("up to 2026-01-01T00:00:00.123Z, and nothing that came later"), "{said}");
+        let said = describe_copy(Some(&following));
+        assert!(said.contains("up to 2026-01-01T00:00:00.123Z, and no later ones"), "{said}");
         let torn = State { is_torn: true, ..following.clone() };
-        assert!(what_is_there(Some(&torn)).contains("only parts, also of transactions"));
+        assert!(describe_copy(Some(&torn)).contains("some later writes, including partial transactions"));
         let copying = State { compared: Some("k".into()), whole: Timestamp(0), ..following };
-        assert!(what_is_there(Some(&copying)).contains("keys are missing"));
-        assert_eq!(what_is_there(None), "nothing has come yet");
+        assert!(describe_copy(Some(&copying)).contains("keys are missing"));
+        assert_eq!(describe_copy(None), "nothing has been replicated yet");
     }
 
     #[test]
     fn the_keyspace_that_is_furthest_behind_is_shown() {
         let follows = |ms| News::Shows(Phase::Following, Timestamp::from_millis(ms));
-        let shown = |news: &[News]| summary(&news.iter().enumerate().map(|(n, news)| (n.to_string(), *news)).collect());
-        assert_eq!(shown(&[follows(9000), follows(5000)]), shown(&[follows(5000), News::Waits]));
-        assert_eq!(shown(&[follows(9000), News::Shows(Phase::Copying, Timestamp(0))]), "copying");
-        assert_eq!(shown(&[News::Waits]), "waiting");
+        let statuses =
+            |status: &[News]| summary(&status.iter().enumerate().map(|(n, status)| (n.to_string(), *status)).collect());
+        assert_eq!(statuses(&[follows(9000), follows(5000)]), statuses(&[follows(5000), News::Waits]));
+        assert_eq!(statuses(&[follows(9000), News::Shows(Phase::Copying, Timestamp(0))]), "copying");
+        assert_eq!(statuses(&[News::Waits]), "waiting");
     }
 }

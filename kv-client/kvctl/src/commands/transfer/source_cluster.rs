@@ -1,41 +1,41 @@
-//! Another cluster beside the one that a command is of: where it is, whom to trust there, and who to be.
+//! The `--from*` options of `kvctl replicate`: the endpoints, CA and credentials of the primary cluster.
 //!
-//! Invariants: nothing that names or opens the one cluster is shown to the other.
+//! Invariants: the ID and credentials of one cluster are never sent to the other.
 
 use std::path::PathBuf;
 
 use kv_mirror::pair::Site;
 use kv_proto::address;
 
-use crate::context::options::Global;
-use crate::context::trust::{self, SecretUse};
+use crate::context::options::{GlobalOptions, SecretUse};
+use crate::context::trust;
 use crate::context::{Context, client};
 use crate::io::exit::Failure;
 
-/// The cluster that is followed.
+/// Connection options for the primary cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct SourceArgs {
-    /// Addresses of nodes of the cluster that is followed; any of them will do
+    /// Addresses of one or more nodes of the primary cluster
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required_unless_present = "from_context")]
     from: Vec<String>,
-    /// Whom to trust there, as --tls-ca says of this cluster
+    /// CA of the primary cluster, in the format of --tls-ca
     #[arg(long, value_name = "FILE|SHA256,...")]
     from_tls_ca: Option<String>,
-    /// The file with its secret: whoever has it may do everything there
+    /// File with the primary's cluster secret, which grants all permissions
     #[arg(long, value_name = "FILE")]
     from_cluster_secret: Option<PathBuf>,
-    /// A file with a key or a token of a user there
+    /// File with an API key or token for the primary cluster
     #[arg(long, value_name = "FILE", conflicts_with = "from_cluster_secret")]
     from_token: Option<PathBuf>,
-    /// A login there that was kept by `kvctl login`
+    /// A login to the primary cluster, saved by `kvctl login`
     #[arg(long, value_name = "NAME", conflicts_with_all = ["from_token", "from_cluster_secret"])]
     from_context: Option<String>,
 }
 
 impl Context {
-    /// The cluster that is followed.
+    /// Creates a client for the primary cluster.
     pub(crate) fn source(&self, args: &SourceArgs) -> Result<Site, Failure> {
-        let mut global = Global {
+        let mut global = GlobalOptions {
             endpoints: args.from.clone(),
             names_endpoints: !args.from.is_empty(),
             cluster_id: None,

@@ -9,7 +9,7 @@ use crate::io::exit::Failure;
 
 const FINGERPRINT_PREFIX: &str = "sha256:";
 
-/// What the value trusts, as fingerprints or as plain PEM. A login saves this text, because files may move.
+/// Resolves the value to fingerprints or plain PEM. A login saves this text, because files may move.
 pub(super) fn resolve(value: &str) -> Result<String, Failure> {
     if value.len() == 64 && value.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return Ok(format!("{FINGERPRINT_PREFIX}{value}"));
@@ -29,7 +29,7 @@ pub(super) fn resolve(value: &str) -> Result<String, Failure> {
     Ok(certificates.iter().map(pem::encode).collect())
 }
 
-/// Whether `--tls-ca` is absent, or trusts exactly what a login has saved.
+/// Returns whether `--tls-ca` is absent, or trusts exactly what a login has saved.
 pub(super) fn agrees(option: Option<&str>, saved: Option<&str>) -> bool {
     let Some(option) = option.filter(|option| !option.is_empty()) else { return true };
     // Reading a pipe here would leave nothing for the connection.

@@ -11,13 +11,13 @@ use tokio::net::UnixStream;
 /// When a job has to end unless its lock is renewed, on the clock of [`now`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Deadline {
-    /// For SIGTERM.
+    /// When to send SIGTERM.
     pub(super) terminate_at: Duration,
-    /// For SIGKILL: from then on another client may hold the lock.
+    /// When to send SIGKILL. From then on, another client may hold the lock.
     pub(super) kill_at: Duration,
 }
 
-/// From kvctl to the supervisor. The first one is a deadline.
+/// A message from kvctl to the supervisor. The first one is always a deadline.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Replaces the previous deadline.
@@ -26,20 +26,20 @@ pub(super) enum Request {
     Stop,
 }
 
-/// From the supervisor to kvctl.
+/// A message from the supervisor to kvctl.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
     /// The command runs as this process.
     Started { pid: i32 },
     /// The job has ended.
-    Ended(Ending),
+    Ended(JobExit),
     /// The command could not be started.
     Failed { error: String },
 }
 
 /// How a job ended.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Ending {
+pub(super) struct JobExit {
     /// The command's exit code; None if a signal killed it.
     pub(super) code: Option<u8>,
     /// Why the supervisor ended the command; None if the command ended by itself.
@@ -61,27 +61,27 @@ pub(super) enum Cause {
 pub(super) struct Channel(Lines<BufReader<UnixStream>>);
 
 impl Channel {
-    /// Needs a runtime.
+    /// Wraps a socket. Must be called inside a Tokio runtime.
     pub(super) fn new(socket: std::os::unix::net::UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         Ok(Self(BufReader::new(UnixStream::from_std(socket)?).lines()))
     }
 
-    /// Ignores a peer that is gone, which [`Self::receive`] reports.
+    /// Sends a message. A closed peer is ignored here and reported by [`Self::receive`].
     pub(super) async fn send(&mut self, message: &impl Serialize) {
         let mut line = serde_json::to_vec(message).unwrap_or_default();
         line.push(b'\n');
         let _ = self.0.get_mut().write_all(&line).await;
     }
 
-    /// None once the peer is gone. Cancelling it loses no message.
+    /// Receives a message, or `None` once the peer has closed the socket. Cancel-safe.
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> Option<T> {
         let line = self.0.next_line().await.ok()??;
         serde_json::from_str(&line).ok()
     }
 }
 
-/// The clock of `Instant`, as a number that another process can compare.
+/// Returns the clock of `Instant`, as a number that another process can compare.
 pub(super) fn now() -> Duration {
     let mut time: uapi::c::timespec = uapi::pod_zeroed();
     uapi::clock_gettime(uapi::c::CLOCK_MONOTONIC, &mut time).expect("Linux has a monotonic clock");

@@ -15,7 +15,7 @@ struct Process {
 }
 
 impl Process {
-    /// The line is `PID (NAME) STATE PARENT GROUP SESSION ...`, and the name may hold any bytes.
+    /// Parses `PID (NAME) STATE PARENT GROUP SESSION ...`, where the name may hold any bytes.
     fn parse(stat: &[u8]) -> Option<Self> {
         let stat = String::from_utf8_lossy(stat);
         let (pid, _) = stat.split_once(' ')?;
@@ -26,13 +26,15 @@ impl Process {
     }
 }
 
-/// The session of this process. Fails if /proc belongs to another PID namespace, whose numbers would name the wrong processes.
+/// Returns the session of this process. Fails if /proc belongs to another PID namespace, whose numbers would name the
+/// wrong processes.
 pub(super) fn own_session() -> io::Result<i32> {
     let own = read(Path::new("/proc/self")).filter(|own| own.pid.cast_unsigned() == std::process::id());
     own.map(|own| own.session).ok_or_else(|| io::Error::other("/proc does not show this PID namespace: mount it"))
 }
 
-/// All descendants of `root`, parents first, so that a script is signalled before it can react to the death of its child.
+/// Returns all descendants of `root`, parents first, so that a script is signalled before it can react to the death of
+/// its child.
 ///
 /// With a session, children of `root` that have left it are omitted, and so are their descendants.
 pub(super) fn descendants(root: Pid, session: Option<i32>) -> Vec<Pid> {
@@ -42,7 +44,7 @@ pub(super) fn descendants(root: Pid, session: Option<i32>) -> Vec<Pid> {
     select(&all, root.as_raw_nonzero().get(), session).into_iter().filter_map(Pid::from_raw).collect()
 }
 
-/// Skips processes that have ended or belong to another user.
+/// Sends a signal to each process, skipping those that have exited or belong to another user.
 pub(super) fn signal(processes: &[Pid], signal: Signal) {
     for process in processes {
         let _ = kill_process(*process, signal);

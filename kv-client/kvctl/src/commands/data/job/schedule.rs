@@ -1,4 +1,6 @@
-//! When a job gets SIGTERM and SIGKILL. Pure: times are values of `channel::now`.
+//! Decides when a command that runs under a lock gets SIGTERM and SIGKILL, so that it stops before the lock expires.
+//!
+//! Does no I/O: all times are values of `channel::now`.
 
 use std::time::Duration;
 
@@ -13,23 +15,23 @@ const LINGER: Duration = Duration::from_secs(2);
 /// SIGKILL is repeated, because a process can fork between being listed and being killed.
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the supervisor does when a step is due.
+/// The signal that the supervisor sends next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Terminate,
     Kill,
 }
 
-/// See the module.
+/// The state machine that escalates from SIGTERM to SIGKILL.
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(super) struct SignalSchedule {
     deadline: Deadline,
     /// When the job has to end even though its lock is held.
     stop_at: Duration,
     last_step: Option<(Step, Duration)>,
 }
 
-impl Schedule {
+impl SignalSchedule {
     pub(super) fn new(deadline: Deadline) -> Self {
         Self { deadline, stop_at: Duration::MAX, last_step: None }
     }
@@ -47,7 +49,7 @@ impl Schedule {
         self.stop(now + LINGER);
     }
 
-    /// The time of the next step.
+    /// Returns the time of the next step.
     pub(super) fn due(&self) -> Duration {
         match self.last_step {
             None => self.stop_at.min(self.deadline.terminate_at),
@@ -56,7 +58,7 @@ impl Schedule {
         }
     }
 
-    /// Why the first step is due.
+    /// Returns why the first step is due.
     pub(super) fn cause(&self) -> Cause {
         if self.stop_at <= self.deadline.terminate_at { Cause::Stop } else { Cause::Deadline }
     }
@@ -83,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_job_is_killed_when_its_lock_can_expire() {
-        let mut schedule = Schedule::new(deadline(10, 12));
+        let mut schedule = SignalSchedule::new(deadline(10, 12));
         schedule.set_deadline(deadline(14, 16));
         assert_eq!((schedule.due(), schedule.cause()), (at(14), Cause::Deadline));
         assert_eq!(schedule.advance(at(14)), Step::Terminate);
@@ -95,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_stopped_job_has_the_whole_grace_period_only_while_its_lock_is_renewed() {
-        let mut schedule = Schedule::new(deadline(5, 6));
+        let mut schedule = SignalSchedule::new(deadline(5, 6));
         schedule.stop(at(1));
         assert_eq!((schedule.due(), schedule.cause()), (at(1), Cause::Stop));
         assert_eq!(schedule.advance(at(1)), Step::Terminate);
@@ -106,12 +108,12 @@ mod tests {
 
     #[test]
     fn a_supervisor_that_was_frozen_beyond_the_deadline_kills_at_once() {
-        assert_eq!(Schedule::new(deadline(5, 6)).advance(at(60)), Step::Kill);
+        assert_eq!(SignalSchedule::new(deadline(5, 6)).advance(at(60)), Step::Kill);
     }
 
     #[test]
     fn leftover_processes_may_finish_unless_the_job_is_stopped() {
-        let mut schedule = Schedule::new(deadline(50, 60));
+        let mut schedule = SignalSchedule::new(deadline(50, 60));
         schedule.command_exited(at(1));
         assert_eq!(schedule.due(), at(1) + LINGER);
         schedule.stop(at(2));

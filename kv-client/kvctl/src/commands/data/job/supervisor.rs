@@ -1,9 +1,10 @@
 //! The process between kvctl and a job's command: `kvctl --supervise-job SOCKET PROGRAM ARGUMENT...`.
 //!
-//! It is a child subreaper, so processes whose parent has exited become its children, and none can leave the job unseen.
+//! It is a child subreaper, so processes whose parent has exited become its children, and none can leave the job
+//! unseen.
 //!
-//! Invariant: it reports the end only when the job has no process left. The one exception is a daemon (a process in a new session)
-//! that a successful command has started.
+//! Invariant: it reports the end only when the job has no process left. The one exception is a daemon (a process in a
+//! new session) that a successful command has started.
 //!
 //! Not here: when signals are sent (schedule).
 
@@ -19,9 +20,9 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::channel::{Cause, Channel, Deadline, Ending, Report, Request, now};
+use super::channel::{Cause, Channel, Deadline, JobExit, Report, Request, now};
 use super::processes;
-use super::schedule::{Schedule, Step};
+use super::schedule::{SignalSchedule, Step};
 use crate::context::signals::{JobSignals, Session};
 use crate::io::exit::Exit;
 
@@ -57,13 +58,13 @@ fn inherited_socket(descriptor: &OsString) -> Option<UnixStream> {
     Some(socket)
 }
 
-async fn supervise(command: &mut Command, deadline: Deadline, channel: &mut Channel) -> io::Result<Ending> {
+async fn supervise(command: &mut Command, deadline: Deadline, channel: &mut Channel) -> io::Result<JobExit> {
     if now() >= deadline.terminate_at {
-        return Ok(Ending { cause: Some(Cause::Deadline), ..Ending::default() });
+        return Ok(JobExit { cause: Some(Cause::Deadline), ..JobExit::default() });
     }
     let mut signals = JobSignals::new(Session::None);
     let mut exits = signal(SignalKind::child())?;
-    let mut job = Running::start(command, deadline)?;
+    let mut job = RunningJob::start(command, deadline)?;
     channel.send(&Report::Started { pid: job.command.as_raw_nonzero().get() }).await;
     let mut is_connected = true;
     while !job.has_ended() {
@@ -88,25 +89,25 @@ async fn supervise(command: &mut Command, deadline: Deadline, channel: &mut Chan
 }
 
 /// A job whose command was started.
-struct Running {
+struct RunningJob {
     command: Pid,
     /// The session in which the command started.
     session: i32,
     has_command_exited: bool,
-    schedule: Schedule,
-    ending: Ending,
+    schedule: SignalSchedule,
+    ending: JobExit,
 }
 
-impl Running {
+impl RunningJob {
     fn start(command: &mut Command, deadline: Deadline) -> io::Result<Self> {
         let session = processes::own_session()?;
         set_child_subreaper(Some(getpid()))?;
         let command = Pid::from_child(&command.spawn()?);
-        // In its own session the supervisor is safe from Ctrl-Z and from signals to kvctl's process group. The call fails only
-        // for a group leader, and kvctl does not start the supervisor as one.
+        // In its own session the supervisor is safe from Ctrl-Z and from signals to kvctl's process group. The call
+        // fails only for a group leader, and kvctl does not start the supervisor as one.
         let _ = setsid();
-        let schedule = Schedule::new(deadline);
-        Ok(Self { command, session, has_command_exited: false, schedule, ending: Ending::default() })
+        let schedule = SignalSchedule::new(deadline);
+        Ok(Self { command, session, has_command_exited: false, schedule, ending: JobExit::default() })
     }
 
     /// Reaps the children that have exited, and returns whether the job is over.

@@ -15,7 +15,7 @@ pub(super) struct Foreground {
 }
 
 impl Foreground {
-    /// None unless kvctl is in the foreground of a terminal.
+    /// Saves the terminal's state. Returns `None` unless kvctl is in the foreground.
     pub(super) fn save() -> Option<Self> {
         let terminal = File::open("/dev/tty").ok()?;
         let group = tcgetpgrp(&terminal).ok().filter(|group| group.as_raw_nonzero().get() == uapi::getpgrp())?;
@@ -23,7 +23,7 @@ impl Foreground {
         Some(Self { terminal, group, modes })
     }
 
-    /// Changes nothing while the foreground process group exists.
+    /// Restores the saved state if the current foreground process group no longer exists.
     pub(super) fn restore(self) {
         let is_abandoned =
             tcgetpgrp(&self.terminal).is_ok_and(|group| test_kill_process_group(group) == Err(Errno::SRCH));

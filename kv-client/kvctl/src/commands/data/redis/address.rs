@@ -1,6 +1,6 @@
-//! Where another server is, from a URL.
+//! Parses the `redis://` or `rediss://` URL of an external Redis server.
 //!
-//! Invariants: the password is in no message, nor is anything of a URL that could not be read.
+//! Invariants: no message contains the password, or any part of a URL that failed to parse.
 
 use std::fmt;
 
@@ -8,28 +8,28 @@ use percent_encoding::percent_decode_str;
 
 use crate::io::exit::Failure;
 
-/// Keeps a password out of command lines.
+/// The environment variable that keeps the password off the command line.
 pub(super) const PASSWORD: &str = "KV_REDIS_PASSWORD";
 
 const PORT: u16 = 6379;
 
-/// A server, and who to be there.
+/// The address and credentials of a Redis server.
 pub(super) struct Address {
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) is_secured: bool,
     pub(super) user: Option<Vec<u8>>,
     pub(super) password: Option<Vec<u8>>,
-    /// None means all.
+    /// The selected database; `None` means all.
     pub(super) database: Option<u64>,
 }
 
-/// Whether this names a server and no file.
+/// Returns whether the text is a Redis URL rather than a file name.
 pub(crate) fn is_url(text: &str) -> bool {
     scheme(text).is_some()
 }
 
-/// Whether it asks for TLS, and what follows.
+/// Returns whether the scheme requires TLS, and the rest of the URL.
 fn scheme(text: &str) -> Option<(bool, &str)> {
     let (scheme, rest) = text.split_once("://")?;
     match scheme.to_ascii_lowercase().as_str() {
@@ -51,25 +51,27 @@ impl Address {
 
     fn parse(url: &str) -> Result<Self, &'static str> {
         let (is_secured, rest) = scheme(url).ok_or("does not begin with redis:// or rediss://")?;
-        let (who, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (user, password) = who.split_once(':').unwrap_or((who, ""));
-        let (place, database) = rest.split_once('/').unwrap_or((rest, ""));
-        let (host, port) = match place.rsplit_once(':').filter(|_| !place.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().map_err(|_| "has a port that is no number up to 65535")?),
-            None => (place, PORT),
+        let (user_info, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = user_info.split_once(':').unwrap_or((user_info, ""));
+        let (location, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match location.rsplit_once(':').filter(|_| !location.ends_with(']')) {
+            Some((host, port)) => {
+                (host, port.parse().map_err(|_| "has an invalid port: expected a number up to 65535")?)
+            }
+            None => (location, PORT),
         };
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         if host.is_empty() {
-            return Err("names no host");
+            return Err("has no host");
         }
         let database = (!database.is_empty()).then(|| database.parse()).transpose();
-        let database = database.map_err(|_| "has something else than the number of a database behind the host")?;
+        let database = database.map_err(|_| "has a path that is not a database number")?;
         let decoded = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).collect());
         Ok(Self { host, port, is_secured, user: decoded(user), password: decoded(password), database })
     }
 
-    /// Whether this database is meant.
-    pub(super) fn means(&self, database: u64) -> bool {
+    /// Returns whether the address selects this database.
+    pub(super) fn includes(&self, database: u64) -> bool {
         self.database.is_none_or(|only| only == database)
     }
 }

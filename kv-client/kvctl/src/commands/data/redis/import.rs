@@ -1,15 +1,16 @@
-//! `import redis://...` and `import FILE --typed`: keys of Redis into the databases, with their types.
+//! Migration from Redis: `kvctl import redis://...` and `kvctl import FILE --typed` copy keys into the cluster's Redis
+//! databases, preserving their types.
 //!
-//! A server is read as its replicas do: a snapshot, then every change since. The cut-over pauses its writes, waits for the last change and
-//! compares the counts of keys.
+//! kvctl attaches to a server as a replica, and receives a snapshot followed by the replication stream. The cut-over
+//! pauses the server's writes, applies the last changes and compares key counts.
 //!
 //! Invariants:
-//! - what is not brought is named, and the exit code is not 0 then;
-//! - a source is left paused only after a cut-over that says so, or if this was stopped, which says so too.
+//! - anything that is not imported is reported and makes the exit code non-zero;
+//! - the source stays paused only after a successful or interrupted cut-over, and the output says so.
 //!
-//! Not here: dumps whose values become JSON (`crate::commands::transfer::import`).
+//! Not here: importing a dump as JSON values (`transfer::import`).
 
-// Modules: in the order a key meets them, then the account of it all.
+// The modules follow the path of a key; the report comes last.
 mod cut_over;
 mod follow;
 mod replica;
@@ -17,7 +18,7 @@ mod snapshot;
 mod changes;
 mod equivalents;
 mod rebuild;
-mod held;
+mod deferred_expiry;
 mod writer;
 mod parts;
 mod report;
@@ -32,75 +33,75 @@ use kv_proto::redis_rows::database;
 use rustix::termios::{QueueSelector, tcflush};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::cut_over::Terms;
+use self::cut_over::CutOverOptions;
+use self::deferred_expiry::DeferredExpiries;
 use self::follow::Follower;
-use self::held::Held;
 use self::replica::{Replica, Spool};
 use self::report::Report;
-use self::writer::{Existing, Writer};
+use self::writer::{ExistingKeys, Writer};
 use super::address::Address;
-use super::server::{Info, Server};
+use super::server::{Info, RedisConnection};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::input::Input;
 use crate::io::lifetime;
 use crate::io::progress::Progress;
 
-/// Options of `import` for the databases of Redis.
+/// The options of `import` that apply to Redis databases.
 #[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Into the databases of Redis")]
+#[command(next_help_heading = "Redis migration")]
 pub(crate) struct TypedArgs {
-    /// Bring a dump of Redis into the databases, with its types, and not into a keyspace
+    /// Import a Redis dump into the Redis databases, preserving types, instead of into a keyspace
     #[arg(long)]
     typed: bool,
-    /// Empty each database that gets keys; without it one that is not empty is refused
+    /// Empty each target database first; by default, a non-empty database is refused
     #[arg(long)]
     overwrite: bool,
-    /// Leave the keys that a database has, but for those of the same name
+    /// Keep existing keys, except those that the import replaces
     #[arg(long, conflicts_with_all = ["overwrite", "live"])]
     add: bool,
-    /// After the snapshot go on with the server's changes; Enter, a line on standard input or SIGUSR1 begins the cut-over
+    /// Keep replicating after the snapshot; Enter, a line on standard input or SIGUSR1 starts the cut-over
     #[arg(long, group = "live")]
     follow: bool,
-    /// The same, and cut over once it has caught up: pause the server's writes, bring the last ones, compare
+    /// Replicate until caught up, then cut over: pause the server's writes, apply the last ones, and compare key counts
     #[arg(long, group = "live")]
     cut_over: bool,
     /// How long the server's writes stay paused after the cut-over [default: 10m]
     #[arg(long, value_name = "DURATION", requires = "live", value_parser = lifetime::parse_lease)]
     pause: Option<Duration>,
-    /// Cut over even if something could not be brought
+    /// Cut over even if some data could not be imported
     #[arg(long, requires = "live")]
     incomplete: bool,
 }
 
 impl TypedArgs {
-    /// Whether a file is to go into the databases; refuses what is for a server only.
+    /// Returns whether a file goes into the Redis databases. Fails on options that do not apply to that file.
     pub(crate) fn is_for_file(&self) -> Result<bool, Failure> {
         if self.is_live() {
             return Err(Failure::usage("--follow and --cut-over need a server, redis://HOST:PORT"));
         }
         if (self.overwrite || self.add) && !self.typed {
-            return Err(Failure::usage("--overwrite and --add are for a server of Redis, or a dump with --typed"));
+            return Err(Failure::usage("--overwrite and --add need a Redis server, or a dump with --typed"));
         }
         Ok(self.typed)
     }
 
-    fn existing(&self) -> Existing {
+    fn existing(&self) -> ExistingKeys {
         match (self.overwrite, self.add) {
-            (true, _) => Existing::Deleted,
-            (false, true) => Existing::Kept,
-            (false, false) => Existing::Refused,
+            (true, _) => ExistingKeys::Deleted,
+            (false, true) => ExistingKeys::Kept,
+            (false, false) => ExistingKeys::Refused,
         }
     }
 
-    /// What to do about an import that ended early.
-    fn begin_again(&self) -> &'static str {
+    /// Returns the hint for an import that ended early.
+    fn restart_hint(&self) -> &'static str {
         if self.add {
-            "the databases here hold a part of the keys: run it again"
+            "the target databases hold only some of the keys: run the import again"
         } else if self.is_live() {
-            "the databases here are not up to date, and their keys do not expire: begin again with --overwrite"
+            "the target databases are out of date, and their keys do not expire: start again with --overwrite"
         } else {
-            "the databases here hold a part of the keys: begin again with --overwrite"
+            "the target databases hold only some of the keys: start again with --overwrite"
         }
     }
 
@@ -110,7 +111,7 @@ impl TypedArgs {
 }
 
 impl Context {
-    /// `import FILE --typed`.
+    /// Runs `import FILE --typed`.
     pub(crate) async fn import_typed(&self, file: &Path, only: Option<u64>, args: &TypedArgs) -> Result<Exit, Failure> {
         self.check_keyspace_option(args)?;
         let name = file.display().to_string();
@@ -119,29 +120,29 @@ impl Context {
         let databases = snapshot::databases(open()?, &name).await?;
         writer.warn_of_hidden_keys(&databases).await;
         writer.claim_all(databases).await?;
-        self.if_stopped(Failure::interrupted("interrupted").advise(args.begin_again()));
+        self.if_stopped(Failure::interrupted("interrupted").advise(args.restart_hint()));
         let progress = Progress::endless(&self.output);
         let loaded = snapshot::load(open()?, &name, &mut writer, None, &progress).await;
-        loaded.map_err(|failure| failure.or_advise(args.begin_again()))?;
+        loaded.map_err(|failure| failure.or_advise(args.restart_hint()))?;
         drop(progress);
         writer.report.show(&self.output)
     }
 
-    /// `import redis://...`.
+    /// Runs `import redis://...`.
     pub(crate) async fn import_live(&self, url: &str, only: Option<u64>, args: &TypedArgs) -> Result<Exit, Failure> {
         self.check_keyspace_option(args)?;
         let mut address = Address::read(url)?;
         address.database = only.or(address.database);
-        let mut server = Server::connect(&address, self.global.timeout).await?;
+        let mut server = RedisConnection::connect(&address, self.global.timeout).await?;
         let info = server.info("default").await?;
-        refuse_unfit(&address, &info, args)?;
+        check_source(&address, &info, args)?;
         let mut writer = Writer::new(self, address.database, args.existing());
         let databases: BTreeSet<u64> = info.databases().into_keys().collect();
-        // Refused before the server has any work, and emptied only once its snapshot is here.
+        // Check the targets before the server starts a snapshot, but empty them only after it has arrived.
         writer.check_all(&databases).await?;
         writer.warn_of_hidden_keys(&databases).await;
         let (replica, dump) = Replica::attach(server, &Progress::endless(&self.output)).await?;
-        self.if_stopped(Failure::interrupted("interrupted").advise(args.begin_again()));
+        self.if_stopped(Failure::interrupted("interrupted").advise(args.restart_hint()));
         writer.claim_all(databases).await?;
         let report = if args.is_live() {
             self.follow_server(&address, replica, dump, writer, args).await
@@ -151,23 +152,24 @@ impl Context {
                 snapshot::load(dump, "the snapshot", &mut writer, None, &Progress::endless(&self.output)).await;
             loaded.map(|()| writer.report)
         };
-        report.map_err(|failure| failure.or_advise(args.begin_again()))?.show(&self.output)
+        report.map_err(|failure| failure.or_advise(args.restart_hint()))?.show(&self.output)
     }
 
-    /// `--keyspace` does not choose the target of these imports. With `--overwrite`, that mistake would empty another keyspace.
+    /// `--keyspace` does not choose the target of these imports. With `--overwrite`, that mistake would empty another
+    /// keyspace.
     fn check_keyspace_option(&self, args: &TypedArgs) -> Result<(), Failure> {
         if !self.global.has_keyspace_option {
             return Ok(());
         }
         let why = "--keyspace has no effect: database N of the source is imported into the keyspace redisN";
         if args.overwrite && database(&self.global.keyspace).is_none() {
-            return Err(Failure::usage(why).advise("leave it out; --database N imports only one database"));
+            return Err(Failure::usage(why).advise("omit it; --database N imports only one database"));
         }
         self.output.note(why);
         Ok(())
     }
 
-    /// Loads the snapshot and applies the changes, while those that come meanwhile wait in a file.
+    /// Loads the snapshot and applies the replication stream, which is spooled to a file in the meantime.
     async fn follow_server(
         &self,
         address: &Address,
@@ -176,37 +178,42 @@ impl Context {
         mut writer: Writer<'_>,
         args: &TypedArgs,
     ) -> Result<Report, Failure> {
-        let (spool, applied) = (Spool::new()?, Cell::new(replica.offset));
+        let spool = Spool::new()?;
+        let applied = Cell::new(replica.offset);
         let mut signal = signal(SignalKind::user_defined1())
             .map_err(|error| Failure::local("await", Path::new("SIGUSR1"), &error))?;
         let work = async {
-            let mut held = Held::default();
-            snapshot::load(dump, "the snapshot", &mut writer, Some(&mut held), &Progress::endless(&self.output))
+            let mut expiries = DeferredExpiries::default();
+            snapshot::load(dump, "the snapshot", &mut writer, Some(&mut expiries), &Progress::endless(&self.output))
                 .await?;
-            let mut follower = Follower::new(&spool, &applied, writer, held);
-            let mut server = Server::connect(address, self.global.timeout).await?;
+            let mut follower = Follower::new(&spool, &applied, writer, expiries);
+            let mut server = RedisConnection::connect(address, self.global.timeout).await?;
             if args.follow {
                 let how =
                     if std::io::stdin().is_terminal() { "Enter" } else { "a line on standard input, or SIGUSR1," };
-                self.output.note(&format!("the snapshot is here, and changes follow; {how} begins the cut-over"));
-                follower.until_asked(&mut server, asked(&mut signal), &Progress::endless(&self.output)).await?;
+                self.output.note(&format!(
+                    "the snapshot is loaded, and changes are being replicated; {how} starts the cut-over"
+                ));
+                follower
+                    .until_cut_over(&mut server, cut_over_requested(&mut signal), &Progress::endless(&self.output))
+                    .await?;
             }
             follower.catch_up(&mut server, &Progress::endless(&self.output)).await?;
-            let terms = Terms { pause: args.pause, may_be_incomplete: args.incomplete };
-            cut_over::run(self, address, server, follower, terms).await
+            let options = CutOverOptions { pause: args.pause, may_be_incomplete: args.incomplete };
+            cut_over::run(self, address, server, follower, options).await
         };
         tokio::pin!(work);
         tokio::select! {
             done = &mut work => done,
-            // The work learns of it when it next needs a change, and ends in order.
+            // The connection failed. `work` gets the error when it next reads the spool, and cleans up.
             () = replica.receive(&spool, &applied) => work.await,
         }
     }
 }
 
-/// Ready once a line has come on standard input, or the signal.
-async fn asked(signal: &mut Signal) {
-    // What was typed while the snapshot was loaded is no answer. Only a terminal can forget it.
+/// Waits for a line on standard input or for the signal.
+async fn cut_over_requested(signal: &mut Signal) {
+    // Discard anything typed while the snapshot was loading. This works only on a terminal.
     let _ = tcflush(std::io::stdin(), QueueSelector::IFlush);
     let line = async { Input::standard()?.take(Some(b'\n'), 4096).await };
     let has_line = async { line.await.is_ok_and(|line| !line.is_empty()) };
@@ -216,10 +223,15 @@ async fn asked(signal: &mut Signal) {
     }
 }
 
-fn refuse_unfit(address: &Address, info: &Info, args: &TypedArgs) -> Result<(), Failure> {
+fn check_source(address: &Address, info: &Info, args: &TypedArgs) -> Result<(), Failure> {
     if info.is_cluster() {
-        return Err(Failure::no("CLUSTER_MODE", format!("{address} is in cluster mode, and has only a part of the keys")).advise(
-            "stop the writers, save each primary with `redis-cli --rdb FILE`, and bring each file with `kvctl import FILE --typed --add`",
+        return Err(Failure::no(
+            "CLUSTER_MODE",
+            format!("{address} is in cluster mode, and has only a part of the keys"),
+        )
+        .advise(
+            "stop the writers, save each primary with `redis-cli --rdb FILE`, and import each file with \
+             `kvctl import FILE --typed --add`",
         ));
     }
     if !args.is_live() {
@@ -234,7 +246,7 @@ fn refuse_unfit(address: &Address, info: &Info, args: &TypedArgs) -> Result<(), 
     if version < vec![6, 2] {
         return Err(Failure::no(
             "TOO_OLD",
-            format!("{address} cannot pause only its writes, which came with Redis 6.2"),
+            format!("{address} does not support CLIENT PAUSE WRITE, which needs Redis 6.2"),
         )
         .advise("stop the writers yourself, and import without --follow and --cut-over"));
     }

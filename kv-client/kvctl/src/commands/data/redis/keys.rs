@@ -1,6 +1,6 @@
-//! `redis show` and `redis keys`.
+//! `kvctl redis show` and `kvctl redis keys`: display Redis keys with their type, size, TTL and elements.
 //!
-//! Not here: rows as they are stored (data, scan).
+//! Not here: displaying the underlying rows (`put_get_del`, `scan`).
 
 use std::time::Duration;
 
@@ -9,86 +9,89 @@ use kv_client::{Redis, Reply};
 use kv_view::human::{self, NOTHING};
 use serde_json::{Map, Value, json};
 
-use super::kind::Kind;
+use super::kind::RedisType;
 use super::printed;
-use super::replies::{Scan, Words, bytes, count, items, page, plain, refused, unread, words};
+use super::replies::{Scan, Words, bytes, count, items, page, plain, read_failure, refused, words};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
-use crate::io::output::{Grid, Look, Tone, facts};
+use crate::io::output::{Grid, facts};
+use crate::io::style::{Style, Tone};
 use crate::io::values;
 
-/// Keys that are measured by one request.
-const MEASURED: usize = 200;
+/// Number of keys summarized per request.
+const SUMMARY_BATCH_KEYS: usize = 200;
 
-/// Characters of an element on a terminal.
-const SHOWN: usize = 100;
+/// Maximum number of characters shown of an element on a terminal.
+const ELEMENT_CHARS_MAX: usize = 100;
 
-/// `redis show`.
+/// Arguments of `redis show`.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct ShowArgs {
     /// The key, in --key-encoding
     key: String,
-    /// Most elements
+    /// Maximum number of elements to show
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
     limit: u16,
 }
 
-/// `redis keys`.
+/// Arguments of `redis keys`.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct KeysArgs {
-    /// Only keys like this, as in 'user:*'
+    /// A glob pattern, such as 'user:*'
     pattern: Option<String>,
-    /// Most keys
+    /// Maximum number of keys to list
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
 }
 
-/// What is known of a key without its elements.
-struct Measured {
+/// A key's type, size and TTL.
+struct KeySummary {
     key: Bytes,
-    kind: &'static Kind,
+    kind: &'static RedisType,
     size: u64,
     ttl_ms: Option<u64>,
 }
 
-/// A table of bytes.
+/// The elements of a key, as table rows.
 struct Elements {
     columns: &'static [&'static str],
     rows: Vec<Vec<Bytes>>,
 }
 
 impl Context {
-    /// `redis keys`.
+    /// Runs `redis keys`.
     pub(super) async fn list_typed(&self, redis: &Redis, args: &KeysArgs) -> Result<Exit, Failure> {
         let pattern = args.pattern.as_deref().map_or(Ok("*".into()), |pattern| self.key(pattern))?;
-        let (mut scan, mut keys, limit) = (Scan::new(redis, pattern), Vec::new(), args.limit as usize);
+        let mut scan = Scan::new(redis, pattern);
+        let mut keys = Vec::new();
+        let limit = args.limit as usize;
         while keys.len() <= limit
             && let Some(page) = scan.next().await?
         {
             keys.extend(page);
         }
-        let is_cut = keys.len() > limit;
+        let is_truncated = keys.len() > limit;
         keys.truncate(limit);
         keys.sort();
         let mut all = Vec::new();
-        for keys in keys.chunks(MEASURED) {
+        for keys in keys.chunks(SUMMARY_BATCH_KEYS) {
             all.extend(measure(redis, keys).await?);
         }
-        let json = json!({ "keys": all.iter().map(Measured::json).collect::<Vec<_>>(), "more": is_cut });
-        self.output.show(json, |look| {
+        let json = json!({ "keys": all.iter().map(KeySummary::json).collect::<Vec<_>>(), "more": is_truncated });
+        self.output.show(json, |style| {
             let mut grid = Grid::new(&["KEY", "TYPE", ">SIZE", ">TTL"]);
             for one in &all {
                 let ttl = one.ttl().unwrap_or_else(|| NOTHING.to_owned());
                 grid.row(vec![self.show_key(&one.key).into(), one.kind.name.into(), one.size().into(), ttl.into()]);
             }
-            if all.is_empty() { String::new() } else { grid.render(look) }
+            if all.is_empty() { String::new() } else { grid.render(style) }
         })?;
-        let more = if is_cut { "; there are more: raise --limit, or narrow the pattern" } else { "" };
+        let more = if is_truncated { "; there are more: raise --limit, or narrow the pattern" } else { "" };
         self.output.note(&format!("{}{more}", human::count(all.len(), "key")));
         Ok(Exit::Ok)
     }
 
-    /// `redis show`.
+    /// Runs `redis show`.
     pub(super) async fn show_typed(&self, redis: &Redis, args: &ShowArgs) -> Result<Exit, Failure> {
         let key = self.key(&args.key)?;
         let Some(measured) = measure(redis, std::slice::from_ref(&key)).await?.pop() else {
@@ -104,8 +107,8 @@ impl Context {
             ("Size", measured.size(), Tone::Plain),
             ("Expires", measured.ttl().map_or("never".to_owned(), |left| format!("in {left}")), Tone::Plain),
         ];
-        self.output.show(json.into(), |look| {
-            format!("{}\n{}", facts(&known, look), self.table(&elements, look)).trim_end().to_owned()
+        self.output.show(json.into(), |style| {
+            format!("{}\n{}", facts(&known, style), self.table(&elements, style)).trim_end().to_owned()
         })?;
         if !measured.kind.is_string() && measured.size > args.limit.into() {
             self.output.note(&format!("the first {} of {}; --limit shows more", args.limit, measured.size()));
@@ -113,21 +116,21 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    fn table(&self, elements: &Elements, look: Look) -> String {
+    fn table(&self, elements: &Elements, style: Style) -> String {
         let mut grid = Grid::new(elements.columns);
         for row in &elements.rows {
             let cell = |(column, cell): (&&str, &Bytes)| {
                 let is_data = !matches!(*column, ">INDEX" | ">SCORE" | "ID");
                 let text = if is_data { self.global.value_encoding.show(cell) } else { values::show(cell) };
-                if look.width.is_some() { values::shorten(&text, SHOWN) } else { text }.into()
+                if style.width.is_some() { values::shorten(&text, ELEMENT_CHARS_MAX) } else { text }.into()
             };
             grid.row(elements.columns.iter().zip(row).map(cell).collect());
         }
-        if elements.rows.is_empty() { String::new() } else { grid.render(look) }
+        if elements.rows.is_empty() { String::new() } else { grid.render(style) }
     }
 }
 
-impl Measured {
+impl KeySummary {
     fn size(&self) -> String {
         let (one, several) = self.kind.units;
         match self.size {
@@ -151,58 +154,61 @@ impl Measured {
     }
 }
 
-/// Leaves out keys that are gone, or have become something else meanwhile.
-async fn measure(redis: &Redis, keys: &[Bytes]) -> Result<Vec<Measured>, Failure> {
-    let ask =
-        async |commands: Vec<Words>| redis.transaction(commands).await.map_err(|error| unread(&error, "read keys"));
+/// Fetches the summary of each key. Omits keys that were deleted or changed type in the meantime.
+async fn measure(redis: &Redis, keys: &[Bytes]) -> Result<Vec<KeySummary>, Failure> {
+    let call = async |commands: Vec<Words>| {
+        redis.transaction(commands).await.map_err(|error| read_failure(&error, "read keys"))
+    };
     let mut typed = Vec::new();
-    for (key, kind) in keys.iter().zip(ask(keys.iter().map(|key| words!["TYPE", key]).collect()).await?) {
+    for (key, kind) in keys.iter().zip(call(keys.iter().map(|key| words!["TYPE", key]).collect()).await?) {
         if let Reply::Error(text) = &kind {
             return Err(refused(text).doing(format!("read {}", values::show(key))));
         }
-        typed.extend(Kind::named(&bytes(&kind)).map(|kind| (key, kind)));
+        typed.extend(RedisType::named(&bytes(&kind)).map(|kind| (key, kind)));
     }
-    let replies = ask(typed.iter().flat_map(|(key, kind)| [kind.measure(key), words!["PTTL", key]]).collect()).await?;
+    let replies = call(typed.iter().flat_map(|(key, kind)| [kind.measure(key), words!["PTTL", key]]).collect()).await?;
     let measured = |((key, kind), [size, ttl]): ((&Bytes, _), &[Reply; 2])| {
-        Some(Measured { key: key.clone(), kind, size: count(size)?, ttl_ms: count(ttl) })
+        Some(KeySummary { key: key.clone(), kind, size: count(size)?, ttl_ms: count(ttl) })
     };
     Ok(typed.into_iter().zip(replies.as_chunks().0).filter_map(measured).collect())
 }
 
-async fn first_elements(redis: &Redis, measured: &Measured, limit: usize) -> Result<Elements, Failure> {
-    let ask = async |words: Words| {
-        redis.execute(words).await.map(|reply| plain(&reply)).map_err(|error| unread(&error, "read the elements"))
+async fn first_elements(redis: &Redis, measured: &KeySummary, limit: usize) -> Result<Elements, Failure> {
+    let call = async |words: Words| {
+        redis.execute(words).await.map(|reply| plain(&reply)).map_err(|error| read_failure(&error, "read the elements"))
     };
     let strings = |reply: Reply| items(&reply).iter().map(bytes).collect::<Vec<_>>();
     let scanned = async |command: &str, wanted: usize| {
-        let (mut cursor, mut found) = (Some(Bytes::from("0")), Vec::new());
+        let mut cursor = Some(Bytes::from("0"));
+        let mut found = Vec::new();
         while let Some(at) = cursor.filter(|_| found.len() < wanted) {
-            let (next, more) = page(&ask(words![command, measured.key, at, "COUNT", limit.to_string()]).await?);
+            let (next, more) = page(&call(words![command, measured.key, at, "COUNT", limit.to_string()]).await?);
             cursor = next;
             found.extend(more);
         }
         found.truncate(wanted);
         Ok::<_, Failure>(found)
     };
-    let (key, last) = (&measured.key, (limit - 1).to_string());
+    let key = &measured.key;
+    let last = (limit - 1).to_string();
     let (columns, cells): (&[&str], Vec<Bytes>) = match measured.kind.name {
         "hash" => (&["FIELD", "VALUE"], scanned("HSCAN", 2 * limit).await?),
         "set" => (&["MEMBER"], scanned("SSCAN", limit).await?),
-        "zset" => (&["MEMBER", ">SCORE"], strings(ask(words!["ZRANGE", key, "0", last, "WITHSCORES"]).await?)),
+        "zset" => (&["MEMBER", ">SCORE"], strings(call(words!["ZRANGE", key, "0", last, "WITHSCORES"]).await?)),
         "list" => {
-            let elements = (0..).zip(strings(ask(words!["LRANGE", key, "0", last]).await?));
+            let elements = (0..).zip(strings(call(words!["LRANGE", key, "0", last]).await?));
             (&[">INDEX", "ELEMENT"], elements.flat_map(|(at, one): (u32, _)| [at.to_string().into(), one]).collect())
         }
         "stream" => {
-            let entries = ask(words!["XRANGE", key, "-", "+", "COUNT", limit.to_string()]).await?;
+            let entries = call(words!["XRANGE", key, "-", "+", "COUNT", limit.to_string()]).await?;
             (&["ID", "FIELD", "VALUE"], items(&entries).iter().flat_map(fields_of).collect())
         }
-        _ => (&["VALUE"], vec![bytes(&ask(words!["GET", key]).await?)]),
+        _ => (&["VALUE"], vec![bytes(&call(words!["GET", key]).await?)]),
     };
     Ok(Elements { columns, rows: cells.chunks_exact(columns.len()).map(<[Bytes]>::to_vec).collect() })
 }
 
-/// The id, a name and a value, for each field of an entry.
+/// Returns the entry ID, field name and value for each field of a stream entry.
 fn fields_of(entry: &Reply) -> Vec<Bytes> {
     let [id, fields] = items(entry) else { return Vec::new() };
     items(fields).as_chunks().0.iter().flat_map(|[name, value]| [id, name, value].map(bytes)).collect()

@@ -1,6 +1,6 @@
-//! The types of Redis, how each is measured, and how large its parts may be here.
+//! The Redis data types, the command that measures each, and the cluster's limit on element size.
 //!
-//! Not here: how they are stored (kv-values), which this tool does not link because of its Lua.
+//! Not here: their storage format (kv-values, which kvctl does not link because it embeds Lua).
 
 use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
@@ -8,36 +8,36 @@ use kv_proto::redis_rows::TYPED;
 
 use super::replies::{Words, words};
 
-/// Of a member, of a field with its value, of an entry of a stream.
+/// Maximum size of a member, a hash field with its value, or a stream entry.
 pub(super) const ELEMENT_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 
-/// A type.
+/// A Redis data type.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Kind {
-    /// As TYPE tells it.
+pub(super) struct RedisType {
+    /// The name that `TYPE` returns.
     pub(super) name: &'static str,
-    /// The command that tells its size.
+    /// The command that returns a key's size.
     length: &'static str,
-    /// What that counts: one, and several.
+    /// The unit of that size, in singular and plural.
     pub(super) units: (&'static str, &'static str),
 }
 
-/// By the numbers that rows have for them.
-static KINDS: [Kind; 6] = [
-    Kind { name: "string", length: "STRLEN", units: ("byte", "bytes") },
-    Kind { name: "hash", length: "HLEN", units: ("field", "fields") },
-    Kind { name: "list", length: "LLEN", units: ("element", "elements") },
-    Kind { name: "set", length: "SCARD", units: ("member", "members") },
-    Kind { name: "zset", length: "ZCARD", units: ("member", "members") },
-    Kind { name: "stream", length: "XLEN", units: ("entry", "entries") },
+/// All types, indexed by their tag in stored rows.
+static KINDS: [RedisType; 6] = [
+    RedisType { name: "string", length: "STRLEN", units: ("byte", "bytes") },
+    RedisType { name: "hash", length: "HLEN", units: ("field", "fields") },
+    RedisType { name: "list", length: "LLEN", units: ("element", "elements") },
+    RedisType { name: "set", length: "SCARD", units: ("member", "members") },
+    RedisType { name: "zset", length: "ZCARD", units: ("member", "members") },
+    RedisType { name: "stream", length: "XLEN", units: ("entry", "entries") },
 ];
 
-impl Kind {
+impl RedisType {
     pub(super) fn named(name: &[u8]) -> Option<&'static Self> {
         KINDS.iter().find(|kind| kind.name.as_bytes() == name)
     }
 
-    /// None of a row that is a string as it stands.
+    /// Returns the type in a head row's tag, or `None` for an untagged string.
     pub(super) fn of_head(row: &[u8]) -> Option<&'static Self> {
         KINDS.get(usize::from(*row.strip_prefix(TYPED)?.first()?))
     }
@@ -46,7 +46,7 @@ impl Kind {
         self.name == "string"
     }
 
-    /// Asks for the size of a key.
+    /// Returns the command that fetches a key's size.
     pub(super) fn measure(&self, key: &Bytes) -> Words {
         words![self.length, key]
     }

@@ -1,6 +1,6 @@
-//! Replies for people, for pipes and as JSON.
+//! Formats Redis replies for terminals, for pipes and as JSON.
 //!
-//! Invariants: what is for people holds nothing that a terminal acts upon; JSON loses no byte.
+//! Invariants: terminal output contains no control sequences; JSON output is lossless.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 use super::replies::{bytes, plain};
 use crate::io::values;
 
-/// With the marks that people know from redis-cli.
-pub(super) fn for_people(reply: &Reply) -> String {
+/// Formats a reply in the style of redis-cli.
+pub(super) fn formatted(reply: &Reply) -> String {
     if let Reply::Text(text) = reply {
         let text = text.replace("\r\n", "\n");
         if values::is_harmless_text(&text) {
@@ -48,7 +48,7 @@ fn line(reply: &Reply) -> String {
     }
 }
 
-/// Letters of any language stay readable; other bytes are escaped.
+/// Quotes a string. Printable Unicode stays readable, and other bytes are escaped.
 fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from('"');
     for chunk in bytes.utf8_chunks() {
@@ -65,7 +65,7 @@ fn quoted(bytes: &[u8]) -> String {
     out + "\""
 }
 
-/// Each string or number on a line of its own, byte for byte.
+/// Formats a reply as raw bytes, with one string or number per line.
 pub(super) fn bare(reply: &Reply) -> Vec<u8> {
     fn add(reply: &Reply, out: &mut Vec<u8>) {
         if let Reply::Array(items) = reply {
@@ -84,7 +84,7 @@ pub(super) fn bare(reply: &Reply) -> Vec<u8> {
     out
 }
 
-/// As docs/kvctl.md describes it.
+/// Converts a reply to JSON, as documented in docs/json.md.
 pub(super) fn json(reply: &Reply) -> Value {
     let listed = |pairs: &[(Reply, Reply)]| pairs.iter().map(|(key, value)| json!([json(key), json(value)])).collect();
     match reply {
@@ -103,12 +103,12 @@ pub(super) fn json(reply: &Reply) -> Value {
     }
 }
 
-/// Text as it is, other bytes in base64.
+/// Returns a JSON string for UTF-8, and an object with base64 for other bytes.
 pub(super) fn string(bytes: &[u8]) -> Value {
     std::str::from_utf8(bytes).map_or_else(|_| json!({ "base64": STANDARD.encode(bytes) }), Value::from)
 }
 
-/// None if a name is no text.
+/// Converts pairs to a JSON object. Returns `None` if a name is not text.
 fn object(pairs: &[(Reply, Reply)]) -> Option<Map<String, Value>> {
     pairs.iter().map(|(name, value)| Some((json(name).as_str()?.to_owned(), json(value)))).collect()
 }
@@ -122,7 +122,7 @@ mod tests {
         let inner = Reply::array([Reply::Null, Reply::Integer(3), Reply::Array(vec![])]);
         let reply = Reply::array([Reply::Bulk(b"\xff\x1b\"\xc3\xa4\n".as_slice().into()), inner, Reply::OK]);
         let expected = "1) \"\\xff\\x1b\\\"ä\\n\"\n2) 1) (nil)\n   2) (integer) 3\n   3) (empty array)\n3) OK";
-        assert_eq!(for_people(&reply), expected);
+        assert_eq!(formatted(&reply), expected);
     }
 
     #[test]

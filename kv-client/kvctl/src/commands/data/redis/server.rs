@@ -1,6 +1,6 @@
-//! A connection to another server that speaks the protocol of Redis.
+//! A minimal RESP client for an external Redis or Valkey server, with TLS and authentication.
 //!
-//! Not here: being its replica (import).
+//! Not here: the replication protocol (`import`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +21,8 @@ use super::address::{Address, PASSWORD};
 use super::replies::{Words, bytes, refused, words};
 use crate::io::exit::Failure;
 
-/// Silence after which a server is given up: as long as its own replicas wait.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of each read and write. It matches the default timeout of Redis replicas.
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 const READ_BYTES: usize = 256 << 10;
 
@@ -30,39 +30,39 @@ trait Socket: AsyncRead + AsyncWrite + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket for S {}
 
-/// Connected, and logged in.
-pub(super) struct Server {
+/// An authenticated connection.
+pub(super) struct RedisConnection {
     socket: Box<dyn Socket>,
     name: String,
-    /// What has come and was not taken yet.
+    /// Bytes received but not consumed yet.
     pub(super) input: BytesMut,
 }
 
-/// What INFO tells: names with their values, in its order.
+/// The fields of an `INFO` reply, in order.
 pub(super) struct Info(Vec<(String, String)>);
 
-impl Server {
+impl RedisConnection {
     pub(super) async fn connect(address: &Address, within: Duration) -> Result<Self, Failure> {
-        let connected = timeout(within, Self::greet(address)).await;
-        connected.map_err(|_| unreachable(address, "no answer in time"))?
+        let connected = timeout(within, Self::handshake(address)).await;
+        connected.map_err(|_| unreachable(address, "timed out"))?
     }
 
-    async fn greet(address: &Address) -> Result<Self, Failure> {
+    async fn handshake(address: &Address) -> Result<Self, Failure> {
         let socket = open(address).await.map_err(|error| unreachable(address, &error.to_string()))?;
         let mut server = Self { socket, name: address.to_string(), input: BytesMut::new() };
-        let hello = match (&address.user, &address.password) {
+        let command = match (&address.user, &address.password) {
             (Some(user), Some(password)) => words!["AUTH", user, password],
             (None, Some(password)) => words!["AUTH", password],
             (_, None) => words!["PING"],
         };
-        let answer = server.try_ask(hello).await;
-        let Reply::Error(text) = answer.map_err(|failure| failure.advise(other_scheme(address)))? else {
+        let reply = server.try_call(command).await;
+        let Reply::Error(text) = reply.map_err(|failure| failure.advise(other_scheme(address)))? else {
             return Ok(server);
         };
-        // A server that does not know AUTH quotes its arguments, so only the kind of its error is told.
+        // A server without AUTH echoes the arguments, including the password, so report only the error code.
         let kind = text.split(' ').next().unwrap_or_default();
         let failure = match (kind, &address.password) {
-            ("NOAUTH", _) => Failure::no(kind, format!("{address} asks for a password")),
+            ("NOAUTH", _) => Failure::no(kind, format!("{address} requires a password")),
             (_, Some(_)) => Failure::no(kind, format!("{address} does not accept this user and password ({kind})")),
             (_, None) => return Err(refused(&text).at(&server.name)),
         };
@@ -81,23 +81,23 @@ impl Server {
             self.socket.write_all(&out).await?;
             self.socket.flush().await
         };
-        let sent = timeout(PATIENCE, sent).await.unwrap_or_else(|late| Err(late.into()));
+        let sent = timeout(IO_TIMEOUT, sent).await.unwrap_or_else(|late| Err(late.into()));
         sent.map_err(|error| self.failed(error))
     }
 
-    /// Waits for more input. Nothing is lost if that is given up.
+    /// Reads more bytes into `input`. Cancel-safe.
     pub(super) async fn fill(&mut self) -> Result<(), Failure> {
         self.input.reserve(READ_BYTES);
-        match timeout(PATIENCE, self.socket.read_buf(&mut self.input)).await {
+        match timeout(IO_TIMEOUT, self.socket.read_buf(&mut self.input)).await {
             Ok(Ok(0)) => Err(self.failed("it closed the connection")),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(self.failed(error)),
-            Err(_) => Err(self.failed("it has said nothing for a minute")),
+            Err(_) => Err(self.failed("no data received for a minute")),
         }
     }
 
-    /// As one pipeline; errors are among the replies.
-    pub(super) async fn ask_all(&mut self, commands: &[Words]) -> Result<Vec<Reply>, Failure> {
+    /// Sends the commands as one pipeline. Error replies are returned like any others.
+    pub(super) async fn pipeline(&mut self, commands: &[Words]) -> Result<Vec<Reply>, Failure> {
         self.send(commands).await?;
         let mut replies = Vec::with_capacity(commands.len());
         while replies.len() < commands.len() {
@@ -112,14 +112,14 @@ impl Server {
         Ok(replies)
     }
 
-    /// An error is a reply as any other.
-    pub(super) async fn try_ask(&mut self, words: Words) -> Result<Reply, Failure> {
-        Ok(self.ask_all(&[words]).await?.pop().unwrap_or(Reply::Null))
+    /// Sends one command. An error reply is returned like any other.
+    pub(super) async fn try_call(&mut self, words: Words) -> Result<Reply, Failure> {
+        Ok(self.pipeline(&[words]).await?.pop().unwrap_or(Reply::Null))
     }
 
-    pub(super) async fn ask(&mut self, words: Words) -> Result<Reply, Failure> {
+    pub(super) async fn call(&mut self, words: Words) -> Result<Reply, Failure> {
         let name = words.first().map(|name| String::from_utf8_lossy(name).into_owned()).unwrap_or_default();
-        let reply = self.try_ask(words).await?;
+        let reply = self.try_call(words).await?;
         if let Reply::Error(text) = &reply {
             return Err(refused(text).doing(format!("{name} at {}", self.name)));
         }
@@ -127,7 +127,7 @@ impl Server {
     }
 
     pub(super) async fn info(&mut self, section: &str) -> Result<Info, Failure> {
-        let text = bytes(&self.ask(words!["INFO", section]).await?);
+        let text = bytes(&self.call(words!["INFO", section]).await?);
         let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let text = String::from_utf8_lossy(&text);
         Ok(Info(text.lines().filter(|line| !line.contains(char::is_control)).filter_map(field).collect()))
@@ -135,12 +135,12 @@ impl Server {
 }
 
 impl Info {
-    /// Empty if it does not tell.
+    /// Returns a field's value, or an empty string if the field is missing.
     pub(super) fn get(&self, name: &str) -> &str {
         self.0.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
     }
 
-    /// Of lines like `PREFIXrest:name=value,...`: the rest, and the value of this name.
+    /// For each line like `PREFIXrest:name=value,...`, yields `rest` and the value of `name`.
     pub(super) fn parts(&self, prefix: &str, name: &str) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().filter_map(move |(line, values)| {
             let value = values.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))?;
@@ -148,7 +148,7 @@ impl Info {
         })
     }
 
-    /// How many keys the databases have that have any.
+    /// Returns the key count of each non-empty database.
     pub(super) fn databases(&self) -> BTreeMap<u64, u64> {
         self.parts("db", "keys").filter_map(|(number, keys)| number.parse().ok().zip(keys.parse().ok())).collect()
     }
@@ -176,9 +176,9 @@ async fn open(address: &Address) -> io::Result<Box<dyn Socket>> {
 
 fn unreachable(address: &Address, why: &str) -> Failure {
     let advice = if why.contains("certificate") {
-        "SSL_CERT_FILE names a file with the authorities to trust, in the place of the system's"
+        "set SSL_CERT_FILE to a file of CA certificates to trust instead of the system's"
     } else if why.contains("refused") {
-        "look at the host and the port"
+        "check the host and port"
     } else {
         other_scheme(address)
     };
@@ -187,8 +187,8 @@ fn unreachable(address: &Address, why: &str) -> Failure {
 
 fn other_scheme(address: &Address) -> &'static str {
     if address.is_secured {
-        "a server without TLS needs redis://; one that asks for a certificate of its clients cannot be read"
+        "a server without TLS needs redis://; servers that require client certificates are not supported"
     } else {
-        "look at the host and the port; a server with TLS needs rediss://"
+        "check the host and port; a server with TLS needs rediss://"
     }
 }

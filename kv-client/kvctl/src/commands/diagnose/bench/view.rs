@@ -1,6 +1,6 @@
-//! The report of a run as a table and as JSON.
+//! Formats the result of `kvctl bench` as a table and as JSON.
 //!
-//! Not here: what is measured and how (kv-load).
+//! Not here: taking the measurements (kv-load).
 
 use std::time::Duration;
 
@@ -8,21 +8,22 @@ use kv_load::{Report, Stats};
 use kv_view::human;
 use serde_json::{Value, json};
 
-use crate::io::output::{Grid, Look, Text, Tone, toned};
+use crate::io::output::{Grid, Text, toned};
+use crate::io::style::{Style, Tone};
 
 use super::BenchArgs;
 
 /// Percentiles that are shown.
 const PERCENTILES: [f64; 4] = [50.0, 90.0, 99.0, 99.9];
 
-/// What was asked for and what came of it.
-pub(super) struct View<'a> {
+/// The parameters and results of a run.
+pub(super) struct ReportView<'a> {
     pub(super) args: &'a BenchArgs,
     pub(super) keyspace: &'a str,
     pub(super) report: &'a Report,
 }
 
-impl View<'_> {
+impl ReportView<'_> {
     pub(super) fn json(&self) -> Value {
         let mut json = self.report.json();
         if let Some(object) = json.as_object_mut() {
@@ -35,7 +36,7 @@ impl View<'_> {
         json
     }
 
-    pub(super) fn text(&self, look: Look) -> String {
+    pub(super) fn text(&self, style: Style) -> String {
         let mut names = vec!["OPERATION", ">OPS/S", ">KEYS/S"];
         names.extend([">P50", ">P90", ">P99", ">P99.9", ">MAX", ">REFUSED?", ">FAILED"]);
         let mut grid = Grid::new(&names);
@@ -45,13 +46,13 @@ impl View<'_> {
         if self.report.results.len() > 1 {
             grid.row(self.row("all", &self.report.all()));
         }
-        let mut lines = vec![grid.render(look), String::new(), self.cost_line()];
+        let mut lines = vec![grid.render(style), String::new(), self.cost_line()];
         if self.report.unsent > 0 {
-            let text = format!("{} operations were due and never sent", human::grouped(self.report.unsent));
-            lines.push(look.paint(&format!("{text}: give it more --clients or a lower --rate"), Tone::Bad));
+            let text = format!("{} scheduled operations were never sent", human::grouped(self.report.unsent));
+            lines.push(style.paint(&format!("{text}: raise --clients or lower --rate"), Tone::Bad));
         }
         if let Some(failure) = self.report.all().failure {
-            lines.push(look.paint(&format!("first failure: {failure}"), Tone::Bad));
+            lines.push(style.paint(&format!("first failure: {failure}"), Tone::Bad));
         }
         lines.join("\n")
     }
@@ -68,12 +69,12 @@ impl View<'_> {
     }
 
     fn cost_line(&self) -> String {
-        let own = format!("this process: {:.1} µs of processor time an operation", self.report.own_micros());
+        let own = format!("this process: {:.1} µs of CPU time per operation", self.report.own_micros());
         let Some(nodes) = self.report.nodes_micros() else {
             return own;
         };
         let resident: Vec<String> = self.report.cost.resident.iter().map(|bytes| human::size(*bytes)).collect();
-        format!("nodes: {nodes:.1} µs an operation in all; memory {}\n{own}", resident.join(", "))
+        format!("nodes: {nodes:.1} µs per operation in total; memory {}\n{own}", resident.join(", "))
     }
 }
 

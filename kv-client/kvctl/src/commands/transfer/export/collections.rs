@@ -1,11 +1,12 @@
-//! Makes an export hold whole Redis values: the head of a large collection is followed by its owner row and its pages.
+//! Exports large Redis collections completely. Such a value is stored as a head row, an owner row and pages, and the
+//! export follows each head with its other rows.
 //!
-//! A database's other internal rows are left out. Any other keyspace is exported row by row, but may be a database that was restored
-//! under another name, so a range of it also gets the pages of its heads.
+//! A Redis database's other internal rows are omitted. Any other keyspace is exported row by row, but may be a database
+//! restored under another name, so a partial export of it also includes the pages of its heads.
 //!
 //! Invariants: no row is exported twice.
 //!
-//! Not here: putting the values together again (`import/collections`).
+//! Not here: reassembling the values (`import::collections`).
 
 use std::collections::VecDeque;
 
@@ -15,7 +16,7 @@ use kv_backup::redis_values::{PageReader, READERS_MAX};
 use kv_client::{Consistency, Keyspace};
 use kv_proto::redis_rows::{PagedHead, database, is_internal, user_key};
 
-use super::writer::Kept;
+use super::writer::ExportEntry;
 
 /// The keys that an export is limited to. Empty fields do not limit it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,12 +49,13 @@ impl Collections {
     /// `at` is the consistency of the scan.
     pub(super) fn new(keyspace: Keyspace, at: Consistency, selection: Selection) -> Self {
         let is_database = database(keyspace.name()).is_some();
-        let (heads, readers) = (VecDeque::new(), VecDeque::new());
+        let heads = VecDeque::new();
+        let readers = VecDeque::new();
         Self { keyspace, at, selection, is_database, heads, readers, damaged: Vec::new() }
     }
 
     /// Removes a database's internal rows from a page of the scan, and queues the heads for [`Collections::next_rows`].
-    pub(super) fn sift(&mut self, entries: &mut Vec<Kept>) {
+    pub(super) fn sift(&mut self, entries: &mut Vec<ExportEntry>) {
         if self.is_database {
             entries.retain(|entry| !is_internal(&entry.key));
         } else if self.selection == Selection::default() {
@@ -63,8 +65,8 @@ impl Collections {
         self.heads.extend(heads.filter(|(row, _)| user_key(row).is_some()));
     }
 
-    /// The next rows of the queued heads; None once all were returned.
-    pub(super) async fn next_rows(&mut self) -> kv_client::Result<Option<Vec<Kept>>> {
+    /// Returns the next rows of the queued heads; None once all were returned.
+    pub(super) async fn next_rows(&mut self) -> kv_client::Result<Option<Vec<ExportEntry>>> {
         loop {
             let Some((row, mut reader)) = self.readers.pop_front() else {
                 if self.heads.is_empty() {
@@ -76,7 +78,7 @@ impl Collections {
             if let Some(mut rows) = reader.next_rows().await? {
                 self.readers.push_front((row, reader));
                 rows.retain(|entry| self.is_database || !self.selection.contains(&entry.key));
-                return Ok(Some(rows.into_iter().map(|entry| Kept::new(entry, None)).collect()));
+                return Ok(Some(rows.into_iter().map(|entry| ExportEntry::new(entry, None)).collect()));
             }
             if !reader.is_complete() {
                 self.damaged.extend(user_key(&row));

@@ -1,8 +1,8 @@
-//! Writes entries as one of the formats.
+//! Encodes exported entries as JSON Lines, CSV, TSV or SQLite.
 //!
-//! Invariants: nothing is lost: what is no text goes into a field of its own as base64, or into a BLOB.
+//! Invariants: encoding is lossless. Binary data goes into a separate base64 field, or into a BLOB.
 //!
-//! Not here: where entries come from (export), reading them again (import).
+//! Not here: reading entries from the cluster (`export`), parsing the files (`import`).
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -19,27 +19,27 @@ use crate::io::file_format::{
     EXPIRES_MS, FORMULA_ESCAPE, FileFormat, KEY, KEY_BASE64, TABLE, VALUE, VALUE_BASE64, io_error, is_formula,
 };
 
-/// Where text goes: a file or standard output.
+/// The output of a text format: a file or standard output.
 pub(super) type Target = Box<dyn Write + Send>;
 
-/// A key with all that a file keeps of it.
+/// An entry as it is exported.
 #[derive(Clone, Debug)]
-pub(super) struct Kept {
+pub(super) struct ExportEntry {
     /// The key.
     pub(super) key: Bytes,
-    /// Its value.
+    /// The value.
     pub(super) value: Bytes,
-    /// When it ceases to exist, in milliseconds since 1970.
+    /// The expiry time in Unix milliseconds.
     pub(super) expires_ms: Option<u64>,
 }
 
-impl Kept {
-    /// An entry with the moment at which it ends.
+impl ExportEntry {
+    /// Combines an entry with its expiry time.
     pub(super) fn new(entry: Entry, expires_ms: Option<u64>) -> Self {
         Self { key: entry.key, value: entry.value, expires_ms }
     }
 
-    /// Bytes of key and value.
+    /// Returns the combined size of key and value in bytes.
     pub(super) fn len(&self) -> u64 {
         (self.key.len() + self.value.len()) as u64
     }
@@ -55,7 +55,7 @@ pub(super) enum Formulas {
 }
 
 impl Formulas {
-    /// The text cell and the base64 cell of a key or value.
+    /// Returns the text cell and the base64 cell of a key or value.
     fn cells(self, bytes: &[u8]) -> (String, String) {
         let needs_escape = |text: &str| self == Self::Escaped && is_formula(text.as_bytes());
         let escape = |text: String| if needs_escape(&text) { format!("{FORMULA_ESCAPE}{text}") } else { text };
@@ -67,8 +67,8 @@ impl Formulas {
         }
     }
 
-    /// The cells of an entry, in the order of the columns.
-    fn row(self, entry: &Kept) -> [String; 5] {
+    /// Returns the cells of an entry, in the order of the columns.
+    fn row(self, entry: &ExportEntry) -> [String; 5] {
         let (key, key_base64) = self.cells(&entry.key);
         let (value, value_base64) = self.cells(&entry.value);
         let expires = entry.expires_ms.map_or_else(String::new, |ms| ms.to_string());
@@ -78,16 +78,16 @@ impl Formulas {
 
 /// A file that is being written.
 pub(super) enum Writer {
-    /// JSON objects.
+    /// JSON Lines.
     Lines(BufWriter<Target>),
-    /// A table with one kind of separator.
+    /// CSV or TSV.
     Table(Box<csv::Writer<Target>>, Formulas),
-    /// A database.
+    /// SQLite.
     Database(Connection),
 }
 
 impl Writer {
-    /// Text with separators or as lines of JSON; None for a format that is no text.
+    /// Creates a writer for a text format. Returns `None` for SQLite.
     pub(super) fn text(format: FileFormat, formulas: Formulas, target: Target) -> io::Result<Option<Self>> {
         let separator = match format {
             FileFormat::Jsonl => return Ok(Some(Self::Lines(BufWriter::new(target)))),
@@ -100,7 +100,7 @@ impl Writer {
         Ok(Some(Self::Table(Box::new(table), formulas)))
     }
 
-    /// A database in a file that is empty. It is renamed once it is whole, so that it needs no journal.
+    /// Creates a SQLite database in an empty file. It needs no journal, because the file is renamed only when complete.
     pub(super) fn database(file: &Path) -> io::Result<Self> {
         let database = Connection::open(file).map_err(io::Error::other)?;
         let begin = format!(
@@ -112,7 +112,7 @@ impl Writer {
     }
 
     /// Adds entries.
-    pub(super) fn write(&mut self, entries: &[Kept]) -> io::Result<()> {
+    pub(super) fn write(&mut self, entries: &[ExportEntry]) -> io::Result<()> {
         match self {
             Self::Lines(lines) => entries.iter().try_for_each(|entry| {
                 serde_json::to_writer(&mut *lines, &Line::of(entry))?;
@@ -125,13 +125,13 @@ impl Writer {
         }
     }
 
-    /// Writes what is left.
+    /// Flushes and closes the output.
     pub(super) fn finish(self) -> io::Result<()> {
         match self {
             Self::Lines(mut lines) => lines.flush(),
             Self::Table(mut table, _) => table.flush(),
             Self::Database(database) => {
-                // Made at the end, since keys may come in any order.
+                // Build the index last, since keys may arrive in any order.
                 let end = format!("CREATE UNIQUE INDEX {TABLE}_by_{KEY} ON {TABLE} ({KEY}); COMMIT;");
                 database.execute_batch(&end).map_err(io::Error::other)?;
                 database.close().map_err(|(_, error)| io::Error::other(error))
@@ -156,17 +156,18 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    fn of(entry: &'a Kept) -> Self {
+    fn of(entry: &'a ExportEntry) -> Self {
         let text = |bytes: &'a Bytes| match std::str::from_utf8(bytes) {
             Ok(text) => (Some(text), None),
             Err(_) => (None, Some(STANDARD.encode(bytes))),
         };
-        let ((key, key_base64), (value, value_base64)) = (text(&entry.key), text(&entry.value));
+        let (key, key_base64) = text(&entry.key);
+        let (value, value_base64) = text(&entry.value);
         Self { key, key_base64, value, value_base64, expires_ms: entry.expires_ms }
     }
 }
 
-fn insert(database: &Connection, entries: &[Kept]) -> rusqlite::Result<()> {
+fn insert(database: &Connection, entries: &[ExportEntry]) -> rusqlite::Result<()> {
     let mut insert = database.prepare(&format!("INSERT INTO {TABLE} VALUES (?, ?, ?)"))?;
     for entry in entries {
         insert.execute((stored(&entry.key), stored(&entry.value), entry.expires_ms.map(u64::cast_signed)))?;
@@ -174,7 +175,7 @@ fn insert(database: &Connection, entries: &[Kept]) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Text as text, which people can read and search, and anything else as it is.
+/// Stores UTF-8 as TEXT, which users can read and search, and other bytes as a BLOB.
 fn stored(bytes: &Bytes) -> ToSqlOutput<'_> {
     let is_text = std::str::from_utf8(bytes).is_ok();
     ToSqlOutput::Borrowed(if is_text { ValueRef::Text(bytes) } else { ValueRef::Blob(bytes) })
@@ -199,16 +200,16 @@ mod tests {
         }
     }
 
-    fn entries() -> Vec<Kept> {
-        let kept = |key: &'static [u8], value: &'static [u8], expires_ms| Kept {
+    fn entries() -> Vec<ExportEntry> {
+        let exported = |key: &'static [u8], value: &'static [u8], expires_ms| ExportEntry {
             key: Bytes::from_static(key),
             value: Bytes::from_static(value),
             expires_ms,
         };
         vec![
-            kept(b"a", b"say \"hi\",\r\nthen 007", None),
-            kept(b"b\xff", b"", Some(1_700_000_000_000)),
-            kept("é".as_bytes(), b"\x00\xfe", None),
+            exported(b"a", b"say \"hi\",\r\nthen 007", None),
+            exported(b"b\xff", b"", Some(1_700_000_000_000)),
+            exported("é".as_bytes(), b"\x00\xfe", None),
         ]
     }
 

@@ -1,4 +1,5 @@
-//! The part of an import into a Redis database that writes large collections, each of which is several entries of the file.
+//! The part of an import into a Redis database that writes large collections, each of which is several entries of the
+//! file.
 //!
 //! Invariants: a collection is written whole or not at all.
 //!
@@ -10,7 +11,7 @@ use kv_client::Keyspace;
 use kv_proto::redis_copy::{Row, needs_assembly, prefixed_row};
 use kv_view::text::show;
 
-use super::record::{Places, Record};
+use super::record::{Locator, Record};
 use crate::io::batch_format::usable_key;
 use crate::io::exit::{Explain as _, Failure};
 
@@ -20,7 +21,7 @@ const WRITING_PAGES: &str = "import of a Redis collection (its pages lie outside
 pub(super) struct Collections {
     writer: ValueWriter,
     prefix: Bytes,
-    /// Rows that were taken and not written yet, with their places in the file.
+    /// Buffered rows with their positions in the file.
     waiting: Vec<(u64, Row)>,
 }
 
@@ -36,31 +37,32 @@ impl Collections {
         if !needs_assembly(&record.key, &record.value) {
             return Ok(Some(Record { key: prefixed, ..record }));
         }
-        self.waiting.push((record.place, Row { key: record.key, value: record.value, expires_ms: record.expires_ms }));
+        self.waiting
+            .push((record.position, Row { key: record.key, value: record.value, expires_ms: record.expires_ms }));
         Ok(None)
     }
 
-    /// The first place of a collection that is not written yet. An import that is resumed behind it would lose that collection.
-    pub(super) fn first_open_place(&self) -> Option<u64> {
-        self.writer.first_open_position().or(self.waiting.first().map(|(place, _)| *place))
+    /// Returns the first position of an unfinished collection. Resuming the import after it would lose that collection.
+    pub(super) fn first_open_position(&self) -> Option<u64> {
+        self.writer.first_open_position().or(self.waiting.first().map(|(position, _)| *position))
     }
 
-    /// Writes the rows that were taken.
+    /// Writes the buffered rows.
     pub(super) async fn write(&mut self) -> Result<Completed, Failure> {
         self.writer.write(std::mem::take(&mut self.waiting)).await.map_err(|error| error.write(WRITING_PAGES))
     }
 
-    /// Ends the file. Returns an error for each collection of which it lacks pages.
-    pub(super) async fn finish(&mut self, places: &Places) -> Result<Vec<Failure>, Failure> {
+    /// Finishes the import. Returns an error for each collection whose pages are missing from the file.
+    pub(super) async fn finish(&mut self, locator: &Locator) -> Result<Vec<Failure>, Failure> {
         let incomplete = self.writer.finish().await.map_err(|error| error.write("import"))?;
         let why = |key: &Bytes| format!("the pages of Redis key {} are missing, so it is not imported", show(key));
-        Ok(incomplete.iter().map(|value| places.fault(value.position, &why(&value.key))).collect())
+        Ok(incomplete.iter().map(|value| locator.fault(value.position, &why(&value.key))).collect())
     }
 }
 
-/// The failure of an import that wrote everything except the collections of which the file lacks pages.
+/// Returns the failure of an import that wrote everything except the collections of which the file lacks pages.
 pub(super) fn incomplete(failures: &[Failure], written: &str) -> Option<Failure> {
-    let shown: Vec<String> = failures.iter().take(super::FAULTS_SHOWN).map(ToString::to_string).collect();
+    let shown: Vec<String> = failures.iter().take(super::ERRORS_SHOWN_MAX).map(ToString::to_string).collect();
     let more = if failures.len() > shown.len() {
         format!("; and {} more", failures.len() - shown.len())
     } else {

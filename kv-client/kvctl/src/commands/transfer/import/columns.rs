@@ -1,8 +1,8 @@
-//! Which columns of a table make an entry.
+//! Maps the columns of an imported table to an entry's key, value and expiry time.
 //!
-//! Invariants: text stays the characters that it is: 007, 1e5 and =SUM(A1) are no numbers and no formulas.
+//! Invariants: text is imported verbatim; `007`, `1e5` and `=SUM(A1)` are not interpreted as numbers or formulas.
 //!
-//! Not here: reading rows (table, sqlite, postgres).
+//! Not here: reading rows (`table`, `sqlite`, `postgres`).
 
 use std::collections::HashSet;
 
@@ -19,43 +19,44 @@ use crate::io::file_format::{EXPIRES_MS, KEY, KEY_BASE64, VALUE, VALUE_BASE64, i
 use crate::io::lifetime;
 use crate::io::values;
 
-/// Names of an error message: more would hide the rest.
-const NAMES_SHOWN: usize = 200;
+/// Maximum length of the list of column names in an error message.
+const NAMES_CHARS_MAX: usize = 200;
 
-/// Which columns somebody chose.
+/// The options that select the key and value columns.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(super) struct Chosen {
-    /// Of a table with other columns, or of JSON lines with other fields: the one that holds the keys
+pub(super) struct ColumnArgs {
+    /// The column or JSON field that holds the keys
     #[arg(long, value_name = "NAME")]
     pub(super) key_column: Option<String>,
-    /// The one that holds the values; with --key-column alone the whole row or line is the value, as a JSON object
+    /// The column or JSON field that holds the values. Default with --key-column: the whole row, as a JSON object
     #[arg(long, value_name = "NAME", requires = "key_column")]
     pub(super) value_column: Option<String>,
 }
 
-/// A key or value: as text, or as base64 in a column of its own.
+/// The columns that can supply a key or a value: one for text and one for base64.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Field {
     name: String,
     text: Option<usize>,
     base64: Option<usize>,
-    /// The column that marks escaped formulas in `text`: the base64 column of an export, also if an option chose `text`.
+    /// The column that marks escaped formulas in `text`: the base64 column of an export, also if an option chose
+    /// `text`.
     escape_marker: Option<usize>,
 }
 
-/// Where the columns stand.
+/// The positions of the relevant columns of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Columns {
     names: Vec<String>,
     key: Field,
-    /// None: the whole row.
+    /// `None` if the whole row is the value.
     value: Option<Field>,
     expires_ms: Option<usize>,
 }
 
 impl Columns {
-    /// By a table's header.
-    pub(super) fn find(header: &[&str], chosen: &Chosen) -> Result<Self, String> {
+    /// Finds the columns in a table's header.
+    pub(super) fn find(header: &[&str], chosen: &ColumnArgs) -> Result<Self, String> {
         let names: Vec<String> = header.iter().map(|name| name.trim().to_owned()).collect();
         let only = |name: &str| only(&names, name);
         let field = |chosen: Option<&String>, name, base64| {
@@ -79,30 +80,32 @@ impl Columns {
         let mut known = HashSet::new();
         let twice = names.iter().find(|name| !name.is_empty() && !known.insert(*name));
         if let Some(name) = twice.filter(|_| value.is_none()) {
-            return Err(format!("two columns are called {name}, and a JSON object has each name once"));
+            return Err(format!("two columns are called {name}, but the fields of a JSON object must be unique"));
         }
         let expires_ms = if value.is_none() { None } else { only(EXPIRES_MS)? };
         Ok(Self { names, key, value, expires_ms })
     }
 
-    /// How many there are.
+    /// Returns the number of columns.
     pub(super) fn len(&self) -> usize {
         self.names.len()
     }
 
-    /// Whether the whole row is the value.
+    /// Returns whether the whole row is the value.
     pub(super) fn takes_rows(&self) -> bool {
         self.value.is_none()
     }
 
-    /// Whether the column at this position supplies the key, the value or the expiry time. A value that is the whole row does not count.
+    /// Returns whether the column at this position supplies the key, the value or the expiry time. A value that is the
+    /// whole row does not count.
     pub(super) fn reads(&self, at: usize) -> bool {
         let mut fields = [Some(&self.key), self.value.as_ref()].into_iter().flatten();
         self.expires_ms == Some(at)
             || fields.any(|field| [field.text, field.base64, field.escape_marker].contains(&Some(at)))
     }
 
-    /// Whether a row is filled like a data row and not like a title: it has a key and a value or, if the value is the whole row, most columns.
+    /// Returns whether a row is filled like a data row and not like a title: it has a key and a value or, if the value
+    /// is the whole row, most columns.
     pub(super) fn resembles_data(&self, is_filled: impl Fn(usize) -> bool) -> bool {
         let has = |field: &Field| [field.text, field.base64].into_iter().flatten().any(&is_filled);
         if let Some(value) = &self.value {
@@ -113,15 +116,15 @@ impl Columns {
         filled > 1 && 2 * filled > named
     }
 
-    /// The key of a row.
+    /// Returns the key of a row.
     pub(super) fn key<'a>(&self, encodings: Encodings, cell: impl Fn(usize) -> ValueRef<'a>) -> Result<Bytes, String> {
         self.key.read(cell, |word| encodings.key(word))
     }
 
-    /// The entry that a row makes.
+    /// Converts a row to an entry.
     pub(super) fn record<'a>(
         &self,
-        place: u64,
+        position: u64,
         encodings: Encodings,
         cell: impl Fn(usize) -> ValueRef<'a>,
     ) -> Result<Record, String> {
@@ -130,15 +133,15 @@ impl Columns {
             Some(value) => value.read(&cell, |word| encodings.value(word))?,
             None => self.row(&cell)?,
         };
-        let expires_ms = self.expires_ms.map_or(Ok(None), |at| moment(cell(at)))?;
-        Ok(Record { place, key, value, expires_ms })
+        let expires_ms = self.expires_ms.map_or(Ok(None), |at| expiry_ms(cell(at)))?;
+        Ok(Record { position, key, value, expires_ms })
     }
 
-    /// A JSON object of all columns, in their order.
+    /// Returns a JSON object of all columns, in their order.
     fn row<'a>(&self, cell: impl Fn(usize) -> ValueRef<'a>) -> Result<Bytes, String> {
         let (named, others): (Vec<_>, Vec<_>) = self.names.iter().enumerate().partition(|(_, name)| !name.is_empty());
         if let Some((at, _)) = others.iter().find(|(at, _)| !is_empty(cell(*at))) {
-            return Err(format!("cell {} holds something, and its column has no name", at + 1));
+            return Err(format!("cell {} is not empty, but its column has no name", at + 1));
         }
         let cells = named.into_iter().map(|(at, name)| {
             let (value, is_text) = json(cell(at));
@@ -163,7 +166,7 @@ impl Field {
             && !text.is_empty()
             && self.escape_marker.map(&cell).is_some_and(encodes_formula)
         {
-            // The text cell counts, since a person may have edited it.
+            // Prefer the text cell, since the user may have edited it.
             return decode(unescape_formula(text));
         }
         match (plain, encoded) {
@@ -172,29 +175,29 @@ impl Field {
                 .decode(unescape_formula(text))
                 .map(Bytes::from)
                 .map_err(|error| format!("{name}_base64: {error}")),
-            (_, Some(_)) => Err(format!("{name}_base64 is no text")),
+            (_, Some(_)) => Err(format!("{name}_base64 is not text")),
             (Some(ValueRef::Text(text)), None) => decode(text),
             (Some(ValueRef::Blob(bytes)), None) => Ok(Bytes::copy_from_slice(bytes)),
             (Some(ValueRef::Integer(number)), None) => Ok(number.to_string().into()),
             (Some(ValueRef::Real(number)), None) => Ok(number.to_string().into()),
-            (Some(ValueRef::Null) | None, None) => {
-                Err(format!("there is no {name}: leave such rows out, in a database with a view that --table names"))
-            }
+            (Some(ValueRef::Null) | None, None) => Err(format!(
+                "there is no {name}: remove such rows, or filter them with a view and name it with --table"
+            )),
         }
     }
 }
 
-/// Whether a cell holds the base64 of text that `export` escapes.
+/// Returns whether a cell holds the base64 of text that `export` escapes.
 fn encodes_formula(cell: ValueRef<'_>) -> bool {
     matches!(cell, ValueRef::Text(text) if STANDARD.decode(text).is_ok_and(|bytes| is_formula(&bytes)))
 }
 
-/// A name without what people write in different ways: `Expires ms` is `expires_ms`.
+/// Normalizes case and punctuation, so that `Expires ms` matches `expires_ms`.
 fn folded(name: &str) -> String {
     name.chars().filter(|character| character.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
-/// The column of a name; one that is written exactly so goes before.
+/// Finds the one column with this name. An exact match takes precedence over normalized ones.
 fn only(names: &[String], name: &str) -> Result<Option<usize>, String> {
     let exact = names.iter().position(|known| known == name);
     let mut like = names.iter().enumerate().filter(|(_, known)| !known.is_empty() && folded(known) == folded(name));
@@ -208,25 +211,25 @@ fn only(names: &[String], name: &str) -> Result<Option<usize>, String> {
 
 fn missing(name: &str, names: &[String]) -> String {
     let named: Vec<&str> = names.iter().map(String::as_str).filter(|name| !name.is_empty()).collect();
-    let there = values::shorten(&values::show(named.join(", ").as_bytes()), NAMES_SHOWN);
-    format!("no column is called {name}, but these: {there}")
+    let available = values::shorten(&values::show(named.join(", ").as_bytes()), NAMES_CHARS_MAX);
+    format!("no column is called {name}; the columns are: {available}")
 }
 
 fn is_empty(cell: ValueRef<'_>) -> bool {
     matches!(cell, ValueRef::Null | ValueRef::Text(b"") | ValueRef::Blob(b""))
 }
 
-/// A moment in milliseconds since 1970.
-fn moment(cell: ValueRef<'_>) -> Result<Option<u64>, String> {
+/// Parses an expiry time in Unix milliseconds.
+fn expiry_ms(cell: ValueRef<'_>) -> Result<Option<u64>, String> {
     match cell {
         ValueRef::Null => Ok(None),
-        ValueRef::Integer(number) => lifetime::read_end(&number.to_string()),
-        ValueRef::Real(number) => lifetime::read_end(&number.to_string()),
-        ValueRef::Text(text) | ValueRef::Blob(text) => lifetime::read_end(&String::from_utf8_lossy(text)),
+        ValueRef::Integer(number) => lifetime::parse_expires_ms(&number.to_string()),
+        ValueRef::Real(number) => lifetime::parse_expires_ms(&number.to_string()),
+        ValueRef::Text(text) | ValueRef::Blob(text) => lifetime::parse_expires_ms(&String::from_utf8_lossy(text)),
     }
 }
 
-/// A cell in JSON, and whether that is not its base64.
+/// Converts a cell to JSON. The flag is false if the cell had to be encoded as base64.
 fn json(cell: ValueRef<'_>) -> (Value, bool) {
     match cell {
         ValueRef::Null => (Value::Null, true),
@@ -245,21 +248,25 @@ fn json(cell: ValueRef<'_>) -> (Value, bool) {
 mod tests {
     use super::*;
 
-    fn read(header: &[&str], chosen: &Chosen, row: &[ValueRef<'_>]) -> Result<(String, String, Option<u64>), String> {
+    fn read(
+        header: &[&str],
+        chosen: &ColumnArgs,
+        row: &[ValueRef<'_>],
+    ) -> Result<(String, String, Option<u64>), String> {
         let columns = Columns::find(header, chosen)?;
         let record = columns.record(2, Encodings::default(), |at| row.get(at).copied().unwrap_or(ValueRef::Null))?;
         let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         Ok((text(record.key), text(record.value), record.expires_ms))
     }
 
-    fn chosen(key: &str, value: Option<&str>) -> Chosen {
-        Chosen { key_column: Some(key.to_owned()), value_column: value.map(str::to_owned) }
+    fn chosen(key: &str, value: Option<&str>) -> ColumnArgs {
+        ColumnArgs { key_column: Some(key.to_owned()), value_column: value.map(str::to_owned) }
     }
 
     #[test]
     fn columns_are_known_by_name_whatever_their_order_and_case() {
         let row = [b"7" as &[u8], b"note", b"007", b"a"].map(ValueRef::Text);
-        let found = read(&["Expires MS ", "Notes", " VALUE", "Key"], &Chosen::default(), &row);
+        let found = read(&["Expires MS ", "Notes", " VALUE", "Key"], &ColumnArgs::default(), &row);
         assert_eq!(found, Ok(("a".to_owned(), "007".to_owned(), Some(7))));
     }
 
@@ -275,17 +282,17 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_named() {
-        let none = Chosen::default();
+        let none = ColumnArgs::default();
         let text = |cells: [&'static str; 3]| cells.map(|cell| ValueRef::Text(cell.as_bytes()));
         let row = text(["a", "b", "1.7E+12"]);
         for (header, chosen, row, part) in [
-            (["id", "name", ""], &none, row, "no column is called key, but these: id, name"),
+            (["id", "name", ""], &none, row, "no column is called key; the columns are: id, name"),
             (["key", "name", ""], &none, row, "no column is called value"),
             (["KEY", "Key ", "value"], &none, row, "two columns are called key"),
-            (["key", "value", "expires_ms"], &none, row, "a spreadsheet shortened it"),
+            (["key", "value", "expires_ms"], &none, row, "a spreadsheet rounded it"),
             (["key", "value", "value_base64"], &none, text(["a", "b", "Yg=="]), "both value and value_base64"),
             (["key", "value", "value_base64"], &none, text(["a", "", "?"]), "value_base64: "),
-            (["id", "x", ""], &chosen("id", None), row, "cell 3 holds something"),
+            (["id", "x", ""], &chosen("id", None), row, "cell 3 is not empty"),
             (["id", "x", "x"], &chosen("id", None), row, "two columns are called x"),
             (["key", "value", ""], &none, text(["", "b", ""]), "the key is empty"),
         ] {

@@ -1,8 +1,8 @@
-//! Dumps of Redis and Valkey, and snapshots of etcd.
+//! Reads entries for `kvctl import` from Redis or Valkey RDB dumps and from etcd snapshots.
 //!
-//! Invariants: entries have the same numbers whenever the file is read, so that an import can go on after a failure.
+//! Invariants: entries are numbered identically on every read, so that `--from-line` can resume an import.
 //!
-//! Not here: the formats (kv-dumps).
+//! Not here: parsing the formats (kv-dumps).
 
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -14,10 +14,10 @@ use super::record::{Record, Sink};
 use crate::io::exit::Failure;
 use crate::io::lifetime;
 
-/// Reads a database of a dump; tells what has no counterpart here.
+/// Reads one database of a dump. Returns descriptions of the data that was not imported.
 pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<Vec<String>, Failure> {
     let dump = redis::open(file).map_err(|error| unreadable(file, error))?;
-    // What had expired when the dump was written is not given, and does not count.
+    // Keys that had expired when the dump was written are skipped and get no number.
     let saved = file.metadata().and_then(|metadata| metadata.modified()).ok();
     let saved = saved.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, lifetime::millis);
     let mut dump = dump.database(database).at(saved);
@@ -25,7 +25,7 @@ pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<
     Ok(dump.summary().left_out())
 }
 
-/// Reads the newest revision of a snapshot; tells what has no counterpart here.
+/// Reads the latest revision of a snapshot. Returns descriptions of the data that was not imported.
 pub(super) fn read_etcd(file: &Path, sink: &mut Sink) -> Result<Vec<String>, Failure> {
     let mut snapshot = etcd::open(file).map_err(|error| unreadable(file, error))?;
     if !snapshot.summary().has_checksum {
@@ -44,11 +44,11 @@ fn read(
     entries: &mut impl Iterator<Item = Result<Entry, DumpError>>,
     sink: &mut Sink,
 ) -> Result<(), Failure> {
-    for (place, entry) in (1..).zip(entries) {
+    for (position, entry) in (1..).zip(entries) {
         let Entry { key, value, expires_ms } = entry.map_err(|error| unreadable(file, error))?;
         // Redis accepts expiry times far beyond the year 9999.
         let expires_ms = expires_ms.map(|at| at.min(EXPIRES_MS_MAX));
-        sink.put(place, Ok(Record { place, key, value, expires_ms }))?;
+        sink.put(position, Ok(Record { position, key, value, expires_ms }))?;
     }
     Ok(())
 }

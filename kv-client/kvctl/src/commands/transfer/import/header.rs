@@ -1,8 +1,10 @@
 //! Finds the separator and the header row at the start of a CSV file. Pure.
 //!
-//! Reports often have a title or export details above the header. The header is the first row that names the required columns.
+//! Reports often have a title or export details above the header. The header is the first row that names the required
+//! columns.
 //!
-//! Invariants: a row above the header is either returned as a title, so that it is reported, or refused because it may be data.
+//! Invariants: a row above the header is either returned as a title, so that it is reported, or refused because it may
+//! be data.
 //!
 //! Not here: reading the rows (table), matching column names (columns).
 
@@ -10,7 +12,7 @@ use std::cmp::Reverse;
 
 use csv::{ByteRecord, ReaderBuilder};
 
-use super::columns::{Chosen, Columns};
+use super::columns::{ColumnArgs, Columns};
 use super::text::END;
 
 /// How many rows are searched for the header. Blank rows do not count.
@@ -26,17 +28,17 @@ pub(super) struct Row {
     pub(super) offset: usize,
     /// The line on which it begins.
     pub(super) line: u64,
-    /// Its cells.
+    /// The row's cells.
     pub(super) cells: Vec<String>,
 }
 
 impl Row {
-    /// The cells that hold more than white space.
+    /// Returns the cells that hold more than white space.
     pub(super) fn filled(&self) -> Vec<&str> {
         self.cells.iter().map(|cell| cell.trim()).filter(|cell| !cell.is_empty()).collect()
     }
 
-    /// Whether a blank line lies between this row and the next.
+    /// Returns whether a blank line lies between this row and the next.
     fn is_apart_from(&self, next: &Self) -> bool {
         let last_line = self.line + self.cells.iter().map(|cell| cell.matches('\n').count() as u64).sum::<u64>();
         next.line > last_line + 1
@@ -47,7 +49,7 @@ impl Row {
         self.cells.iter().map(|cell| !cell.trim().is_empty())
     }
 
-    fn columns(&self, chosen: &Chosen) -> Option<Columns> {
+    fn columns(&self, chosen: &ColumnArgs) -> Option<Columns> {
         Columns::find(&self.cells.iter().map(String::as_str).collect::<Vec<_>>(), chosen).ok()
     }
 }
@@ -56,9 +58,9 @@ impl Row {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Search<'a> {
     /// The first row that names the chosen columns.
-    Header(&'a Chosen),
+    Header(&'a ColumnArgs),
     /// The first row, which should name the chosen columns.
-    FirstRow(&'a Chosen),
+    FirstRow(&'a ColumnArgs),
     /// The first row, which should have this many cells: the file has no header.
     Cells(usize),
 }
@@ -70,7 +72,8 @@ pub(super) struct Start {
     pub(super) separator: u8,
     /// The rows above `first`.
     pub(super) above: Vec<Row>,
-    /// The header, or the first data row of a file without a header. If no row matches, the row that an error should describe.
+    /// The header, or the first data row of a file without a header. If no row matches, the row that an error should
+    /// describe.
     pub(super) first: Row,
     /// A sample of the rows below `first`.
     below: Vec<Row>,
@@ -116,8 +119,8 @@ impl Start {
         Self { separator, above, first, below, first_match: matching }
     }
 
-    /// The first row above the header that must not be skipped, by its line.
-    pub(super) fn obstacle(&self, chosen: &Chosen) -> Option<(u64, Obstacle)> {
+    /// Returns the first row above the header that must not be skipped, by its line.
+    pub(super) fn obstacle(&self, chosen: &ColumnArgs) -> Option<(u64, Obstacle)> {
         let columns = self.first.columns(chosen)?;
         self.above.iter().find_map(|row| {
             let first_cell = row.cells.first().map_or("", |cell| cell.trim());
@@ -131,15 +134,16 @@ impl Start {
         })
     }
 
-    /// Whether most rows below the header fill the same cells. In a sparse table, a data row has as few cells filled as a title.
+    /// Returns whether most rows below the header fill the same cells. In a sparse table, a data row has as few cells
+    /// filled as a title.
     fn resembles_rows_below(&self, row: &Row) -> bool {
         2 * self.below.iter().filter(|other| other.shape().eq(row.shape())).count() > self.below.len()
     }
 }
 
-/// The header, given the first row that names the chosen columns. That row is only a title if a different row that names them follows
-/// shortly, and has more cells filled or a blank line above it and none below.
-fn header_from(rows: &[Row], first_at: usize, chosen: &Chosen) -> usize {
+/// Returns the header, given the first row that names the chosen columns. That row is only a title if a different row
+/// that names them follows shortly, and has more cells filled or a blank line above it and none below.
+fn header_from(rows: &[Row], first_at: usize, chosen: &ColumnArgs) -> usize {
     let Some(first) = rows.get(first_at) else { return first_at };
     // An index column, as pandas writes it, has no name.
     let width = |row: &Row| row.shape().skip(1).filter(|is_filled| *is_filled).count();
@@ -152,12 +156,12 @@ fn header_from(rows: &[Row], first_at: usize, chosen: &Chosen) -> usize {
     found.map_or(first_at, |at| first_at + at + 1)
 }
 
-/// A line of blanks holds nothing; a row whose cells are blanks may hold a key.
+/// Returns whether a row is empty. A line of spaces is, but a row of several cells with spaces may hold a key.
 pub(super) fn is_blank(row: &ByteRecord) -> bool {
     row.iter().all(<[u8]>::is_empty) || (row.len() == 1 && row.iter().all(|cell| cell.trim_ascii().is_empty()))
 }
 
-/// Where each line begins, in bytes. Lines end with LF, CRLF or CR.
+/// Returns where each line begins, in bytes. Lines end with LF, CRLF or CR.
 pub(super) fn line_offsets(text: &[u8]) -> impl Iterator<Item = usize> {
     let ends_line = |at: usize| match text.get(at) {
         Some(b'\r') => text.get(at + 1) != Some(&b'\n'),

@@ -1,12 +1,12 @@
-//! Sends the entries of a file, several groups at a time.
+//! Writes imported entries to the cluster in groups, several of which are in flight at once.
 //!
 //! Invariants:
-//! - writes of the same key are applied in the order of the file: those of one key are never on their way in two groups;
-//! - an existing key of a consumer is kept if the user may read it: an older position would deliver acknowledged changes again, or be
-//!   compacted;
-//! - a failure names the first place that is not known to be applied, from which the file can be run again.
+//! - writes to the same key are applied in file order, because two groups in flight never share a key;
+//! - an existing key of a consumer group is kept if the user may read it: an older position would redeliver
+//!   acknowledged changes, or be compacted;
+//! - a failure names the first position that is not known to be applied, from which the import can be resumed.
 //!
-//! Not here: reading the file (the readers), which entries are sent (import).
+//! Not here: reading the source (the readers), selecting entries (`import`), sending one group (kv-client's `bulk`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::pin;
@@ -16,9 +16,10 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use futures::stream::{self, FuturesUnordered};
+use kv_client::latest::bulk::{self, GroupFailure, WriteGroup};
 use kv_client::{Batch, BatchResult};
 use kv_proto::ids::CONSUMER_PREFIX;
-use kv_proto::limits::{BATCH_BYTES_MAX, ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
+use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
 use kv_proto::redis_rows::database;
 use kv_view::human;
 
@@ -26,125 +27,117 @@ use super::record::Record;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 
-/// Entries sent at a time: spread over the shards they fill a log entry of each.
-const GROUP_ENTRIES: usize = 2048;
-
-/// Bytes sent at a time, so that memory stays small whatever the file.
-const GROUP_BYTES: usize = BATCH_BYTES_MAX / 2;
-
-/// Larger values are sent alone. A sealed keyspace refuses some of them, and a user may lack the permission to ask whether it is one.
+/// Larger values are sent alone. An encrypted keyspace refuses some of them, and the user may lack the permission to
+/// check whether the keyspace is encrypted.
 const GROUPED_VALUE_BYTES_MAX: usize = VALUE_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 
-/// One is written while the answer to another comes back and a third is on its way.
+/// Maximum groups in flight: one being sent, one being written, and one whose response is returning.
 const GROUPS_MAX: usize = 3;
 
-/// Conditional writes of a group on their way: well within what one client may have.
+/// Maximum conditional writes in flight per group, well below the limit per client.
 const CONDITIONAL_MAX: usize = 512;
 
-/// What was done so far.
+/// Counts of completed writes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Done {
+pub(super) struct WriteCounts {
     /// Entries written.
     pub(super) written: u64,
-    /// Those left out because their key existed.
+    /// Entries skipped because their key existed.
     pub(super) existed: u64,
 }
 
 /// Entries that are sent together.
 #[derive(Default)]
 struct Group {
-    records: Vec<Record>,
+    records: WriteGroup<Record>,
     keys: HashSet<Bytes>,
-    bytes: usize,
 }
 
 impl Group {
     fn push(&mut self, record: Record) {
         // A conditional write names its key twice.
-        self.bytes += 2 * record.key.len() + record.value.len();
+        let bytes = 2 * record.key.len() + record.value.len();
         self.keys.insert(record.key.clone());
-        self.records.push(record);
-    }
-
-    fn is_full(&self) -> bool {
-        self.records.len() >= GROUP_ENTRIES || self.bytes >= GROUP_BYTES
+        self.records.push(record, bytes);
     }
 
     fn first(&self) -> Option<u64> {
-        self.records.first().map(|record| record.place)
+        self.records.writes().first().map(|record| record.position)
     }
 }
 
-/// Why writes from a place on are not known to be applied.
-type Failed = (u64, Failure);
+/// A failure, with the first position that is not known to be applied.
+type PositionedFailure = (u64, Failure);
 
-/// What became of a group that begins at a place.
-struct Sent {
+/// The result of the group that begins at position `first`.
+struct GroupResult {
     first: u64,
-    done: Done,
-    failed: Option<Failed>,
+    done: WriteCounts,
+    failed: Option<PositionedFailure>,
 }
 
-/// Of two failures the one that leaves more open, at the first place of both.
-fn worse(known: Option<Failed>, new: Failed) -> Failed {
+/// Merges two failures. Keeps the earlier position, and prefers an error with an unknown outcome.
+fn worse(known: Option<PositionedFailure>, new: PositionedFailure) -> PositionedFailure {
     match known {
         None => new,
-        Some((place, failure)) if failure.exit == Exit::Unknown => (place.min(new.0), failure),
-        Some((place, _)) => (place.min(new.0), new.1),
+        Some((position, failure)) if failure.exit == Exit::Unknown => (position.min(new.0), failure),
+        Some((position, _)) => (position.min(new.0), new.1),
     }
 }
 
-/// See the module.
+/// A pipelined writer of imported entries.
 pub(super) struct Loader<'a> {
     context: &'a Context,
     if_absent: bool,
-    waiting: Group,
-    sent: FuturesUnordered<LocalBoxFuture<'a, Sent>>,
-    /// Of each group on its way, by the place where it begins.
+    pending: Group,
+    sent: FuturesUnordered<LocalBoxFuture<'a, GroupResult>>,
+    /// The keys of each group in flight, by the group's first position.
     keys: BTreeMap<u64, HashSet<Bytes>>,
-    /// Behind the last entry that was given.
+    /// The position after the last entry added.
     next: u64,
-    /// The first place of an entry that another writer has yet to write. A resumed import must not begin behind it.
+    /// The first position that another writer has yet to write. A resumed import must not begin after it.
     pub(super) open_elsewhere: Option<u64>,
-    /// Whether `--from-line` can resume the import, which needs a source whose entries keep their places.
+    /// Whether `--from-line` can resume the import, which requires stable positions in the source.
     pub(super) can_resume: bool,
     /// How many entries the import has skipped. A resumed import does not report them again, so a failure must.
     pub(super) skipped: u64,
-    /// What became of them.
-    pub(super) done: Done,
+    /// The totals of all completed groups.
+    pub(super) done: WriteCounts,
 }
 
 impl<'a> Loader<'a> {
-    /// Writes to the keyspace of the command; with `if_absent` only keys that do not exist.
+    /// Creates a writer for the command's keyspace. With `if_absent`, it writes only keys that do not exist.
     pub(super) fn new(context: &'a Context, if_absent: bool) -> Self {
-        let (waiting, sent, keys) = (Group::default(), FuturesUnordered::new(), BTreeMap::new());
+        let pending = Group::default();
+        let sent = FuturesUnordered::new();
+        let keys = BTreeMap::new();
         Self {
             context,
             if_absent,
-            waiting,
+            pending,
             sent,
             keys,
             next: 1,
             open_elsewhere: None,
             can_resume: true,
             skipped: 0,
-            done: Done::default(),
+            done: WriteCounts::default(),
         }
     }
 
-    /// Writes an entry, soon. Returns the reason if the keyspace refuses this entry alone.
+    /// Queues an entry. Returns the reason if the keyspace refuses only this entry.
     pub(super) async fn add(&mut self, record: Record) -> Result<Option<Failure>, Failure> {
         if record.value.len() > GROUPED_VALUE_BYTES_MAX {
             return self.add_alone(record).await;
         }
-        self.next = record.place + 1;
-        if self.if_absent && self.waiting.keys.contains(&record.key) {
-            // The first of them makes it exist.
+        self.next = record.position + 1;
+        if self.if_absent && self.pending.keys.contains(&record.key) {
+            // The earlier entry in this group creates the key.
             self.done.existed += 1;
             return Ok(None);
         }
-        self.waiting.push(record);
-        if self.waiting.is_full() {
+        self.pending.push(record);
+        if self.pending.records.is_full() {
             self.send().await?;
         }
         Ok(None)
@@ -152,13 +145,13 @@ impl<'a> Loader<'a> {
 
     async fn add_alone(&mut self, record: Record) -> Result<Option<Failure>, Failure> {
         self.finish().await?;
-        self.next = record.place + 1;
-        self.waiting.push(record);
+        self.next = record.position + 1;
+        self.pending.push(record);
         self.send().await?;
         match self.sent.next().await {
-            Some(Sent { first, failed: Some((_, failure)), .. }) if failure.exit == Exit::Usage => {
+            Some(GroupResult { first, failed: Some((_, failure)), .. }) if failure.exit == Exit::Usage => {
                 self.keys.remove(&first);
-                self.tell();
+                self.update_stop_message();
                 Ok(Some(failure))
             }
             Some(sent) => self.settle(sent).await.map(|()| None),
@@ -166,8 +159,8 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Waits for something while writes are answered.
-    pub(super) async fn meanwhile<T>(&mut self, next: impl Future<Output = T>) -> Result<T, Failure> {
+    /// Awaits `next` while processing the responses to groups in flight.
+    pub(super) async fn drive_until<T>(&mut self, next: impl Future<Output = T>) -> Result<T, Failure> {
         let mut next = pin!(next);
         loop {
             tokio::select! {
@@ -177,28 +170,29 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Writes what waits, and waits until all is answered.
+    /// Sends the pending group and waits for all responses.
     pub(super) async fn finish(&mut self) -> Result<(), Failure> {
-        if self.waiting.first().is_some() {
+        if self.pending.first().is_some() {
             self.send().await?;
         }
-        self.answered().await
+        self.drain().await
     }
 
-    /// Ends with what could not be read; says what stands. Whoever leaves that out must not leave out what was read before and waits.
-    pub(super) async fn unread(mut self, place: Option<u64>, failure: Failure) -> Failure {
-        if let Err(failure) = self.answered().await {
+    /// Ends the import after a read error. The hint resumes at the first unsent entry, so that the user does not skip
+    /// entries before the invalid one.
+    pub(super) async fn abort(mut self, position: Option<u64>, failure: Failure) -> Failure {
+        if let Err(failure) = self.drain().await {
             return failure;
         }
         if self.done.written + self.done.existed == 0 {
-            let before = self.waiting.first().map(|_| "nothing was written, what stands before it neither");
+            let before = self.pending.first().map(|_| "nothing was written, including the preceding entries");
             return before.into_iter().fold(failure, Failure::or_advise);
         }
-        let place = self.waiting.first().or(place).unwrap_or(self.next);
-        self.stopped(failure, place)
+        let position = self.pending.first().or(position).unwrap_or(self.next);
+        self.stopped(failure, position)
     }
 
-    async fn answered(&mut self) -> Result<(), Failure> {
+    async fn drain(&mut self) -> Result<(), Failure> {
         while let Some(sent) = self.sent.next().await {
             self.settle(sent).await?;
         }
@@ -206,7 +200,7 @@ impl<'a> Loader<'a> {
     }
 
     async fn send(&mut self) -> Result<(), Failure> {
-        let group = std::mem::take(&mut self.waiting);
+        let group = std::mem::take(&mut self.pending);
         let waits = |keys: &BTreeMap<u64, HashSet<Bytes>>| {
             keys.len() >= GROUPS_MAX || keys.values().any(|keys| !keys.is_disjoint(&group.keys))
         };
@@ -214,21 +208,23 @@ impl<'a> Loader<'a> {
             let Some(sent) = self.sent.next().await else { break };
             self.settle(sent).await?;
         }
-        let Group { records, keys, .. } = group;
-        let first = place(&records);
+        let Group { records, keys } = group;
+        let records = records.into_writes();
+        let first = position(&records);
         self.keys.insert(first, keys);
-        let (context, if_absent) = (self.context, self.if_absent);
+        let context = self.context;
+        let if_absent = self.if_absent;
         self.sent.push(Box::pin(async move {
             let (done, failed) =
                 if if_absent { write_absent(context, records).await } else { replace(context, records).await };
-            Sent { first, done, failed }
+            GroupResult { first, done, failed }
         }));
-        self.tell();
+        self.update_stop_message();
         Ok(())
     }
 
-    /// Notes what became of a group; after a failure nothing more is sent.
-    async fn settle(&mut self, sent: Sent) -> Result<(), Failure> {
+    /// Records a group's result. After a failure, waits for the other groups in flight and returns the merged error.
+    async fn settle(&mut self, sent: GroupResult) -> Result<(), Failure> {
         let mut worst = self.note(sent);
         if worst.is_some() {
             while let Some(sent) = self.sent.next().await {
@@ -237,50 +233,50 @@ impl<'a> Loader<'a> {
                 }
             }
         }
-        self.tell();
-        worst.map_or(Ok(()), |(place, failure)| Err(self.stopped(failure, place)))
+        self.update_stop_message();
+        worst.map_or(Ok(()), |(position, failure)| Err(self.stopped(failure, position)))
     }
 
-    fn note(&mut self, sent: Sent) -> Option<Failed> {
+    fn note(&mut self, sent: GroupResult) -> Option<PositionedFailure> {
         self.keys.remove(&sent.first);
         self.done.written += sent.done.written;
         self.done.existed += sent.done.existed;
         sent.failed
     }
 
-    fn stopped(&self, failure: Failure, place: u64) -> Failure {
-        let place = self.open_elsewhere.map_or(place, |open| open.min(place));
-        stopped(failure, self.done, self.skipped, self.can_resume.then_some(place))
+    fn stopped(&self, failure: Failure, position: u64) -> Failure {
+        let position = self.open_elsewhere.map_or(position, |open| open.min(position));
+        stopped(failure, self.done, self.skipped, self.can_resume.then_some(position))
     }
 
-    /// Has whoever ends the command learn what stands.
-    fn tell(&self) {
+    /// Updates the progress and resume position that are reported if a signal stops the import.
+    fn update_stop_message(&self) {
         let failure = match self.keys.keys().next() {
             Some(first) => self.stopped(Failure::interrupted_write("import"), *first),
-            None => self.stopped(Failure::interrupted("interrupted"), self.waiting.first().unwrap_or(self.next)),
+            None => self.stopped(Failure::interrupted("interrupted"), self.pending.first().unwrap_or(self.next)),
         };
         self.context.if_stopped(failure);
     }
 }
 
 /// Adds how many entries were written and skipped, and how to continue: from `resume_at`, or from the start.
-fn stopped(failure: Failure, done: Done, skipped: u64, resume_at: Option<u64>) -> Failure {
+fn stopped(failure: Failure, done: WriteCounts, skipped: u64, resume_at: Option<u64>) -> Failure {
     if done.written + done.existed == 0 && !matches!(failure.exit, Exit::Unknown | Exit::Interrupted) {
         return failure;
     }
     let written = human::entries(done.written);
-    let next =
-        resume_at.map_or_else(|| "run the import again".to_owned(), |place| format!("go on with --from-line {place}"));
+    let next = resume_at
+        .map_or_else(|| "run the import again".to_owned(), |position| format!("resume with --from-line {position}"));
     let skipped = match skipped {
         0 => String::new(),
         count => format!("; {} skipped (see --dry-run)", human::entries(count)),
     };
-    failure.advise(format!("{written} written for certain{skipped}; writes are repeatable: {next}"))
+    failure.advise(format!("at least {written} written{skipped}; writes are idempotent: {next}"))
 }
 
-/// Where entries begin.
-fn place(records: &[Record]) -> u64 {
-    records.first().map_or(0, |record| record.place)
+/// Returns the position of the first record.
+fn position(records: &[Record]) -> u64 {
+    records.first().map_or(0, |record| record.position)
 }
 
 fn put_all(batch: Batch, records: &[Record]) -> Batch {
@@ -291,13 +287,13 @@ fn put_all(batch: Batch, records: &[Record]) -> Batch {
 }
 
 /// Replaces all keys except those of consumers, which are written only if they do not exist.
-async fn replace(context: &Context, mut records: Vec<Record>) -> (Done, Option<Failed>) {
+async fn replace(context: &Context, mut records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
     // In a Redis database, such a key is an application's key with a hash tag.
     let has_consumers = database(&context.global.keyspace).is_none();
     let is_consumer = |record: &mut Record| has_consumers && record.key.starts_with(CONSUMER_PREFIX.as_bytes());
     let consumers: Vec<Record> = records.extract_if(.., is_consumer).collect();
     let (mut done, mut failed) =
-        if records.is_empty() { (Done::default(), None) } else { write(context, &records).await };
+        if records.is_empty() { (WriteCounts::default(), None) } else { write(context, &records).await };
     if !consumers.is_empty() {
         let (more, failure) = write_consumers(context, consumers).await;
         done.written += more.written;
@@ -309,11 +305,11 @@ async fn replace(context: &Context, mut records: Vec<Record>) -> (Done, Option<F
     (done, failed)
 }
 
-/// A condition needs the permission to read. Without it the keys are replaced, with a warning.
-async fn write_consumers(context: &Context, records: Vec<Record>) -> (Done, Option<Failed>) {
+/// Writes the consumer keys that do not exist. That needs read permission; without it, replaces the keys and warns.
+async fn write_consumers(context: &Context, records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
     match write_absent(context, records.clone()).await {
-        (Done { written: 0, existed: 0 }, Some((_, failure)))
-            if failure.is_about_the_caller() && !failure.is_unauthenticated() =>
+        (WriteCounts { written: 0, existed: 0 }, Some((_, failure)))
+            if failure.is_access_denied() && !failure.is_unauthenticated() =>
         {
             let (done, failed) = write(context, &records).await;
             if done.written > 0 {
@@ -325,55 +321,45 @@ async fn write_consumers(context: &Context, records: Vec<Record>) -> (Done, Opti
     }
 }
 
-async fn write(context: &Context, records: &[Record]) -> (Done, Option<Failed>) {
-    let first = place(records);
-    let parts = match put_all(context.here().batch(), records).spread().await {
-        Ok(parts) => parts,
-        Err(error) => return (Done::default(), Some((first, error.write("import")))),
-    };
-    let (mut done, mut failed) = (Done::default(), None);
-    for part in parts {
-        match &part.result {
-            Ok(_) => done.written += part.operations.len() as u64,
-            Err(error) => {
-                let places = part.operations.iter().filter_map(|at| records.get(*at)).map(|record| record.place);
-                failed = Some(worse(failed, (places.min().unwrap_or(first), error.write("import"))));
-            }
-        }
-    }
-    (done, failed)
+async fn write(context: &Context, records: &[Record]) -> (WriteCounts, Option<PositionedFailure>) {
+    let report = bulk::send(put_all(context.here().batch(), records).spread()).await;
+    let failed = report.failure.map(|GroupFailure { index, error }| {
+        (position(records.get(index..).unwrap_or(records)), error.write("import"))
+    });
+    (WriteCounts { written: report.applied, existed: 0 }, failed)
 }
 
-/// All at one moment if none of the keys exists; otherwise each by itself.
-async fn write_absent(context: &Context, records: Vec<Record>) -> (Done, Option<Failed>) {
+/// Writes the records as one atomic batch if none of their keys exists, and otherwise one by one.
+async fn write_absent(context: &Context, records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
     let batch = records.iter().fold(context.here().batch(), |batch, record| batch.require_absent(&record.key));
     match put_all(batch, &records).await {
-        Ok(BatchResult::Applied { .. }) => (Done { written: records.len() as u64, existed: 0 }, None),
+        Ok(BatchResult::Applied { .. }) => (WriteCounts { written: records.len() as u64, existed: 0 }, None),
         Ok(BatchResult::Refused { .. }) => write_each(context, records).await,
         Err(error) => match error.write("import") {
-            failure if failure.exit == Exit::Unknown => (Done::default(), Some((place(&records), failure))),
-            // The shards could not agree, which one alone need not.
+            failure if failure.exit == Exit::Unknown => (WriteCounts::default(), Some((position(&records), failure))),
+            // The cross-shard transaction failed, but single-key writes need none.
             _ => write_each(context, records).await,
         },
     }
 }
 
-async fn write_each(context: &Context, records: Vec<Record>) -> (Done, Option<Failed>) {
+async fn write_each(context: &Context, records: Vec<Record>) -> (WriteCounts, Option<PositionedFailure>) {
     let writes = records.into_iter().map(|record| async move {
         let write = context.here().compare_and_set(record.key).expect_absent().set(record.value);
         let write = match record.expires_ms {
             None => write,
             Some(ms) => write.expires_at(UNIX_EPOCH + Duration::from_millis(ms)),
         };
-        (record.place, write.await)
+        (record.position, write.await)
     });
     let mut writes = stream::iter(writes).buffer_unordered(CONDITIONAL_MAX);
-    let (mut done, mut failed) = (Done::default(), None);
-    while let Some((place, result)) = writes.next().await {
+    let mut done = WriteCounts::default();
+    let mut failed = None;
+    while let Some((position, result)) = writes.next().await {
         match result {
             Ok(result) if result.applied() => done.written += 1,
             Ok(_) => done.existed += 1,
-            Err(error) => failed = Some(worse(failed, (place, error.write("import")))),
+            Err(error) => failed = Some(worse(failed, (position, error.write("import")))),
         }
     }
     (done, failed)
@@ -386,16 +372,16 @@ mod tests {
     #[test]
     fn after_failures_it_goes_on_from_the_first_place_that_may_be_missing() {
         let unknown = || Failure::interrupted_write("import").ending(Exit::Unknown);
-        let (place, failure) = worse(Some((700, unknown())), (300, Failure::unavailable("no leader")));
-        assert_eq!((place, failure.exit), (300, Exit::Unknown));
-        let told = stopped(failure, Done { written: 1000, existed: 0 }, 0, Some(place)).json().to_string();
-        assert!(told.contains("1,000 entries written for certain") && told.contains("--from-line 300"), "{told}");
+        let (position, failure) = worse(Some((700, unknown())), (300, Failure::unavailable("no leader")));
+        assert_eq!((position, failure.exit), (300, Exit::Unknown));
+        let told = stopped(failure, WriteCounts { written: 1000, existed: 0 }, 0, Some(position)).json().to_string();
+        assert!(told.contains("at least 1,000 entries written") && told.contains("--from-line 300"), "{told}");
     }
 
     #[test]
     fn a_failure_counts_the_entries_that_were_skipped_before_it() {
-        let failure = stopped(Failure::unavailable("no leader"), Done { written: 7, existed: 0 }, 2, Some(10));
+        let failure = stopped(Failure::unavailable("no leader"), WriteCounts { written: 7, existed: 0 }, 2, Some(10));
         let printed = failure.json().to_string();
-        assert!(printed.contains("7 entries written for certain; 2 entries skipped"), "{printed}");
+        assert!(printed.contains("at least 7 entries written; 2 entries skipped"), "{printed}");
     }
 }

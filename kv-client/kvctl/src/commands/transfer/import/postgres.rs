@@ -19,8 +19,8 @@ use kv_proto::redis_rows::{TYPED, database};
 use rusqlite::types::ValueRef;
 use tokio::time::timeout;
 
-use super::columns::{Chosen, Columns};
-use super::record::{Listener, Record, Sink};
+use super::columns::{ColumnArgs, Columns};
+use super::record::{Record, RuntimeBridge, Sink};
 use super::skipped::with_key;
 use crate::io::batch_format::Encodings;
 use crate::io::exit::Failure;
@@ -28,7 +28,7 @@ use crate::io::exit::Failure;
 /// How long the server may take to send the next row. A view may compute for minutes before its first row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Whether the argument of `import` names a PostgreSQL server.
+/// Returns whether the argument of `import` names a PostgreSQL server.
 pub(super) fn is_url(text: &str) -> bool {
     ["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme))
 }
@@ -51,17 +51,22 @@ impl Table {
         Ok(Self { server, name, is_for_redis: database(keyspace).is_some() })
     }
 
-    /// The name for messages.
+    /// Returns the name for messages.
     pub(super) fn name(&self) -> String {
         format!("table {}", self.name.quoted())
     }
 
-    /// Reads all rows. Returns what was left out on purpose.
-    pub(super) fn read(&self, chosen: &Chosen, encodings: Encodings, sink: &mut Sink) -> Result<Vec<String>, Failure> {
+    /// Reads all rows. Returns descriptions of the rows that were deliberately skipped.
+    pub(super) fn read(
+        &self,
+        chosen: &ColumnArgs,
+        encodings: Encodings,
+        sink: &mut Sink,
+    ) -> Result<Vec<String>, Failure> {
         for warning in self.server.warnings() {
             sink.warn(warning);
         }
-        let reader = wait(&sink.listener(), TableReader::open(&self.server, &self.name))?;
+        let reader = wait(&sink.bridge(), TableReader::open(&self.server, &self.name))?;
         for warning in reader.warnings() {
             sink.warn(warning);
         }
@@ -80,20 +85,20 @@ impl Table {
         if columns.is_json() {
             sink.warn("the values are jsonb: each is imported as equal JSON, but not always as the original bytes");
         }
-        let listener = sink.listener();
-        let mut entries = pin!(wait(&listener, reader.mirrored_entries(columns))?);
-        let mut place = 0;
+        let bridge = sink.bridge();
+        let mut entries = pin!(wait(&bridge, reader.mirrored_entries(columns))?);
+        let mut position = 0;
         let mut internal = 0_u64;
-        while let Some(MirroredEntry { key, value, expires_ms }) = wait(&listener, entries.try_next())? {
-            place += 1;
+        while let Some(MirroredEntry { key, value, expires_ms }) = wait(&bridge, entries.try_next())? {
+            position += 1;
             let record = match value_of(value) {
-                Ok(value) => Ok(Record { place, key, value, expires_ms }),
+                Ok(value) => Ok(Record { position, key, value, expires_ms }),
                 Err(why) => Err(with_key(&key, &why)),
             };
             if !self.is_for_redis && record.as_ref().is_ok_and(is_internal) {
                 internal += 1;
             } else {
-                sink.put(place, record.map(|record| self.escaped(record)))?;
+                sink.put(position, record.map(|record| self.escaped(record)))?;
             }
         }
         let left_out = format!("leases, lock claims and the position of a replication: {internal}");
@@ -103,7 +108,7 @@ impl Table {
     fn read_columns(
         &self,
         reader: &TableReader,
-        chosen: &Chosen,
+        chosen: &ColumnArgs,
         encodings: Encodings,
         sink: &mut Sink,
     ) -> Result<(), Failure> {
@@ -121,13 +126,13 @@ impl Table {
             reader.columns().iter().enumerate().filter(|(at, _)| columns.reads(*at)).collect();
         let mut fields: Vec<Field<'_>> = selected.iter().map(|(_, column)| Field::Column(column)).collect();
         fields.extend(columns.takes_rows().then_some(Field::Json));
-        let listener = sink.listener();
-        let mut rows = pin!(wait(&listener, reader.rows(&fields))?);
-        let mut place = 0;
-        while let Some(cells) = wait(&listener, rows.try_next())? {
-            place += 1;
+        let bridge = sink.bridge();
+        let mut rows = pin!(wait(&bridge, reader.rows(&fields))?);
+        let mut position = 0;
+        while let Some(cells) = wait(&bridge, rows.try_next())? {
+            position += 1;
             let row = Row { selected: &selected, cells };
-            sink.put(place, row.record(place, &columns, encodings).map(|record| self.escaped(record)))?;
+            sink.put(position, row.record(position, &columns, encodings).map(|record| self.escaped(record)))?;
         }
         Ok(())
     }
@@ -149,7 +154,7 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn record(&self, place: u64, columns: &Columns, encodings: Encodings) -> Result<Record, String> {
+    fn record(&self, position: u64, columns: &Columns, encodings: Encodings) -> Result<Record, String> {
         let too_large = self.selected.iter().zip(&self.cells).find_map(|((_, column), cell)| {
             let Cell::TooLarge(bytes) = cell else { return None };
             Some(format!("column {} is {bytes} bytes; a value is at most {VALUE_BYTES_MAX}", column.name()))
@@ -158,14 +163,14 @@ impl Row<'_> {
         let record = match (too_large, self.cells.get(self.selected.len())) {
             (Some(why), _) => Err(why),
             (None, Some(json)) => {
-                value_of(json.clone()).map(|value| Record { place, key: key.clone(), value, expires_ms: None })
+                value_of(json.clone()).map(|value| Record { position, key: key.clone(), value, expires_ms: None })
             }
-            (None, None) => columns.record(place, encodings, |at| self.cell(at)),
+            (None, None) => columns.record(position, encodings, |at| self.cell(at)),
         };
         record.map_err(|why| with_key(&key, &why))
     }
 
-    /// The cell of the column at this position in the table.
+    /// Returns the cell of the column at this position in the table.
     fn cell(&self, position: usize) -> ValueRef<'_> {
         match self.selected.iter().zip(&self.cells).find(|((at, _), _)| *at == position) {
             Some(((_, column), Cell::Bytes(bytes))) if column.is_binary() => ValueRef::Blob(bytes),
@@ -183,15 +188,16 @@ fn value_of(cell: Cell) -> Result<Bytes, String> {
     }
 }
 
-/// Whether `export` omits this entry too. A copy of a lease or a lock claim would block other clients, and no client would release it.
+/// Returns whether `export` omits this entry too. A copy of a lease or a lock claim would block other clients, and no
+/// client would release it.
 fn is_internal(record: &Record) -> bool {
     let is_lease_or_claim = LeaseId::of_key(&record.key).is_some() || record.key.starts_with(LOCK_PREFIX.as_bytes());
     (is_lease_or_claim && record.expires_ms.is_some()) || is_bookmark(&record.key, &record.value)
 }
 
 /// Waits for the server, but not longer than [`ROW_TIMEOUT`] or until the import ends.
-fn wait<T>(listener: &Listener, response: impl Future<Output = Result<T, TableError>>) -> Result<T, Failure> {
-    match listener.wait(async { timeout(ROW_TIMEOUT, response).await }) {
+fn wait<T>(bridge: &RuntimeBridge, response: impl Future<Output = Result<T, TableError>>) -> Result<T, Failure> {
+    match bridge.wait(async { timeout(ROW_TIMEOUT, response).await }) {
         Some(Ok(result)) => result.map_err(|error| failure(&error)),
         Some(Err(_)) => Err(Failure::unavailable(format!("PostgreSQL sent no row for {} s", ROW_TIMEOUT.as_secs()))),
         None => Err(Failure::interrupted("interrupted")),

@@ -1,8 +1,9 @@
-//! What every reader of a file yields, and the way from its thread to the command.
+//! The record type that all import readers produce, and the bounded channel from a reader's thread to the async
+//! command.
 //!
-//! Invariants: a reader that nobody listens to ends, also while it waits for standard input.
+//! Invariants: a reader stops when the receiver is dropped, even while it waits for standard input.
 //!
-//! Not here: the formats (the files beside this one), writing entries (load).
+//! Not here: parsing the formats (the sibling modules), writing entries (`load`).
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -14,138 +15,138 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use crate::io::exit::Failure;
 use crate::io::input::Input;
 
-/// Records that are handed over at a time.
+/// Maximum number of records per chunk.
 const CHUNK_RECORDS: usize = 1024;
 
-/// Bytes of records after which they are handed over, so that memory stays small whatever the file.
+/// Size at which a chunk is sent, which bounds memory use.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// One is parsed and one waits while another is sent.
+/// Channel capacity: one chunk is parsed and one is queued while a third is written.
 const CHUNKS_AHEAD: usize = 1;
 
-/// An entry of a file.
+/// An entry read from the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    /// Its line, where it begins; in a file without lines its number.
-    pub(super) place: u64,
+    /// The entry's first line or, in a source without lines, its ordinal number.
+    pub(super) position: u64,
     /// The key.
     pub(super) key: Bytes,
-    /// Its value.
+    /// The value.
     pub(super) value: Bytes,
-    /// When it ceases to exist, in milliseconds since 1970.
+    /// The expiry time in Unix milliseconds.
     pub(super) expires_ms: Option<u64>,
 }
 
-/// What is wrong at a place.
+/// An invalid entry in the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fault {
-    /// As of a record.
-    pub(super) place: u64,
-    /// Names the file, the place, and the cause.
+pub(super) struct RecordError {
+    /// The entry's position, as in [`Record`].
+    pub(super) position: u64,
+    /// The error, which names the file, the position and the cause.
     pub(super) failure: Failure,
 }
 
-/// What places of a file are called.
+/// Formats positions in a source for messages.
 #[derive(Clone, Debug)]
-pub(super) struct Places {
+pub(super) struct Locator {
     /// The file's name.
     pub(super) file: String,
-    /// What is counted: `line`, `row`.
+    /// The unit of positions: `line`, `row` or `entry`.
     pub(super) unit: &'static str,
 }
 
-impl Places {
-    /// Says what is wrong at one.
-    pub(super) fn fault(&self, place: u64, why: &str) -> Failure {
+impl Locator {
+    /// Returns a usage error for the given position.
+    pub(super) fn fault(&self, position: u64, why: &str) -> Failure {
         let Self { file, unit } = self;
-        Failure::usage(format!("{file} {unit} {place}: {why}"))
+        Failure::usage(format!("{file} {unit} {position}: {why}"))
     }
 }
 
-/// What was read since the last one.
+/// A batch of records that a reader sends to the command.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
-    /// In the order of the file.
-    pub(super) found: Vec<Result<Record, Fault>>,
+    /// Records and errors, in source order.
+    pub(super) found: Vec<Result<Record, RecordError>>,
     /// Messages about input that was accepted but may not be what the user meant.
     pub(super) warnings: Vec<String>,
-    /// How much of the file was read, in bytes; 0 where that is not known.
+    /// The number of bytes read so far; 0 if unknown.
     pub(super) read: u64,
 }
 
-/// Where a reader puts what it finds.
+/// Collects a reader's records into chunks.
 pub(super) struct Sink {
     chunk: Chunk,
     bytes: usize,
-    /// Places before it are not looked at.
+    /// The first position to import.
     pub(super) from: u64,
-    /// To name them.
-    pub(super) places: Places,
-    listener: Listener,
+    /// Formats positions for errors and warnings.
+    pub(super) locator: Locator,
+    bridge: RuntimeBridge,
 }
 
-/// Lets a thread wait for what the command's thread brings about.
+/// Lets a reader's thread block on futures that the command's runtime drives.
 #[derive(Clone)]
-pub(super) struct Listener {
+pub(super) struct RuntimeBridge {
     sender: Sender<Chunk>,
     runtime: Handle,
 }
 
-/// A way from a reader to the command.
-pub(super) fn way(places: Places, from: u64) -> (Sink, Receiver<Chunk>) {
+/// Creates the channel from a reader to the command.
+pub(super) fn sink_channel(locator: Locator, from: u64) -> (Sink, Receiver<Chunk>) {
     let (sender, receiver) = channel(CHUNKS_AHEAD);
-    let listener = Listener { sender, runtime: Handle::current() };
-    (Sink { chunk: Chunk::default(), bytes: 0, from, places, listener }, receiver)
+    let bridge = RuntimeBridge { sender, runtime: Handle::current() };
+    (Sink { chunk: Chunk::default(), bytes: 0, from, locator, bridge }, receiver)
 }
 
 impl Sink {
-    /// Adds what was found, unless it lies before the part that is wanted. Fails once nobody listens.
-    pub(super) fn put(&mut self, place: u64, found: Result<Record, String>) -> Result<(), Failure> {
-        if place < self.from {
+    /// Adds a record or an error, unless it precedes `from`. Fails if the receiver is gone.
+    pub(super) fn put(&mut self, position: u64, found: Result<Record, String>) -> Result<(), Failure> {
+        if position < self.from {
             return Ok(());
         }
-        let found = found.map_err(|why| self.places.fault(place, &why));
-        self.put_as_told(place, found)
+        let found = found.map_err(|why| self.locator.fault(position, &why));
+        self.put_located(position, found)
     }
 
-    /// The same of a fault that names its place already.
-    pub(super) fn put_as_told(&mut self, place: u64, found: Result<Record, Failure>) -> Result<(), Failure> {
+    /// Adds a record, or an error that already names its position.
+    pub(super) fn put_located(&mut self, position: u64, found: Result<Record, Failure>) -> Result<(), Failure> {
         self.bytes += found.as_ref().map_or(0, |record| record.key.len() + record.value.len());
-        self.chunk.found.push(found.map_err(|failure| Fault { place, failure }));
+        self.chunk.found.push(found.map_err(|failure| RecordError { position, failure }));
         if self.chunk.found.len() >= CHUNK_RECORDS || self.bytes >= CHUNK_BYTES { self.flush() } else { Ok(()) }
     }
 
     /// Adds a warning about the whole source.
     pub(super) fn warn(&mut self, warning: &str) {
-        self.chunk.warnings.push(format!("{}: {warning}", self.places.file));
+        self.chunk.warnings.push(format!("{}: {warning}", self.locator.file));
     }
 
     /// Adds a warning about one line, row or entry.
-    pub(super) fn warn_at(&mut self, place: u64, warning: &str) {
-        self.chunk.warnings.push(self.places.fault(place, warning).to_string());
+    pub(super) fn warn_at(&mut self, position: u64, warning: &str) {
+        self.chunk.warnings.push(self.locator.fault(position, warning).to_string());
     }
 
-    /// Says how far the file was read.
+    /// Records how many bytes of the file have been read.
     pub(super) fn read_to(&mut self, bytes: u64) {
         self.chunk.read = bytes;
     }
 
-    /// Hands over what was found.
+    /// Sends the current chunk, blocking while the channel is full.
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
         let next = Chunk { found: Vec::with_capacity(CHUNK_RECORDS), warnings: Vec::new(), read: self.chunk.read };
         let chunk = std::mem::replace(&mut self.chunk, next);
         self.bytes = 0;
-        self.listener.sender.blocking_send(chunk).map_err(|_| Failure::interrupted("interrupted"))
+        self.bridge.sender.blocking_send(chunk).map_err(|_| Failure::interrupted("interrupted"))
     }
 
-    /// To wait with.
-    pub(super) fn listener(&self) -> Listener {
-        self.listener.clone()
+    /// Returns a handle for blocking on futures.
+    pub(super) fn bridge(&self) -> RuntimeBridge {
+        self.bridge.clone()
     }
 }
 
-impl Listener {
-    /// Waits for something; None once nobody listens.
+impl RuntimeBridge {
+    /// Blocks until `work` completes. Returns `None` if the receiver is dropped first.
     pub(super) fn wait<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.runtime.block_on(async {
             tokio::select! {
@@ -157,30 +158,30 @@ impl Listener {
     }
 }
 
-/// The bytes of a file, pipe or standard input, for libraries that ask for them.
-pub(super) struct Feed {
-    /// What is read.
+/// Adapts an [`Input`] to the blocking [`Read`] trait that parser libraries need.
+pub(super) struct BlockingInput {
+    /// The underlying file, pipe or standard input.
     pub(super) input: Input,
-    listener: Listener,
+    bridge: RuntimeBridge,
 }
 
-impl Feed {
-    /// Standard input where the path is `-`.
-    pub(super) fn open(file: &Path, listener: Listener) -> Result<Self, Failure> {
-        let opened = listener.wait(Input::open(file)).unwrap_or_else(|| Err(unheard()));
+impl BlockingInput {
+    /// Opens a file, or standard input if the path is `-`.
+    pub(super) fn open(file: &Path, bridge: RuntimeBridge) -> Result<Self, Failure> {
+        let opened = bridge.wait(Input::open(file)).unwrap_or_else(|| Err(cancelled()));
         let input = opened.map_err(|error| Failure::local("read", Path::new(&Input::name(file)), &error))?;
-        Ok(Self { input, listener })
+        Ok(Self { input, bridge })
     }
 }
 
-impl Read for Feed {
+impl Read for BlockingInput {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let taken = self.listener.wait(self.input.take(None, buffer.len())).unwrap_or_else(|| Err(unheard()))?;
+        let taken = self.bridge.wait(self.input.take(None, buffer.len())).unwrap_or_else(|| Err(cancelled()))?;
         buffer.iter_mut().zip(&taken).for_each(|(to, from)| *to = *from);
         Ok(taken.len())
     }
 }
 
-fn unheard() -> io::Error {
+fn cancelled() -> io::Error {
     io::Error::other("interrupted")
 }

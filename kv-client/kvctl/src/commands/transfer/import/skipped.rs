@@ -1,6 +1,7 @@
 //! Entries that an import skips because the cluster cannot store them.
 //!
-//! A user can correct a line of a text file and resume. A dump cannot be edited, and a live table cannot be resumed, so one oversized value must not block the other entries.
+//! A user can correct a line of a text file and resume. A dump cannot be edited, and a live table cannot be resumed, so
+//! one oversized value must not block the other entries.
 //!
 //! Invariants: every skipped entry is counted and reported, and the import then exits with [`Exit::Problems`].
 //!
@@ -20,14 +21,14 @@ const KEY_CHARS_MAX: usize = 200;
 
 /// The skipped entries of one import.
 #[derive(Debug, Default)]
-pub(super) struct Skipped {
+pub(super) struct SkippedEntries {
     /// How many entries were skipped.
     pub(super) count: u64,
     /// The messages of the first entries.
     pub(super) first: Vec<String>,
 }
 
-impl Skipped {
+impl SkippedEntries {
     /// Counts an entry and reports why it is skipped.
     pub(super) fn add(&mut self, fault: &Failure, output: &Output) {
         self.count += 1;
@@ -37,7 +38,7 @@ impl Skipped {
         }
     }
 
-    /// The end of the summary line; empty if no entry was skipped.
+    /// Returns the end of the summary line; empty if no entry was skipped.
     pub(super) fn summary(&self) -> String {
         match self.count {
             0 => String::new(),
@@ -45,13 +46,13 @@ impl Skipped {
         }
     }
 
-    /// The exit code of an import that has reached the end of its source.
+    /// Returns the exit code of an import that has reached the end of its source.
     pub(super) fn exit(&self) -> Exit {
         if self.count == 0 { Exit::Ok } else { Exit::Problems }
     }
 }
 
-/// Adds the key to the reason for a fault, because a user cannot look up an entry of a dump by its number.
+/// Adds the key to an error message, because a user cannot look up an entry of a dump by its number.
 pub(super) fn with_key(key: &[u8], why: &str) -> String {
     if key.is_empty() {
         return why.to_owned();

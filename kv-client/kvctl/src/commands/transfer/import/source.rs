@@ -1,42 +1,42 @@
-//! What a file is that is to be imported: by its first bytes, or by its name.
+//! Detects the format of a file to import, from its magic bytes or its extension.
 //!
-//! Not here: reading it (the readers beside this one).
+//! Not here: parsing the file (the sibling modules).
 
 use std::path::Path;
 
-use super::record::Places;
+use super::record::Locator;
 use crate::io::exit::Failure;
 use crate::io::file_format::{self, FileFormat};
 use crate::io::input::Input;
 
-/// How a SQLite file begins.
+/// The magic bytes of a SQLite file.
 const SQLITE: &[u8] = b"SQLite format 3\0";
 
-/// Files that hold others, how they begin, and what to do.
+/// The magic bytes of compressed files and archives, each with its error message.
 const PACKED: [(&[u8], &str); 3] = [
-    (b"\x1f\x8b", "it is compressed: gzip -dc FILE | kvctl import - --format csv, say, unpacks it"),
-    (b"\x28\xb5\x2f\xfd", "it is compressed: zstd -dc FILE | kvctl import - --format csv, say, unpacks it"),
+    (b"\x1f\x8b", "it is compressed: decompress it, as in gzip -dc FILE | kvctl import - --format csv"),
+    (b"\x28\xb5\x2f\xfd", "it is compressed: decompress it, as in zstd -dc FILE | kvctl import - --format csv"),
     (b"PK\x03\x04", "it is a workbook or an archive: save the sheet as CSV UTF-8, or unpack it"),
 ];
 
-/// What entries are read from.
+/// The format of a file to import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Source {
-    /// JSON objects, one a line or in a list
+pub(super) enum SourceFormat {
+    /// JSON objects, one per line or in an array
     Jsonl,
-    /// A table with any separator
+    /// Delimited text with any separator
     Csv,
-    /// The same
+    /// Equivalent to csv
     Tsv,
     /// A SQLite file
     Sqlite,
-    /// A dump of Redis or Valkey
+    /// A Redis or Valkey dump
     Rdb,
-    /// A snapshot of etcd
+    /// An etcd snapshot
     Etcd,
 }
 
-impl From<FileFormat> for Source {
+impl From<FileFormat> for SourceFormat {
     fn from(format: FileFormat) -> Self {
         match format {
             FileFormat::Jsonl => Self::Jsonl,
@@ -47,20 +47,20 @@ impl From<FileFormat> for Source {
     }
 }
 
-impl Source {
-    /// Looks at the file, unless somebody said what it is.
-    pub(super) async fn of(file: &Path, told: Option<Self>) -> Result<Self, Failure> {
+impl SourceFormat {
+    /// Detects the file's format, unless `explicit` sets it.
+    pub(super) async fn of(file: &Path, explicit: Option<Self>) -> Result<Self, Failure> {
         if file.is_dir() {
-            return Err(Failure::usage(format!("{} is a folder", file.display())));
+            return Err(Failure::usage(format!("{} is a directory", file.display())));
         }
-        // What is no file, as a pipe, can be opened once.
+        // A pipe can be opened only once, so inspect only regular files.
         let can_be_opened_again = file.as_os_str() != "-" && (length(file).is_some() || !file.exists());
         let start = if can_be_opened_again { start(file).await? } else { Vec::new() };
         if let Some((_, why)) = PACKED.iter().find(|(magic, _)| start.starts_with(magic)) {
             return Err(Failure::usage(format!("{}: {why}", file.display())));
         }
-        let by_name = || FileFormat::of_name(file).map(Self::from).ok_or_else(|| file_format::unclear(file));
-        match told {
+        let by_name = || FileFormat::of_name(file).map(Self::from).ok_or_else(|| file_format::unknown_format(file));
+        match explicit {
             Some(source) => Ok(source),
             None if start.starts_with(SQLITE) => Ok(Self::Sqlite),
             None if kv_dumps::is_redis(&start) => Ok(Self::Rdb),
@@ -69,7 +69,7 @@ impl Source {
         }
     }
 
-    /// Whether it is known how much of the file was read.
+    /// Returns whether this is a text format, whose progress is measured in bytes.
     pub(super) fn is_text(self) -> bool {
         match self {
             Self::Jsonl | Self::Csv | Self::Tsv => true,
@@ -77,26 +77,28 @@ impl Source {
         }
     }
 
-    /// Whether an entry that cannot be stored is skipped. In the other sources it stops the import, so that the user can correct it.
-    pub(super) fn skips_faults(self) -> bool {
+    /// Returns whether an entry that cannot be stored is skipped. In the other sources it stops the import, so that the
+    /// user can correct it.
+    pub(super) fn skips_invalid(self) -> bool {
         match self {
             Self::Jsonl | Self::Csv | Self::Tsv | Self::Sqlite => false,
             Self::Rdb | Self::Etcd => true,
         }
     }
 
-    /// What is counted in it.
-    pub(super) fn places(self, file: &Path) -> Places {
+    /// Returns the locator for a file of this format.
+    pub(super) fn locator(self, file: &Path) -> Locator {
         let unit = match self {
             Self::Jsonl | Self::Csv | Self::Tsv => "line",
             Self::Sqlite => "row",
             Self::Rdb | Self::Etcd => "entry",
         };
-        Places { file: Input::name(file), unit }
+        Locator { file: Input::name(file), unit }
     }
 }
 
-/// Refuses a connection string that `import` does not know. Treating it as a file name would print its password in the error.
+/// Refuses a connection string that `import` does not know. Treating it as a file name would print its password in the
+/// error.
 pub(super) fn refuse_unknown_url(file: &Path) -> Result<(), Failure> {
     if file_format::is_connection_string(file) && !file.exists() {
         let failure = Failure::usage("the source is neither a file nor a URL that import supports");
@@ -107,7 +109,7 @@ pub(super) fn refuse_unknown_url(file: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Bytes of a file that has an end.
+/// Returns the size of a regular file.
 pub(super) fn length(file: &Path) -> Option<u64> {
     file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len())
 }

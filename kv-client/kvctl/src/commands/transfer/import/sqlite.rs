@@ -1,8 +1,8 @@
-//! Tables of SQLite files.
+//! Reads entries for `kvctl import` from a table or view in a SQLite file.
 //!
-//! Invariants: the file is only read.
+//! Invariants: the file is opened read-only.
 //!
-//! Not here: which columns make an entry (columns).
+//! Not here: mapping columns to entries (`columns`).
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use kv_view::human;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-use super::columns::{Chosen, Columns};
+use super::columns::{ColumnArgs, Columns};
 use super::record::Sink;
 use crate::io::batch_format::Encodings;
 use crate::io::exit::Failure;
@@ -20,15 +20,15 @@ use crate::io::file_format::TABLE;
 pub(super) fn read(
     file: &Path,
     table: Option<&str>,
-    chosen: &Chosen,
+    chosen: &ColumnArgs,
     encodings: Encodings,
     sink: &mut Sink,
 ) -> Result<(), Failure> {
     if file.as_os_str() == "-" {
         return Err(Failure::usage("a SQLite file cannot be read from a stream").advise("name the file"));
     }
-    let name = sink.places.file.clone();
-    // SQLite says of a missing file only that it is unable to open it.
+    let name = sink.locator.file.clone();
+    // Open the file first, because SQLite's own error does not say why it failed.
     std::fs::File::open(file).map_err(|error| Failure::local("read", file, &error))?;
     let failed = |error: rusqlite::Error| Failure::usage(format!("cannot read {name}: {error}"));
     let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(failed)?;
@@ -39,8 +39,7 @@ pub(super) fn read(
     let quoted = table.replace('"', "\"\"");
     let mut query = database.prepare(&format!("SELECT * FROM \"{quoted}\"")).map_err(failed)?;
     let columns = Columns::find(&query.column_names(), chosen).map_err(|why| {
-        Failure::usage(format!("table {table} of {name}: {why}"))
-            .advise("--key-column NAME says which one holds the keys")
+        Failure::usage(format!("table {table} of {name}: {why}")).advise("choose the key column with --key-column NAME")
     })?;
     let mut rows = query.query(()).map_err(failed)?;
     let mut number = 0;
@@ -53,7 +52,7 @@ pub(super) fn read(
     Ok(())
 }
 
-/// The one that `export` writes, or the only one there is.
+/// Returns the default table: the one that `export` writes, or the only one.
 fn only_table(
     database: &Connection,
     name: &str,
@@ -70,7 +69,7 @@ fn only_table(
         all if all.iter().any(|table| table == TABLE) => Ok(TABLE.to_owned()),
         all => {
             let failure = Failure::usage(format!("{name} holds {} tables: {}", all.len(), human::list(all)));
-            Err(failure.advise("--table NAME says which one to import"))
+            Err(failure.advise("choose the table with --table NAME"))
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Tables as text: CSV as programs write it, and as people and spreadsheets save it.
+//! Reads entries for `kvctl import` from CSV and TSV, including files saved by spreadsheets or written by hand.
 //!
-//! Invariants: a record is told by the line on which it begins, however many lines it has.
+//! Invariants: a record is identified by its first line, even if it spans several.
 //!
-//! Not here: encodings and lines (text), which row is the header (header), which columns make an entry (columns).
+//! Not here: decoding and line tracking (`text`), finding the header (`header`), mapping columns to entries
+//! (`columns`).
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -11,16 +12,16 @@ use csv::{ByteRecord, ReaderBuilder};
 use encoding_rs::Encoding;
 use rusqlite::types::ValueRef;
 
-use super::columns::{Chosen, Columns};
+use super::columns::{ColumnArgs, Columns};
 use super::header::{Obstacle, Search, Start, is_blank, line_offsets};
-use super::record::{Feed, Record, Sink};
+use super::record::{BlockingInput, Record, Sink};
 use super::text::{END, Text};
 use crate::io::batch_format::Encodings;
 use crate::io::exit::Failure;
 use crate::io::file_format;
 use crate::io::values;
 
-/// What stands between cells, most likely first.
+/// The separators to try, most likely first.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// Characters of a skipped title in a warning.
@@ -29,10 +30,10 @@ const TITLE_CHARS_MAX: usize = 80;
 /// The labels of a totals row.
 const TOTALS: [&str; 4] = ["total", "totals", "grand total", "sum"];
 
-/// How a table is written.
+/// The options that describe a CSV file.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(super) struct Layout {
-    /// What stands between the cells of a CSV file, as ; or tab; without it the header tells
+pub(super) struct CsvLayout {
+    /// CSV separator, such as ; or tab. Default: detected from the header
     #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     separator: Option<u8>,
     /// The columns of a CSV file without a header, as in key,value
@@ -41,13 +42,13 @@ pub(super) struct Layout {
     /// The line of a CSV file's header; the lines above it are skipped [default: the first row that names the columns]
     #[arg(long, value_name = "LINE", conflicts_with = "columns", value_parser = clap::value_parser!(u64).range(1..))]
     header_line: Option<u64>,
-    /// How a CSV file is encoded, if neither in UTF-8 nor in UTF-16: windows-1252, say
+    /// Encoding of a CSV file that is neither UTF-8 nor UTF-16, such as windows-1252
     #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     encoding: Option<&'static Encoding>,
 }
 
-impl Layout {
-    /// The first of these options that the command line has.
+impl CsvLayout {
+    /// Returns the first of these options that the command line has.
     pub(super) fn given_option(&self) -> Option<&'static str> {
         let options = [
             ("--separator", self.separator.is_some()),
@@ -63,55 +64,55 @@ fn parse_separator(text: &str) -> Result<u8, String> {
     match text.to_ascii_lowercase().as_bytes() {
         b"tab" | b"\\t" => Ok(b'\t'),
         [byte] if byte.is_ascii() && !byte.is_ascii_alphanumeric() && !b"\"\r\n".contains(byte) => Ok(*byte),
-        _ => Err("one character that is no letter, digit or quote, or tab".to_owned()),
+        _ => Err("expected tab, or one character that is not a letter, digit or quote".to_owned()),
     }
 }
 
 fn parse_encoding(text: &str) -> Result<&'static Encoding, String> {
     Encoding::for_label(text.as_bytes())
-        .ok_or_else(|| "as web pages name it: utf-8, windows-1252, shift_jis".to_owned())
+        .ok_or_else(|| "expected an encoding name such as utf-8, windows-1252 or shift_jis".to_owned())
 }
 
-/// What a table is read by.
-pub(super) struct Wanted {
-    /// Which columns.
-    pub(super) chosen: Chosen,
-    /// How it is written.
-    pub(super) layout: Layout,
-    /// Of cells with keys and values.
+/// All options for reading a CSV file.
+pub(super) struct CsvOptions {
+    /// The key and value columns.
+    pub(super) chosen: ColumnArgs,
+    /// The separator, header and character encoding.
+    pub(super) layout: CsvLayout,
+    /// The encodings of key and value cells.
     pub(super) encodings: Encodings,
 }
 
-/// What helps where the columns are not found.
-const HEADER: &str = "a header must name the columns: use --columns key,value for a file without a header, \
+/// The hint for a header that lacks the required columns.
+const HEADER_HINT: &str = "a header must name the columns: use --columns key,value for a file without a header, \
                       --key-column NAME if the keys are in another column, or --header-line LINE for a header further down";
 
-const NOT_TEXT: &str = "not UTF-8: save the file as CSV UTF-8, or say how it is encoded, as in --encoding windows-1252";
+const NOT_TEXT: &str = "not UTF-8: save the file as CSV UTF-8, or pass its encoding, as in --encoding windows-1252";
 
-/// Reads all of a file.
-pub(super) fn read(file: &Path, wanted: &Wanted, sink: &mut Sink) -> Result<(), Failure> {
-    let feed = Feed::open(file, sink.listener())?;
-    let mut text = Text::new(feed, wanted.layout.encoding).map_err(|error| unreadable(sink, 1, error))?;
-    let separator = skip_to_header(&mut text, wanted, sink)?;
-    rows(text, separator, wanted, sink)
+/// Reads the whole file into `sink`.
+pub(super) fn read(file: &Path, options: &CsvOptions, sink: &mut Sink) -> Result<(), Failure> {
+    let feed = BlockingInput::open(file, sink.bridge())?;
+    let mut text = Text::new(feed, options.layout.encoding).map_err(|error| unreadable(sink, 1, error))?;
+    let separator = skip_to_header(&mut text, options, sink)?;
+    rows(text, separator, options, sink)
 }
 
-/// What is wrong with the text is told with its line.
+/// Converts a read error. Invalid text is reported with its line.
 fn unreadable(sink: &Sink, line: u64, error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::InvalidData {
-        return sink.places.fault(line, &error.to_string());
+        return sink.locator.fault(line, &error.to_string());
     }
-    Failure::local("read", Path::new(&sink.places.file), &error)
+    Failure::local("read", Path::new(&sink.locator.file), &error)
 }
 
 /// Advances `text` to the header, reports the rows above it, and returns the separator.
-fn skip_to_header<R: Read>(text: &mut Text<R>, wanted: &Wanted, sink: &mut Sink) -> Result<u8, Failure> {
-    let Wanted { chosen, layout, .. } = wanted;
+fn skip_to_header<R: Read>(text: &mut Text<R>, options: &CsvOptions, sink: &mut Sink) -> Result<u8, Failure> {
+    let CsvOptions { chosen, layout, .. } = options;
     let declared = take_separator_line(text);
     if let Some(line) = layout.header_line {
         let offset = line_offsets(text.start()).zip(1..).find(|(_, number)| *number == line);
         let (offset, _) = offset.ok_or_else(|| {
-            Failure::usage(format!("--header-line: {} has no line {line} in its first 64 KiB", sink.places.file))
+            Failure::usage(format!("--header-line: {} has no line {line} in its first 64 KiB", sink.locator.file))
         })?;
         text.skip(offset);
     }
@@ -132,7 +133,7 @@ fn skip_to_header<R: Read>(text: &mut Text<R>, wanted: &Wanted, sink: &mut Sink)
     text.skip(start.first.offset);
     let cells = &start.first.cells;
     if cells.len() > 1 && cells.iter().skip(1).all(|cell| cell.starts_with(' ')) {
-        text.skip_blanks(start.separator);
+        text.skip_spaces(start.separator);
     }
     Ok(start.separator)
 }
@@ -149,34 +150,35 @@ fn take_separator_line<R: Read>(text: &mut Text<R>) -> Option<u8> {
 fn refusal(sink: &Sink, line: u64, obstacle: Obstacle, header_line: u64) -> Failure {
     match obstacle {
         Obstacle::Data => sink
-            .places
+            .locator
             .fault(line, &format!("this row looks like data, but the header is below it, on line {header_line}"))
             .advise(format!("move the header to the top, or skip the lines above it with --header-line {header_line}")),
         Obstacle::SecondHeader => sink
-            .places
+            .locator
             .fault(line, &format!("this row and line {header_line} both name the columns"))
             .advise(format!("choose the header with --header-line {line} or --header-line {header_line}")),
         Obstacle::CodeFence => sink
-            .places
+            .locator
             .fault(line, "this is a Markdown code fence")
             .advise("remove this line and the closing fence below the table"),
     }
 }
 
-/// Whether the row begins like the totals that a spreadsheet adds below a table.
+/// Returns whether the row begins like the totals that a spreadsheet adds below a table.
 fn is_total(row: &ByteRecord) -> bool {
     let first = row.iter().map(<[u8]>::trim_ascii).find(|cell| !cell.is_empty()).unwrap_or_default();
     let first = first.strip_suffix(b":").unwrap_or(first);
     TOTALS.iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-fn rows<R: Read>(text: Text<R>, separator: u8, wanted: &Wanted, sink: &mut Sink) -> Result<(), Failure> {
+fn rows<R: Read>(text: Text<R>, separator: u8, options: &CsvOptions, sink: &mut Sink) -> Result<(), Failure> {
     let mut reader = ReaderBuilder::new().has_headers(false).flexible(true).delimiter(separator).from_reader(text);
-    let named = wanted.layout.columns.as_ref().map(|names| {
+    let named = options.layout.columns.as_ref().map(|names| {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        Columns::find(&names, &wanted.chosen).map_err(|why| Failure::usage(format!("--columns: {why}")))
+        Columns::find(&names, &options.chosen).map_err(|why| Failure::usage(format!("--columns: {why}")))
     });
-    let (mut columns, mut row) = (named.transpose()?, ByteRecord::new());
+    let mut columns = named.transpose()?;
+    let mut row = ByteRecord::new();
     let mut header_row = None;
     let mut total_line = None;
     loop {
@@ -187,12 +189,12 @@ fn rows<R: Read>(text: Text<R>, separator: u8, wanted: &Wanted, sink: &mut Sink)
             unreadable(sink, line, file_format::io_error(error))
         })?;
         let line = reader.get_mut().line_at(begin);
-        let is_last = reader.get_ref().is_all_given(reader.position().byte());
+        let is_last = reader.get_ref().is_end_at(reader.position().byte());
         if !is_there || (is_last && row.iter().eq([END.as_bytes()])) {
             break;
         }
         if is_last {
-            sink.put(line, Err("a quote that opens there is never closed".to_owned()))?;
+            sink.put(line, Err("a quote in this row is never closed".to_owned()))?;
             break;
         }
         if is_blank(&row) {
@@ -205,10 +207,11 @@ fn rows<R: Read>(text: Text<R>, separator: u8, wanted: &Wanted, sink: &mut Sink)
                     sink.warn_at(line, "this row repeats the header and is read as an entry");
                 }
                 total_line = (line >= sink.from && is_total(&row)).then_some(line);
-                sink.put(line, record(columns, &row, line, wanted))?;
+                sink.put(line, record(columns, &row, line, options))?;
             }
             None => {
-                columns = Some(header(&row, wanted).map_err(|why| sink.places.fault(line, &why).advise(HEADER))?);
+                columns =
+                    Some(header(&row, options).map_err(|why| sink.locator.fault(line, &why).advise(HEADER_HINT))?);
                 header_row = Some(row.clone());
             }
         }
@@ -218,27 +221,26 @@ fn rows<R: Read>(text: Text<R>, separator: u8, wanted: &Wanted, sink: &mut Sink)
         sink.warn_at(line, "the last row looks like a total and is read as an entry");
     }
     if columns.is_none() {
-        return Err(Failure::usage(format!("{} is empty", sink.places.file)));
+        return Err(Failure::usage(format!("{} is empty", sink.locator.file)));
     }
     Ok(())
 }
 
-fn header(row: &ByteRecord, wanted: &Wanted) -> Result<Columns, String> {
+fn header(row: &ByteRecord, options: &CsvOptions) -> Result<Columns, String> {
     let names: Vec<&str> = row.iter().map(str::from_utf8).collect::<Result<_, _>>().map_err(|_| NOT_TEXT)?;
-    Columns::find(&names, &wanted.chosen)
+    Columns::find(&names, &options.chosen)
 }
 
-fn record(columns: &Columns, row: &ByteRecord, line: u64, wanted: &Wanted) -> Result<Record, String> {
+fn record(columns: &Columns, row: &ByteRecord, line: u64, options: &CsvOptions) -> Result<Record, String> {
     if row.iter().any(|cell| str::from_utf8(cell).is_err()) {
         return Err(NOT_TEXT.to_owned());
     }
     if row.iter().skip(columns.len()).any(|cell| !cell.is_empty()) {
-        let (cells, names) = (row.len(), columns.len());
-        return Err(format!(
-            "it has {cells} cells for {names} columns: text that holds a separator needs quotes around it"
-        ));
+        let cells = row.len();
+        let names = columns.len();
+        return Err(format!("the row has {cells} cells for {names} columns: quote text that contains the separator"));
     }
     // Spreadsheets leave out empty cells at the end of a row.
     let none = if columns.takes_rows() { ValueRef::Text(b"") } else { ValueRef::Null };
-    columns.record(line, wanted.encodings, |at| row.get(at).map_or(none, ValueRef::Text))
+    columns.record(line, options.encodings, |at| row.get(at).map_or(none, ValueRef::Text))
 }

@@ -29,8 +29,8 @@ async fn found_with_warnings(
     std::fs::write(&file, bytes).unwrap();
     let words = ["import", file.to_str().unwrap()].into_iter().chain(options.split_whitespace());
     let args = Line::try_parse_from(words).unwrap().args;
-    let source = Source::of(&args.file, args.file_format).await.map_err(|failure| failure.to_string())?;
-    let (mut chunks, reader) = begin_reading(source.places(Path::new(name)), args.from_line, move |sink| {
+    let source = SourceFormat::of(&args.file, args.file_format).await.map_err(|failure| failure.to_string())?;
+    let (mut chunks, reader) = begin_reading(source.locator(Path::new(name)), args.from_line, move |sink| {
         read_file(args, source, Encodings::default(), sink)
     });
     let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
@@ -40,7 +40,7 @@ async fn found_with_warnings(
         warnings.extend(chunk.warnings);
         for found in chunk.found {
             let record = found.map_err(|fault| fault.failure.to_string())?;
-            entries.push((record.place, (text(record.key), text(record.value), record.expires_ms)));
+            entries.push((record.position, (text(record.key), text(record.value), record.expires_ms)));
         }
     }
     reader.await.unwrap().map_err(|failure| failure.to_string())?;
@@ -58,7 +58,7 @@ fn expected() -> Vec<Entry> {
     ]
 }
 
-/// The same entries as a table with these separators, line ends and columns.
+/// Returns the same entries as a table with these separators, line ends and columns.
 fn table(separator: char, end: &str, columns: [&str; 4]) -> String {
     let mut rows = vec![columns.map(str::to_owned)];
     rows.extend(expected().into_iter().map(|(key, value, end)| {
@@ -117,8 +117,8 @@ async fn a_record_is_told_by_the_line_on_which_it_begins() {
     for end in ["\n", "\r\n", "\r"] {
         let file = table(',', end, COLUMNS).replacen(end, &format!("{end}{end}"), 1);
         let entries = found("a.csv", file.as_bytes(), "").await.unwrap();
-        let places: Vec<u64> = entries.iter().map(|(place, _)| *place).collect();
-        assert_eq!(places, [3, 4, 6, 7, 8], "{end:?}");
+        let locator: Vec<u64> = entries.iter().map(|(position, _)| *position).collect();
+        assert_eq!(locator, [3, 4, 6, 7, 8], "{end:?}");
         assert_eq!(found("a.csv", file.as_bytes(), "--from-line 6").await.unwrap(), entries[2..], "{end:?}");
     }
 }
@@ -126,7 +126,7 @@ async fn a_record_is_told_by_the_line_on_which_it_begins() {
 #[tokio::test]
 async fn a_table_of_others_is_read_by_its_columns() {
     let file = b"Id;Name;Age\n007;Ann;30\n8;Bob;\n";
-    let entry = |place, key: &str, value: &str| (place, (key.to_owned(), value.to_owned(), None));
+    let entry = |position, key: &str, value: &str| (position, (key.to_owned(), value.to_owned(), None));
     let rows = [(2, r#"{"Id":"007","Name":"Ann","Age":"30"}"#), (3, r#"{"Id":"8","Name":"Bob","Age":""}"#)];
     let rows = [entry(rows[0].0, "007", rows[0].1), entry(rows[1].0, "8", rows[1].1)];
     assert_eq!(found("a.csv", file, "--key-column id").await.unwrap(), rows);
@@ -151,8 +151,8 @@ async fn json_is_read_as_lines_and_as_a_list() {
         let entries = found("a.json", file.as_bytes(), "").await.unwrap();
         assert_eq!(entries.into_iter().map(|(_, entry)| entry).collect::<Vec<_>>(), expected(), "{file}");
     }
-    let places: Vec<u64> = found("a.json", files[2].as_bytes(), "").await.unwrap().iter().map(|(at, _)| *at).collect();
-    assert_eq!(places, [2, 3, 4, 5, 6]);
+    let locator: Vec<u64> = found("a.json", files[2].as_bytes(), "").await.unwrap().iter().map(|(at, _)| *at).collect();
+    assert_eq!(locator, [2, 3, 4, 5, 6]);
     assert_eq!(found("a.json", utf16(&files[2], u16::to_le_bytes).as_slice(), "").await.unwrap().len(), 5);
 }
 
@@ -180,7 +180,7 @@ async fn dumps_of_other_stores_are_known_by_their_first_bytes() {
         // Leases begin anew whenever a snapshot is read.
         let keys = async |options| {
             let entries = found(name, &dump, options).await.unwrap();
-            entries.into_iter().map(|(place, (key, ..))| (place, key)).collect::<Vec<_>>()
+            entries.into_iter().map(|(position, (key, ..))| (position, key)).collect::<Vec<_>>()
         };
         let all = keys("").await;
         assert!(all.len() > 2, "{file}: {all:?}");
@@ -192,20 +192,24 @@ async fn dumps_of_other_stores_are_known_by_their_first_bytes() {
 async fn what_is_wrong_is_named_with_its_line() {
     let long = format!("key,value\na,b\nc,\"{}", "x,y\n".repeat(3 << 20));
     for (name, file, part) in [
-        ("a.csv", "a,b\nc,d\n", "line 1: no column is called key, but these: a, b"),
+        ("a.csv", "a,b\nc,d\n", "line 1: no column is called key; the columns are: a, b"),
         ("a.csv", "", "is empty"),
         ("a.csv", "key,value\na,b\nc\n", "line 3: there is no value"),
-        ("a.csv", "key,value\na,b\n\nc,d,e\n", "line 4: it has 3 cells for 2 columns"),
-        ("a.csv", "key,value\na,b\nc,\"d\ne,f\n", "line 3: a quote that opens there is never closed"),
-        ("a.csv", &long, "line 3: it goes on without end: a quote"),
-        ("a.jsonl", "{\"key\":\"a\",\"value\":\"b\"}\n{\"op\":\"del\",\"key\":\"a\"}\n", "line 2: it deletes a key"),
-        ("a.jsonl", "put a b\ndel a\n", "line 2: it deletes a key"),
+        ("a.csv", "key,value\na,b\n\nc,d,e\n", "line 4: the row has 3 cells for 2 columns"),
+        ("a.csv", "key,value\na,b\nc,\"d\ne,f\n", "line 3: a quote in this row is never closed"),
+        ("a.csv", &long, "line 3: the record is too long: a quote"),
+        (
+            "a.jsonl",
+            "{\"key\":\"a\",\"value\":\"b\"}\n{\"op\":\"del\",\"key\":\"a\"}\n",
+            "line 2: the line deletes a key",
+        ),
+        ("a.jsonl", "put a b\ndel a\n", "line 2: the line deletes a key"),
         ("a.json", "[{\"key\":\"a\",\"value\":\"b\"},\n{\"key\":\"a\"}]", "line 2: value is missing"),
         ("a.json", "[{\"key\":\"a\",\"value\":\"b\"},\n{\"key\":a}]", "line 2: not JSON: expected value at column 8"),
-        ("a.json", "[{\"key\":\"a\",\"value\":\"b\"}]\n[]\n", "line 1: more stands behind the list"),
+        ("a.json", "[{\"key\":\"a\",\"value\":\"b\"}]\n[]\n", "line 1: unexpected data after the array"),
         ("a.json", "[1]", "line 1: not JSON"),
         ("a.xlsx", "PK\x03\x04", "save the sheet as CSV"),
-        ("a.backup", "key,value", "does not tell its format"),
+        ("a.backup", "key,value", "cannot infer the format"),
     ] {
         let why = found(name, file.as_bytes(), "").await.unwrap_err();
         assert!(why.contains(part), "{name} {file:.60}: {why}");

@@ -1,8 +1,8 @@
-//! Text of spreadsheets for a parser of tables: decoded to UTF-8, with the line on which each record begins.
+//! Decodes a file to UTF-8 for the CSV and JSON parsers, and tracks the line on which each record begins.
 //!
-//! Invariants: no character is replaced or left out but a byte-order mark.
+//! Invariants: decoding is lossless; only a byte-order mark is removed.
 //!
-//! Not here: text that is read line by line (lines), cells (table).
+//! Not here: line-by-line input (`io::lines`), parsing cells (`table`).
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -12,61 +12,62 @@ use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 use crate::io::lines;
 
-/// Read at a time, and looked at to find out how a file is written.
+/// The size of each read, and of the sample from which the file's layout is detected.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A largest key and value with every character quoted, and other columns.
+/// Maximum record size: the largest key and value with every character escaped, plus other columns.
 const RECORD_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) as u64;
 
-/// A record of its own behind the last one: it comes as part of another where a quote was never closed.
+/// A sentinel record appended to the input. If it ends up inside another record, a quote was never closed.
 pub(super) const END: &str = "\0";
 
-/// See the module.
+/// A reader that decodes its source and maps byte offsets to line numbers.
 pub(super) struct Text<R> {
     source: R,
     decoder: Option<Decoder>,
-    /// What was decoded and not taken.
+    /// The current block of decoded text.
     ready: Vec<u8>,
-    /// How much of that was taken.
+    /// The number of bytes consumed from `ready`.
     taken: usize,
-    /// Whether the source and [`END`] are in there.
+    /// Whether `ready` holds the end of the source, followed by [`END`].
     is_over: bool,
-    /// Taken in all.
-    given: u64,
-    /// How much may be given in all, since a record began.
-    allowed: u64,
-    lines: Starts,
-    blanks: Option<Blanks>,
+    /// The total number of bytes consumed.
+    consumed: u64,
+    /// The offset beyond which the current record is too long.
+    limit: u64,
+    lines: LineStarts,
+    spaces: Option<SpaceFilter>,
 }
 
-/// Blanks behind separators, as people type them: they belong to no cell, and would hide that one is quoted.
-struct Blanks {
+/// Removes spaces after separators in hand-written files. They are not part of a cell, and would hide its opening
+/// quote.
+struct SpaceFilter {
     separator: u8,
     is_quoted: bool,
     follows: bool,
 }
 
-impl Blanks {
+impl SpaceFilter {
     fn keeps(&mut self, byte: u8) -> bool {
         if self.follows && byte == b' ' {
             return false;
         }
-        // A quote within quotes comes twice.
+        // An escaped quote is doubled, so it toggles the state twice.
         self.is_quoted ^= byte == b'"';
         self.follows = byte == self.separator && !self.is_quoted;
         true
     }
 }
 
-/// Where lines begin that hold something.
+/// The byte offsets and numbers of non-empty lines.
 #[derive(Default)]
-struct Starts {
+struct LineStarts {
     found: VecDeque<(u64, u64)>,
     ended: u64,
     last: Option<u8>,
 }
 
-impl Starts {
+impl LineStarts {
     fn see(&mut self, at: u64, byte: u8) {
         let is_end = matches!(byte, b'\r' | b'\n');
         let begins = self.last.is_none_or(|last| matches!(last, b'\r' | b'\n'));
@@ -80,12 +81,13 @@ impl Starts {
 }
 
 impl<R: Read> Text<R> {
-    /// Finds out how the text is encoded, unless that is said.
+    /// Starts decoding. Detects the encoding unless one is given.
     pub(super) fn new(source: R, encoding: Option<&'static Encoding>) -> io::Result<Self> {
-        let lines = Starts::default();
-        let (ready, blanks) = (Vec::new(), None);
+        let lines = LineStarts::default();
+        let ready = Vec::new();
+        let spaces = None;
         let mut text =
-            Self { source, decoder: None, ready, taken: 0, is_over: false, given: 0, allowed: 0, lines, blanks };
+            Self { source, decoder: None, ready, taken: 0, is_over: false, consumed: 0, limit: 0, lines, spaces };
         let start = text.raw()?;
         let marked = match lines::Encoding::of(&start) {
             lines::Encoding::Utf8 => None,
@@ -111,21 +113,19 @@ impl<R: Read> Text<R> {
         self.ready.clear();
         self.taken = 0;
         if let Some(decoder) = &mut self.decoder {
-            let most = decoder.max_utf8_buffer_length_without_replacement(raw.len()).unwrap_or(4 * raw.len());
-            let mut decoded = String::with_capacity(most);
+            let capacity = decoder.max_utf8_buffer_length_without_replacement(raw.len()).unwrap_or(4 * raw.len());
+            let mut decoded = String::with_capacity(capacity);
             let (result, _) = decoder.decode_to_string_without_replacement(raw, &mut decoded, self.is_over);
             if result != DecoderResult::InputEmpty {
                 let name = decoder.encoding().name();
-                return Err(unreadable(&format!(
-                    "it is not {name} throughout: save it as UTF-8, or name its --encoding"
-                )));
+                return Err(unreadable(&format!("the file is not valid {name}: save it as UTF-8, or pass --encoding")));
             }
             self.ready = decoded.into_bytes();
         } else {
             self.ready.extend_from_slice(raw);
         }
-        if let Some(blanks) = &mut self.blanks {
-            self.ready.retain(|byte| blanks.keeps(*byte));
+        if let Some(spaces) = &mut self.spaces {
+            self.ready.retain(|byte| spaces.keeps(*byte));
         }
         if self.is_over {
             self.ready.extend_from_slice(format!("\n{END}").as_bytes());
@@ -133,53 +133,54 @@ impl<R: Read> Text<R> {
         Ok(())
     }
 
-    /// The beginning of what was not taken yet.
+    /// Returns the buffered text that has not been consumed.
     pub(super) fn start(&self) -> &[u8] {
         self.ready.get(self.taken..).unwrap_or_default()
     }
 
-    /// The line of what was given last.
+    /// Returns the line number at the last byte consumed.
     pub(super) fn line(&mut self) -> u64 {
-        self.line_at(self.given.saturating_sub(1))
+        self.line_at(self.consumed.saturating_sub(1))
     }
 
-    /// Leaves out some of it, before anything was given: places count from behind it.
+    /// Skips bytes before parsing starts. Offsets then count from the new position.
     pub(super) fn skip(&mut self, bytes: usize) {
         self.take(bytes);
-        self.given = 0;
+        self.consumed = 0;
         self.lines.found.clear();
     }
 
-    /// Leaves out the blanks behind separators from here on.
-    pub(super) fn skip_blanks(&mut self, separator: u8) {
-        let mut blanks = Blanks { separator, is_quoted: false, follows: false };
+    /// Removes spaces after separators in the rest of the input.
+    pub(super) fn skip_spaces(&mut self, separator: u8) {
+        let mut spaces = SpaceFilter { separator, is_quoted: false, follows: false };
         self.ready.drain(..self.taken);
         self.taken = 0;
-        self.ready.retain(|byte| blanks.keeps(*byte));
-        self.blanks = Some(blanks);
+        self.ready.retain(|byte| spaces.keeps(*byte));
+        self.spaces = Some(spaces);
     }
 
     fn take(&mut self, bytes: usize) {
         for byte in self.ready.iter().skip(self.taken).take(bytes) {
-            self.lines.see(self.given, *byte);
-            self.given += 1;
+            self.lines.see(self.consumed, *byte);
+            self.consumed += 1;
         }
         self.taken += bytes;
     }
 
-    /// Whether there is nothing behind a place.
-    pub(super) fn is_all_given(&self, place: u64) -> bool {
-        self.is_over && self.start().is_empty() && place >= self.given
+    /// Returns whether `position` is at the end of the input.
+    pub(super) fn is_end_at(&self, position: u64) -> bool {
+        self.is_over && self.start().is_empty() && position >= self.consumed
     }
 
-    /// A record begins somewhere in what was given or comes next.
+    /// Marks the start of a record, which resets the record size limit.
     pub(super) fn begin(&mut self) {
-        self.allowed = self.given + RECORD_BYTES_MAX;
+        self.limit = self.consumed + RECORD_BYTES_MAX;
     }
 
-    /// The line of the first character from a place on that ends no line. Places ascend.
-    pub(super) fn line_at(&mut self, place: u64) -> u64 {
-        while self.lines.found.front().is_some_and(|(at, _)| *at < place) {
+    /// Returns the number of the first non-empty line at or after `position`. Positions must not decrease between
+    /// calls.
+    pub(super) fn line_at(&mut self, position: u64) -> u64 {
+        while self.lines.found.front().is_some_and(|(at, _)| *at < position) {
             self.lines.found.pop_front();
         }
         self.lines.found.front().map_or(self.lines.ended + 1, |(_, line)| *line)
@@ -192,8 +193,8 @@ impl<R: Read> Read for Text<R> {
             let raw = self.raw()?;
             self.decode(&raw)?;
         }
-        if self.given > self.allowed {
-            return Err(unreadable("it goes on without end: a quote that opens there is never closed"));
+        if self.consumed > self.limit {
+            return Err(unreadable("the record is too long: a quote in this row is never closed"));
         }
         let count = self.start().len().min(buffer.len());
         buffer.iter_mut().zip(self.start()).for_each(|(to, from)| *to = *from);

@@ -1,52 +1,54 @@
-//! What would not work, counted by topic, with what to do about each.
+//! Collects the incompatibilities that `kvctl redis check` finds, with a count, examples and advice for each topic.
 
 use std::collections::BTreeMap;
 
 use kv_view::human;
 use serde_json::{Value, json};
 
-use crate::io::output::{Grid, Look, Tone, toned};
+use crate::io::output::{Grid, toned};
+use crate::io::style::{Style, Tone};
 
-/// Named of each topic.
-const EXAMPLES: usize = 3;
+/// Maximum number of examples per topic.
+const EXAMPLES_MAX: usize = 3;
 
-/// A kind of thing that would not work.
+/// A kind of incompatibility.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Topic {
-    /// For programs.
+    /// The stable identifier in JSON output.
     pub(super) id: &'static str,
     pub(super) what: &'static str,
-    /// What is counted of it; empty if nothing is.
+    /// The unit of the count; empty for a plain number.
     pub(super) unit: &'static str,
     pub(super) advice: &'static str,
 }
 
 impl Topic {
     pub(super) const KEY: Self =
-        Self::of_keys("key_size", "keys above 4 KiB", "shorten them, by a hash of the long part");
+        Self::of_keys("key_size", "keys above 4 KiB", "shorten them, for example by hashing the long part");
     pub(super) const STRING: Self =
-        Self::of_keys("string_size", "strings above 1 MiB", "compress them, or cut them into several keys");
+        Self::of_keys("string_size", "strings above 1 MiB", "compress them, or split them into several keys");
     pub(super) const ELEMENT: Self =
-        Self::of_keys("element_size", "elements above 1 MiB - 64 bytes", "compress them, or cut them into several");
+        Self::of_keys("element_size", "elements above 1 MiB - 64 bytes", "compress them, or split them into several");
     pub(super) const TYPE: Self =
-        Self::of_keys("module_type", "types of modules", "keep them in strings or hashes, or leave them on Redis");
+        Self::of_keys("module_type", "module types", "keep them in strings or hashes, or leave them on Redis");
     pub(super) const DATABASE: Self =
         Self::of_keys("database", "databases above 15", "move their keys to a free database from 0 to 15");
     pub(super) const EXPIRING_FIELDS: Self =
-        Self::of_keys("expiring_fields", "hashes with fields that expire", "give such fields keys of their own");
+        Self::of_keys("expiring_fields", "hashes with fields that expire", "store such fields as separate keys");
     pub(super) const EVICTION: Self = Self {
         id: "eviction",
         what: "an eviction policy",
         unit: "",
-        advice: "nothing is evicted here: give keys an expiry, or their keyspace a --max-age",
+        advice: "kv does not evict keys: give them a TTL, or set --max-age on their keyspace",
     };
     pub(super) const FUNCTIONS: Self =
-        Self { id: "functions", what: "libraries of functions", unit: "", advice: "send their code by EVAL" };
+        Self { id: "functions", what: "function libraries", unit: "", advice: "send their code with EVAL" };
     pub(super) const CLUSTER: Self = Self {
         id: "cluster",
         what: "cluster mode",
         unit: "",
-        advice: "check each primary, and import a dump of each with --typed --add: only single servers are followed",
+        advice: "check each primary, and import a dump of each with --typed --add: live imports need a standalone \
+         server",
     };
 
     const fn of_keys(id: &'static str, what: &'static str, advice: &'static str) -> Self {
@@ -54,7 +56,7 @@ impl Topic {
     }
 }
 
-/// How many of each topic, and the first ones.
+/// The count and first examples of each topic.
 #[derive(Debug, Default)]
 pub(super) struct Findings(BTreeMap<Topic, (u64, Vec<String>)>);
 
@@ -62,7 +64,7 @@ impl Findings {
     pub(super) fn add(&mut self, topic: Topic, count: u64, example: impl FnOnce() -> String) {
         let (all, examples) = self.0.entry(topic).or_default();
         *all = all.saturating_add(count);
-        examples.extend((examples.len() < EXAMPLES).then(example));
+        examples.extend((examples.len() < EXAMPLES_MAX).then(example));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -74,8 +76,8 @@ impl Findings {
         self.0.iter().map(one).collect()
     }
 
-    pub(super) fn render(&self, look: Look) -> String {
-        let mut grid = Grid::new(&["WOULD NOT WORK", ">COUNT", "SUCH AS", "_ADVICE=-"]);
+    pub(super) fn render(&self, style: Style) -> String {
+        let mut grid = Grid::new(&["UNSUPPORTED", ">COUNT", "EXAMPLES", "_ADVICE=-"]);
         for (topic, (count, examples)) in &self.0 {
             let count = match topic.unit {
                 "" => human::grouped(*count),
@@ -88,6 +90,6 @@ impl Findings {
                 topic.advice.into(),
             ]);
         }
-        grid.render(look)
+        grid.render(style)
     }
 }

@@ -1,6 +1,6 @@
-//! Going through the keys of another server, for types and sizes that have no room here.
+//! Scans an external Redis server for keys whose type or size kv does not support.
 //!
-//! Invariants: no command takes the server longer than going through [`ELEMENTS_MAX`] elements.
+//! Invariants: no command makes the server process more than [`ELEMENTS_MAX`] elements.
 
 use bytes::Bytes;
 use kv_client::Reply;
@@ -8,41 +8,42 @@ use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_view::human;
 
 use super::findings::{Findings, Topic};
-use crate::commands::data::redis::kind::{ELEMENT_BYTES_MAX, Kind};
+use crate::commands::data::redis::kind::{ELEMENT_BYTES_MAX, RedisType};
 use crate::commands::data::redis::replies::{bytes, count, items, page, refused, words};
-use crate::commands::data::redis::server::Server;
+use crate::commands::data::redis::server::RedisConnection;
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 use crate::io::values;
 
-/// Of one key that are looked at.
+/// Maximum number of elements checked per key.
 const ELEMENTS_MAX: u64 = 10_000;
-/// Elements that are read at once.
-const PAGE: u64 = 100;
-/// Characters of a key that is named.
-const SHOWN: usize = 24;
+/// Elements read per request.
+const PAGE_ELEMENTS: u64 = 100;
+/// Maximum number of characters shown of a key.
+const KEY_CHARS_MAX: usize = 24;
 
-/// Through all databases.
-pub(super) struct Walk<'a> {
-    pub(super) server: Server,
+/// The state of a scan over all databases.
+pub(super) struct SizeCheck<'a> {
+    pub(super) server: RedisConnection,
     pub(super) findings: &'a mut Findings,
     pub(super) progress: Progress,
-    /// Keys that were looked at.
+    /// The number of keys checked.
     pub(super) seen: u64,
-    /// Those of them whose elements were not all read.
+    /// The number of keys whose elements were only partly read.
     pub(super) sampled: u64,
 }
 
-impl Walk<'_> {
+impl SizeCheck<'_> {
     pub(super) async fn database(&mut self, database: u64, keys_max: u64) -> Result<(), Failure> {
-        // The first one is chosen already, and a server in cluster mode knows no other.
+        // Database 0 is selected by default, and is the only one in cluster mode.
         if database != 0 {
-            self.server.ask(words!["SELECT", database.to_string()]).await?;
+            self.server.call(words!["SELECT", database.to_string()]).await?;
         }
-        let (mut cursor, before) = (Some(Bytes::from("0")), self.seen);
+        let mut cursor = Some(Bytes::from("0"));
+        let before = self.seen;
         while let Some(at) = cursor.filter(|_| self.seen - before < keys_max) {
             let (next, keys) =
-                page(&self.server.ask(words!["SCAN", at, "COUNT", keys_max.min(500).to_string()]).await?);
+                page(&self.server.call(words!["SCAN", at, "COUNT", keys_max.min(500).to_string()]).await?);
             cursor = next;
             self.keys(database, &keys).await?;
             self.seen += keys.len() as u64;
@@ -52,20 +53,21 @@ impl Walk<'_> {
     }
 
     async fn keys(&mut self, database: u64, keys: &[Bytes]) -> Result<(), Failure> {
-        let kinds = self.server.ask_all(&keys.iter().map(|key| words!["TYPE", key]).collect::<Vec<_>>()).await?;
+        let kinds = self.server.pipeline(&keys.iter().map(|key| words!["TYPE", key]).collect::<Vec<_>>()).await?;
         let mut known = Vec::new();
         for (key, kind) in keys.iter().zip(kinds) {
             if key.len() > KEY_BYTES_MAX {
                 self.findings.add(Topic::KEY, 1, || example(database, key, &human::size(key.len() as u64)));
             }
             let name = bytes(&allowed(kind)?);
-            match Kind::named(&name) {
+            match RedisType::named(&name) {
                 Some(kind) => known.push((key, kind)),
                 None if name == "none" => {}
                 None => self.findings.add(Topic::TYPE, 1, || example(database, key, &values::show(&name))),
             }
         }
-        let sizes = self.server.ask_all(&known.iter().map(|(key, kind)| kind.measure(key)).collect::<Vec<_>>()).await?;
+        let sizes =
+            self.server.pipeline(&known.iter().map(|(key, kind)| kind.measure(key)).collect::<Vec<_>>()).await?;
         let mut collections = Vec::new();
         for ((key, kind), size) in known.into_iter().zip(sizes) {
             let size = count(&allowed(size)?).unwrap_or(0);
@@ -78,13 +80,13 @@ impl Walk<'_> {
         self.collections(database, collections).await
     }
 
-    /// Most take less memory in all than one element may have; only the others are read.
-    async fn collections(&mut self, database: u64, all: Vec<(&Bytes, &Kind, u64)>) -> Result<(), Failure> {
+    /// Checks element sizes. Skips collections whose total memory is below the limit for one element, which most are.
+    async fn collections(&mut self, database: u64, all: Vec<(&Bytes, &RedisType, u64)>) -> Result<(), Failure> {
         let (short, mut suspects): (Vec<_>, Vec<_>) = all.into_iter().partition(|(.., size)| *size <= ELEMENTS_MAX);
         self.sampled += suspects.len() as u64;
-        let asked: Vec<_> = short.iter().map(|(key, ..)| words!["MEMORY", "USAGE", key, "SAMPLES", "0"]).collect();
+        let request: Vec<_> = short.iter().map(|(key, ..)| words!["MEMORY", "USAGE", key, "SAMPLES", "0"]).collect();
         let is_small = |memory: &Reply| count(memory).is_some_and(|bytes| bytes < ELEMENT_BYTES_MAX as u64);
-        let weighed = short.into_iter().zip(self.server.ask_all(&asked).await?);
+        let weighed = short.into_iter().zip(self.server.pipeline(&request).await?);
         suspects.extend(weighed.filter(|(_, memory)| !is_small(memory)).map(|(one, _)| one));
         for (key, kind, _) in suspects {
             if let Some(size) = self.too_large(key, kind).await? {
@@ -94,9 +96,10 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// The size of the first element that is.
-    async fn too_large(&mut self, key: &Bytes, kind: &Kind) -> Result<Option<usize>, Failure> {
-        let (mut cursor, mut read) = (Some(Bytes::from(if kind.name == "stream" { "-" } else { "0" })), 0);
+    /// Returns the size of the first oversized element, if any.
+    async fn too_large(&mut self, key: &Bytes, kind: &RedisType) -> Result<Option<usize>, Failure> {
+        let mut cursor = Some(Bytes::from(if kind.name == "stream" { "-" } else { "0" }));
+        let mut read = 0;
         while let Some(at) = cursor.filter(|_| read < ELEMENTS_MAX) {
             let (next, sizes) = self.elements(key, kind, &at, read).await?;
             if let Some(size) = sizes.iter().find(|size| **size > ELEMENT_BYTES_MAX) {
@@ -107,23 +110,23 @@ impl Walk<'_> {
         Ok(None)
     }
 
-    /// Where to go on, and the sizes of a page of elements. A key that has become something else has none.
+    /// Returns the next cursor and the sizes of one page of elements. The page is empty if the key's type has changed.
     async fn elements(
         &mut self,
         key: &Bytes,
-        kind: &Kind,
+        kind: &RedisType,
         at: &Bytes,
         read: u64,
     ) -> Result<(Option<Bytes>, Vec<usize>), Failure> {
-        let most = PAGE.to_string();
-        let (command, together) = match kind.name {
+        let limit = PAGE_ELEMENTS.to_string();
+        let (command, width) = match kind.name {
             "list" => {
-                let asked = words!["LRANGE", key, read.to_string(), (read + PAGE - 1).to_string()];
-                let found = allowed(self.server.try_ask(asked).await?)?;
+                let request = words!["LRANGE", key, read.to_string(), (read + PAGE_ELEMENTS - 1).to_string()];
+                let found = allowed(self.server.try_call(request).await?)?;
                 return Ok((items(&found).last().map(|_| at.clone()), items(&found).iter().map(length).collect()));
             }
             "stream" => {
-                let found = allowed(self.server.try_ask(words!["XRANGE", key, at, "+", "COUNT", most]).await?)?;
+                let found = allowed(self.server.try_call(words!["XRANGE", key, at, "+", "COUNT", limit]).await?)?;
                 let last = items(&found).last().and_then(|entry| items(entry).first());
                 return Ok((
                     last.map(|id| [b"(", &*bytes(id)].concat().into()),
@@ -134,12 +137,12 @@ impl Walk<'_> {
             "zset" => ("ZSCAN", 2),
             _ => ("SSCAN", 1),
         };
-        let (next, found) = page(&allowed(self.server.try_ask(words![command, key, at, "COUNT", most]).await?)?);
-        Ok((next, found.chunks(together).map(|parts| parts.iter().map(Bytes::len).sum()).collect()))
+        let (next, found) = page(&allowed(self.server.try_call(words![command, key, at, "COUNT", limit]).await?)?);
+        Ok((next, found.chunks(width).map(|parts| parts.iter().map(Bytes::len).sum()).collect()))
     }
 }
 
-/// What may not be read cannot be called fine.
+/// Fails on `NOPERM`, because unreadable keys cannot be reported as compatible.
 fn allowed(reply: Reply) -> Result<Reply, Failure> {
     if let Reply::Error(text) = &reply
         && text.starts_with("NOPERM")
@@ -149,12 +152,12 @@ fn allowed(reply: Reply) -> Result<Reply, Failure> {
     Ok(reply)
 }
 
-/// Of all strings in it.
+/// Returns the total length of the strings in a reply.
 fn length(reply: &Reply) -> usize {
     bytes(reply).len() + items(reply).iter().map(length).sum::<usize>()
 }
 
 fn example(database: u64, key: &[u8], about: &str) -> String {
-    let place = if database == 0 { String::new() } else { format!(", database {database}") };
-    format!("{} ({about}{place})", values::shorten(&values::show(key), SHOWN))
+    let location = if database == 0 { String::new() } else { format!(", database {database}") };
+    format!("{} ({about}{location})", values::shorten(&values::show(key), KEY_CHARS_MAX))
 }

@@ -1,17 +1,18 @@
-//! What a server sends to its replicas, as commands that a client may send.
+//! Classifies the commands of a Redis replication stream, and rewrites them as commands that a client may send.
 //!
-//! Not here: commands newer than Redis 7.2 (equivalents), sending them (writer), why moments are changed (held).
+//! Not here: commands newer than Redis 7.2 (`equivalents`), sending commands (`writer`), why expiry times are shifted
+//! (`deferred_expiry`).
 
 use bytes::Bytes;
 
+use super::deferred_expiry::DeferredExpiries;
 use super::equivalents::{Translation, translate};
-use super::held::Held;
 use crate::commands::data::redis::replies::{Words, words};
 
-/// What a command of the source means here.
+/// The meaning of a command in the replication stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Change {
-    /// It changes no key.
+pub(super) enum ReplicatedCommand {
+    /// A command that changes no key.
     None,
     Select(u64),
     Multi,
@@ -20,55 +21,56 @@ pub(super) enum Change {
     FlushAll,
     /// Function libraries were loaded. They belong to no database.
     LoadFunctions,
-    /// A command for the database that was selected.
+    /// A write to the selected database.
     Write(Words),
 }
 
-/// Tells them apart; names are in capitals afterwards.
-pub(super) fn classify(mut words: Words) -> Change {
-    let Some(name) = words.first_mut() else { return Change::None };
+/// Classifies a command and converts its name to upper case.
+pub(super) fn classify(mut words: Words) -> ReplicatedCommand {
+    let Some(name) = words.first_mut() else { return ReplicatedCommand::None };
     *name = name.to_ascii_uppercase().into();
     match &*name.clone() {
-        b"PING" | b"REPLCONF" | b"PUBLISH" | b"SPUBLISH" | b"SCRIPT" => Change::None,
-        b"SELECT" => Change::Select(words.get(1).and_then(|number| parsed(number)).unwrap_or(u64::MAX)),
-        b"MULTI" => Change::Multi,
-        b"EXEC" => Change::Exec,
-        b"FLUSHDB" => Change::FlushDatabase,
-        b"FLUSHALL" => Change::FlushAll,
+        b"PING" | b"REPLCONF" | b"PUBLISH" | b"SPUBLISH" | b"SCRIPT" => ReplicatedCommand::None,
+        b"SELECT" => ReplicatedCommand::Select(words.get(1).and_then(|number| parsed(number)).unwrap_or(u64::MAX)),
+        b"MULTI" => ReplicatedCommand::Multi,
+        b"EXEC" => ReplicatedCommand::Exec,
+        b"FLUSHDB" => ReplicatedCommand::FlushDatabase,
+        b"FLUSHALL" => ReplicatedCommand::FlushAll,
         b"FUNCTION" => match words.get(1).map(|word| word.to_ascii_uppercase()).as_deref() {
-            Some(b"DELETE" | b"FLUSH") => Change::None,
-            Some(_) | None => Change::LoadFunctions,
+            Some(b"DELETE" | b"FLUSH") => ReplicatedCommand::None,
+            Some(_) | None => ReplicatedCommand::LoadFunctions,
         },
-        _ => Change::Write(words),
+        _ => ReplicatedCommand::Write(words),
     }
 }
 
-/// The commands to send in the place of a write, with their expiry times held back.
-pub(super) fn rewritten(words: Words, database: u64, held: &mut Held, now_ms: u64) -> Translation {
+/// Returns the commands that replace a write, with their expiry times deferred.
+pub(super) fn rewritten(words: Words, database: u64, expiries: &mut DeferredExpiries, now_ms: u64) -> Translation {
     let Translation { commands, losses } = translate(words);
-    let commands = commands.into_iter().map(|words| with_held_expiry(words, database, held, now_ms)).collect();
+    let commands = commands.into_iter().map(|words| with_deferred_expiry(words, database, expiries, now_ms)).collect();
     Translation { commands, losses }
 }
 
-fn with_held_expiry(words: Words, database: u64, held: &mut Held, now_ms: u64) -> Words {
+fn with_deferred_expiry(words: Words, database: u64, expiries: &mut DeferredExpiries, now_ms: u64) -> Words {
     let [name, key, rest @ ..] = words.as_slice() else { return words };
-    let mut hold =
-        |unit: &[u8], amount: &Bytes| Some(held.hold(database, key, moment(unit, amount, now_ms)?).to_string());
+    let mut defer =
+        |unit: &[u8], amount: &Bytes| Some(expiries.defer(database, key, expiry_ms(unit, amount, now_ms)?).to_string());
     let changed = match (&**name, rest) {
-        // Conditions are left out: a command is sent on only if they held. Times from now come from servers before Redis 7.
+        // Conditions are dropped, since a command is replicated only if they held. Servers before Redis 7 send relative
+        // times.
         (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT", [amount, ..]) => {
-            hold(name, amount).map(|at| words!["PEXPIREAT", key, at])
+            defer(name, amount).map(|at| words!["PEXPIREAT", key, at])
         }
-        (b"SETEX" | b"PSETEX", [amount, value]) => hold(name, amount).map(|at| words!["SET", key, value, "PXAT", at]),
+        (b"SETEX" | b"PSETEX", [amount, value]) => defer(name, amount).map(|at| words!["SET", key, value, "PXAT", at]),
         (b"SET", [value, unit, amount]) => {
-            hold(unit, amount).map(|at| vec![name.clone(), key.clone(), value.clone(), "PXAT".into(), at.into()])
+            defer(unit, amount).map(|at| vec![name.clone(), key.clone(), value.clone(), "PXAT".into(), at.into()])
         }
         (b"RENAME" | b"RENAMENX" | b"COPY", [to, ..]) => {
-            held.pass_on(database, key, to);
+            expiries.pass_on(database, key, to);
             None
         }
         (b"DEL" | b"UNLINK", _) => {
-            words.iter().skip(1).for_each(|key| held.forget(database, key));
+            words.iter().skip(1).for_each(|key| expiries.forget(database, key));
             None
         }
         _ => None,
@@ -76,8 +78,8 @@ fn with_held_expiry(words: Words, database: u64, held: &mut Held, now_ms: u64) -
     changed.unwrap_or(words)
 }
 
-/// In milliseconds since 1970; None if the word names no unit of expiry.
-fn moment(unit: &[u8], amount: &[u8], now_ms: u64) -> Option<u64> {
+/// Converts an expiry argument to Unix milliseconds. Returns `None` if `unit` is not an expiry command or option.
+fn expiry_ms(unit: &[u8], amount: &[u8], now_ms: u64) -> Option<u64> {
     let (factor, from) = match unit.to_ascii_uppercase().as_slice() {
         b"EX" | b"EXPIRE" | b"SETEX" => (1000, now_ms),
         b"PX" | b"PEXPIRE" | b"PSETEX" => (1, now_ms),
@@ -88,7 +90,7 @@ fn moment(unit: &[u8], amount: &[u8], now_ms: u64) -> Option<u64> {
     Some(from.saturating_add_signed(parsed::<i64>(amount)?.saturating_mul(factor)))
 }
 
-/// Whether a write of this database also reads or changes another one.
+/// Returns whether a write of this database also reads or changes another one.
 pub(super) fn spans_databases(words: &[Bytes], database: u64) -> bool {
     match words.first().map(|name| &**name) {
         Some(b"MOVE" | b"SWAPDB") => true,
@@ -109,14 +111,14 @@ mod tests {
     use super::*;
 
     fn sent(line: &'static str) -> String {
-        let words = rewritten(line.split(' ').map(Bytes::from).collect(), 0, &mut Held::default(), 5000);
+        let words = rewritten(line.split(' ').map(Bytes::from).collect(), 0, &mut DeferredExpiries::default(), 5000);
         let words = words.commands.concat();
         words.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn every_way_to_expire_becomes_a_moment_that_is_held_back() {
-        let at = Held::default().hold(0, b"k", 7000);
+        let at = DeferredExpiries::default().defer(0, b"k", 7000);
         for line in ["SET k v ex 2", "SET k v NX PXAT 7000", "SETEX k 2 v", "PSETEX k 2000 v", "MSETEX 1 k v XX EXAT 7"]
         {
             assert_eq!(sent(line), format!("SET k v PXAT {at}"));

@@ -1,61 +1,64 @@
-//! The end of following: the server's writes are paused, the last ones are brought, and keys are counted on both sides.
+//! The cut-over of a live Redis migration: pauses the source's writes, applies the last changes, and compares key
+//! counts.
 //!
-//! Invariants: the server stays paused only if applications may move; then no write has reached it since the last one that is here.
+//! Invariants: the source stays paused only if applications can safely switch, which requires that it has accepted no
+//! write since the last replicated one.
 
 use std::time::Duration;
 
+use kv_proto::timestamp;
 use kv_view::human;
 
 use super::follow::Follower;
-use super::report::{End, Report};
+use super::report::{CutOverResult, Report};
 use super::writer::Writer;
 use crate::commands::data::redis::address::Address;
 use crate::commands::data::redis::replies::{Scan, words};
-use crate::commands::data::redis::server::Server;
+use crate::commands::data::redis::server::RedisConnection;
 use crate::context::Context;
 use crate::io::exit::Failure;
 use crate::io::lifetime::millis;
 use crate::io::progress::Progress;
 
-/// Time to move applications, unless somebody names another.
-const PAUSE: Duration = Duration::from_secs(600);
+/// The default of `--pause`: the time that the user has to switch applications.
+const DEFAULT_PAUSE_DURATION: Duration = Duration::from_secs(600);
 
-/// What somebody asked of it.
+/// The values of `--pause` and `--incomplete`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct CutOverOptions {
     pub(super) pause: Option<Duration>,
     pub(super) may_be_incomplete: bool,
 }
 
-/// Cuts over, unless something is missing.
+/// Performs the cut-over, unless data is missing and `--incomplete` is not set.
 pub(super) async fn run(
     context: &Context,
     address: &Address,
-    mut server: Server,
+    mut server: RedisConnection,
     mut follower: Follower<'_>,
-    terms: Terms,
+    options: CutOverOptions,
 ) -> Result<Report, Failure> {
     let progress = Progress::endless(&context.output);
-    follower.writer.report.end = Some(End { source: address.to_string(), ..End::default() });
-    if !(follower.writer.report.is_whole() || terms.may_be_incomplete) {
-        follower.held.release(&mut follower.writer, &progress).await?;
+    follower.writer.report.end = Some(CutOverResult { source: address.to_string(), ..CutOverResult::default() });
+    if !(follower.writer.report.is_complete() || options.may_be_incomplete) {
+        follower.expiries.release(&mut follower.writer, &progress).await?;
         return Ok(follower.writer.report);
     }
     context.if_stopped(
-        Failure::interrupted(format!("interrupted in the cut-over: writes at {address} may be paused"))
-            .advise("send it CLIENT UNPAUSE, and begin again with --overwrite"),
+        Failure::interrupted(format!("interrupted during the cut-over: writes at {address} may be paused"))
+            .advise("send it CLIENT UNPAUSE, and start again with --overwrite"),
     );
-    let length = terms.pause.unwrap_or(PAUSE);
+    let length = options.pause.unwrap_or(DEFAULT_PAUSE_DURATION);
     pause(&mut server, length).await?;
     let until = async {
-        follower.reach(&mut server, "writes are paused, bringing the last ones", &progress).await?;
+        follower.reach(&mut server, "writes are paused, applying the last changes", &progress).await?;
         compare(address, &mut server, &mut follower.writer, &progress).await?;
-        follower.held.release(&mut follower.writer, &progress).await?;
-        if !(follower.writer.report.is_whole() || terms.may_be_incomplete) {
+        follower.expiries.release(&mut follower.writer, &progress).await?;
+        if !(follower.writer.report.is_complete() || options.may_be_incomplete) {
             return Ok(None);
         }
         // The other connection may have been idle for longer than the server allows.
-        let mut server = Server::connect(address, context.global.timeout).await?;
+        let mut server = RedisConnection::connect(address, context.global.timeout).await?;
         prolong(&mut server, &mut follower, length, &progress).await.map(Some)
     };
     let until = until.await;
@@ -67,65 +70,68 @@ pub(super) async fn run(
     Ok(report)
 }
 
-async fn pause(server: &mut Server, length: Duration) -> Result<(), Failure> {
-    server.ask(words!["CLIENT", "PAUSE", millis(length).to_string(), "WRITE"]).await.map(drop)
+async fn pause(server: &mut RedisConnection, length: Duration) -> Result<(), Failure> {
+    server.call(words!["CLIENT", "PAUSE", millis(length).to_string(), "WRITE"]).await.map(drop)
 }
 
 async fn unpause(address: &Address, within: Duration) -> Result<(), Failure> {
-    let done = async { Server::connect(address, within).await?.ask(words!["CLIENT", "UNPAUSE"]).await };
+    let done = async { RedisConnection::connect(address, within).await?.call(words!["CLIENT", "UNPAUSE"]).await };
     done.await.map(drop).map_err(|failure| {
         failure.advise(format!(
-            "writes at {address} may still be paused: send it CLIENT UNPAUSE, and begin again with --overwrite"
+            "writes at {address} may still be paused: send it CLIENT UNPAUSE, and start again with --overwrite"
         ))
     })
 }
 
-/// Neither side lets a key expire meanwhile, so the counts are equal if nothing is missing.
+/// Records the key counts of both sides. Neither side expires keys meanwhile, so the counts match unless keys are
+/// missing.
 async fn compare(
     address: &Address,
-    server: &mut Server,
+    server: &mut RedisConnection,
     writer: &mut Writer<'_>,
     progress: &Progress,
 ) -> Result<(), Failure> {
-    let mut there = server.info("keyspace").await?.databases();
-    there.retain(|database, _| address.means(*database));
+    let mut source = server.info("keyspace").await?.databases();
+    source.retain(|database, _| address.includes(*database));
     for database in writer.claimed() {
-        there.entry(database).or_default();
+        source.entry(database).or_default();
     }
-    for (database, there) in there {
-        let (redis, mut here) = (writer.redis(database), 0);
+    for (database, source) in source {
+        let redis = writer.redis(database);
+        let mut target = 0;
         // DBSIZE only estimates large databases.
         let mut scan = Scan::new(&redis, "*");
         while writer.takes(database)
             && let Some(keys) = scan.next().await?
         {
-            here += keys.len() as u64;
+            target += keys.len() as u64;
             progress.set(
                 0,
-                format!("writes are paused, counting the keys of database {database}: {}", human::grouped(here)),
+                format!("writes are paused, counting the keys of database {database}: {}", human::grouped(target)),
             );
         }
-        writer.report.end.get_or_insert_default().counts.insert(database, (there, here));
+        writer.report.end.get_or_insert_default().counts.insert(database, (source, target));
     }
     Ok(())
 }
 
-/// Gives applications the whole length of the pause, and makes sure that it has held so far; tells when it ends.
+/// Restarts the pause at its full length and verifies that no write got through. Returns its end in Unix milliseconds.
 async fn prolong(
-    server: &mut Server,
+    server: &mut RedisConnection,
     follower: &mut Follower<'_>,
     length: Duration,
     progress: &Progress,
 ) -> Result<u64, Failure> {
-    let (until_ms, writes) = (human::now_ms().saturating_add(millis(length)), follower.writes);
+    let until_ms = timestamp::now_ms().saturating_add(millis(length));
+    let writes = follower.writes;
     pause(server, length).await?;
     follower.reach(server, "writes are paused", progress).await?;
     if follower.writes != writes {
         return Err(Failure::no(
             "PAUSE_ENDED",
-            "the server took writes in the cut-over: its pause ran out, or was ended",
+            "the server accepted writes during the cut-over: the pause expired or was lifted",
         )
-        .advise("begin again with --overwrite and a longer --pause"));
+        .advise("start again with --overwrite and a longer --pause"));
     }
     Ok(until_ms)
 }

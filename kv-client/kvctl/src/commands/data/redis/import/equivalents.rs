@@ -1,6 +1,8 @@
-//! Translates replicated writes that the cluster does not serve, mostly those of Redis 8 and Valkey 9, into commands that it serves.
+//! Translates replicated writes that the cluster does not serve, mostly those of Redis 8 and Valkey 9, into commands
+//! that it serves.
 //!
-//! For example, Redis 8 replicates `HINCRBYFLOAT h f 2.5` as `HSETEX h KEEPTTL FIELDS 1 f 12.5`, which becomes `HSET h f 12.5`.
+//! For example, Redis 8 replicates `HINCRBYFLOAT h f 2.5` as `HSETEX h KEEPTTL FIELDS 1 f 12.5`, which becomes `HSET h
+//! f 12.5`.
 //!
 //! Invariants:
 //! - conditions (`NX`, `IFEQ`, `FXX`) are dropped, because a primary replicates a conditional write only if it was applied
@@ -21,7 +23,7 @@ use crate::commands::data::redis::replies::{Words, words};
 
 const DELETE_ENTRIES_SCRIPT: &str = include_str!("delete_entries.lua");
 
-/// What replaces one replicated write.
+/// The replacement for one replicated write.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Translation {
     pub(super) commands: Vec<Words>,
@@ -45,7 +47,7 @@ pub(super) fn translate(words: Words) -> Translation {
     equivalent(&words).unwrap_or_else(|| Translation::of(words))
 }
 
-/// None if the command is sent unchanged.
+/// Returns the translation, or `None` if the command is sent unchanged.
 fn equivalent(words: &[Bytes]) -> Option<Translation> {
     let (name, arguments) = words.split_first()?;
     let (key, rest) = arguments.split_first()?;
@@ -84,7 +86,7 @@ fn has_oversized_pair(pairs: &[Bytes]) -> bool {
     pairs.as_chunks::<2>().0.iter().any(|[key, value]| key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX)
 }
 
-/// One SET for each key and value.
+/// Returns one SET for each key and value.
 fn set_strings(pairs: &[Bytes], options: &[Bytes]) -> Option<Translation> {
     let expiry = expiry_option(options)?;
     let mut translation = Translation::default();
@@ -129,7 +131,7 @@ fn restore(key: &Bytes, arguments: &[Bytes]) -> Option<Translation> {
     Some(translation)
 }
 
-/// The BITOP operators of Redis 8.2 as steps of AND, OR and XOR. None if the steps would need a temporary key.
+/// Returns the BITOP operators of Redis 8.2 as steps of AND, OR and XOR. None if the steps would need a temporary key.
 fn combine_bits(arguments: &[Bytes]) -> Option<Translation> {
     let [operator, target, sources @ ..] = arguments else { return None };
     let (first, others) = sources.split_first()?;
@@ -154,7 +156,8 @@ fn set_fields(key: &Bytes, arguments: &[Bytes]) -> Option<Translation> {
     Some(if has_expiry_time { translation.losing(reason::FIELD_EXPIRY, key) } else { translation })
 }
 
-/// Of the options of SET, MSETEX or HSETEX: `KEEPTTL`, a unit with its time, or nothing. None if an option is unknown.
+/// Extracts the expiry option of SET, MSETEX or HSETEX: `KEEPTTL`, a unit with its time, or nothing. Returns `None` if
+/// an option is unknown.
 fn expiry_option(mut options: &[Bytes]) -> Option<&[Bytes]> {
     let mut expiry: &[Bytes] = &[];
     while let Some(name) = options.first() {
@@ -173,7 +176,7 @@ fn expiry_option(mut options: &[Bytes]) -> Option<&[Bytes]> {
     Some(expiry)
 }
 
-/// XADD and XTRIM, whose options stand before the entry's id.
+/// Translates XADD and XTRIM, whose options precede the entry ID.
 fn add_or_trim(name: &Bytes, key: &Bytes, mut rest: &[Bytes]) -> Option<Translation> {
     let mut translation = Translation::default();
     let mut command = vec![name.clone(), key.clone()];
@@ -201,7 +204,8 @@ fn add_or_trim(name: &Bytes, key: &Bytes, mut rest: &[Bytes]) -> Option<Translat
             _ => break,
         }
     }
-    // A primary replaces `*` by the new entry's id. Redis 8.8 also replicates a duplicate that IDMP rejected, with its `*`.
+    // A primary replaces `*` by the new entry's id. Redis 8.8 also replicates a duplicate that IDMP rejected, with its
+    // `*`.
     if is_idempotent && rest.first().is_some_and(|id| id == "*") {
         return Some(translation);
     }
@@ -258,9 +262,10 @@ fn is(word: &[u8], keyword: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The commands, then the losses. LONG stands for an oversized key and HUGE for an oversized value.
+    /// Returns the commands, then the losses. LONG stands for an oversized key and HUGE for an oversized value.
     fn translated(line: &str) -> String {
-        let (long, huge) = ("k".repeat(KEY_BYTES_MAX + 1), "v".repeat(VALUE_BYTES_MAX + 1));
+        let long = "k".repeat(KEY_BYTES_MAX + 1);
+        let huge = "v".repeat(VALUE_BYTES_MAX + 1);
         let line = line.replace("LONG", &long).replace("HUGE", &huge);
         let Translation { commands, losses } = translate(line.split(' ').map(|word| word.to_owned().into()).collect());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

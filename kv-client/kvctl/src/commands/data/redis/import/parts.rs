@@ -1,29 +1,31 @@
-//! Commands in parts that one request can hold.
+//! Splits large Redis commands, such as an RPUSH of many elements, into parts that each fit in one request.
 
 use bytes::Bytes;
 
 use crate::commands::data::redis::replies::Words;
 
-/// Each may change a row in each of two trees, and a request changes at most 4,096.
+/// Maximum arguments per request. Each may change a row in two trees, and a request may change at most 4,096 rows.
 pub(super) const WORDS_MAX: usize = 1500;
-/// A request changes at most 4 MiB, and whole pages count.
+/// Maximum bytes per request. A request may change at most 4 MiB, and each changed page counts in full.
 pub(super) const BYTES_MAX: usize = 1 << 20;
-/// Elements in one part, which leaves a batch that is too large something to be halved by.
+/// Maximum elements per part. Small parts let the writer halve a batch that is too large.
 pub(super) const ELEMENTS_MAX: usize = 128;
 
 pub(super) fn bytes_of(words: &[Bytes]) -> usize {
     words.iter().map(Bytes::len).sum()
 }
 
-/// Commands that together do the same as this one, whose name is in capitals.
-pub(super) fn in_parts(mut words: Words) -> Vec<Words> {
+/// Splits a command into an equivalent sequence of smaller ones. Its name must be in upper case.
+pub(super) fn split_command(mut words: Words) -> Vec<Words> {
     let is_small = words.len() <= ELEMENTS_MAX && bytes_of(&words) <= BYTES_MAX;
-    let Some((head, together)) = shape(&words).filter(|(head, _)| !is_small && *head < words.len()) else {
+    let Some((head, width)) = shape(&words).filter(|(head, _)| !is_small && *head < words.len()) else {
         return vec![words];
     };
     let elements = words.split_off(head);
-    let (mut parts, mut count, mut bytes) = (Vec::<Words>::new(), 0, 0);
-    for element in elements.chunks(together) {
+    let mut parts = Vec::<Words>::new();
+    let mut count = 0;
+    let mut bytes = 0;
+    for element in elements.chunks(width) {
         (count, bytes) = (count + 1, bytes + bytes_of(element));
         match parts.last_mut().filter(|_| count <= ELEMENTS_MAX && bytes <= BYTES_MAX) {
             Some(part) => part.extend_from_slice(element),
@@ -36,7 +38,7 @@ pub(super) fn in_parts(mut words: Words) -> Vec<Words> {
     parts
 }
 
-/// How many words each part repeats, and how many make an element.
+/// Returns the number of leading words that each part repeats, and the number of words per element.
 fn shape(words: &[Bytes]) -> Option<(usize, usize)> {
     let is_option =
         |word: &&Bytes| ["NX", "XX", "GT", "LT", "CH"].iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()));
@@ -60,9 +62,10 @@ mod tests {
 
     #[test]
     fn each_part_repeats_the_options_and_keeps_pairs_together() {
-        let (head, pairs) = (words!["ZADD", "z", "gt"], (0..300).flat_map(|at| words![at.to_string(), "member"]));
+        let head = words!["ZADD", "z", "gt"];
+        let pairs = (0..300).flat_map(|at| words![at.to_string(), "member"]);
         let whole: Words = head.iter().cloned().chain(pairs).collect();
-        let parts = in_parts(whole.clone());
+        let parts = split_command(whole.clone());
         assert_eq!(parts.iter().map(Vec::len).collect::<Vec<_>>(), [259, 259, 91]);
         assert!(parts.iter().all(|part| part.starts_with(&head)));
         assert_eq!(parts.iter().flat_map(|part| &part[3..]).collect::<Vec<_>>(), whole[3..].iter().collect::<Vec<_>>());
@@ -71,6 +74,6 @@ mod tests {
     #[test]
     fn large_elements_go_alone() {
         let large = vec![0; BYTES_MAX - 100];
-        assert_eq!(in_parts(words!["RPUSH", "l", large, large, "small"]).len(), 2);
+        assert_eq!(split_command(words!["RPUSH", "l", large, large, "small"]).len(), 2);
     }
 }

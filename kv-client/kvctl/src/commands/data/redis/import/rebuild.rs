@@ -1,6 +1,7 @@
-//! The commands that rebuild a value of a snapshot or of `RESTORE`, and the parts of it that the cluster cannot store.
+//! Converts a value from an RDB snapshot or `RESTORE` into the Redis commands that recreate it, and finds the parts
+//! that the cluster cannot store.
 //!
-//! Not here: the value's format (kv-dumps), the key's expiry time (held).
+//! Not here: the RDB format (kv-dumps), expiry times (`deferred_expiry`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use super::report::reason;
 use crate::commands::data::redis::kind::ELEMENT_BYTES_MAX;
 use crate::commands::data::redis::replies::{Words, words};
 
-/// Why a key has no room here.
+/// Returns the reason why the cluster cannot store a key, if any.
 pub(super) fn obstacle(name: &[u8], value: &Typed) -> Option<&'static str> {
     let largest = match value {
         _ if name.len() > KEY_BYTES_MAX => return Some(reason::LARGE_KEY),
@@ -27,7 +28,7 @@ pub(super) fn obstacle(name: &[u8], value: &Typed) -> Option<&'static str> {
     (largest? > ELEMENT_BYTES_MAX).then_some("a key with an element above 1 MiB - 64 bytes")
 }
 
-/// The reasons for which a key is imported only in part.
+/// Returns the reasons for which a key is imported only in part.
 pub(super) fn losses(value: &Typed, had_idempotency: bool) -> impl Iterator<Item = &'static str> + use<> {
     loss(value).into_iter().chain(had_idempotency.then_some(reason::IDEMPOTENCY))
 }
@@ -41,7 +42,7 @@ fn loss(value: &Typed) -> Option<&'static str> {
     pending.any(|one| one.consumer.is_none()).then_some(reason::UNOWNED_PENDING)
 }
 
-/// The commands that create the key, which must not exist.
+/// Returns the commands that create the key, which must not exist.
 pub(super) fn commands(key: &Bytes, value: Typed) -> Vec<Words> {
     let (name, elements): (&'static str, Words) = match value {
         Typed::String(string) => ("SET", vec![string]),
@@ -58,7 +59,8 @@ pub(super) fn commands(key: &Bytes, value: Typed) -> Vec<Words> {
     Vec::from_iter((!elements.is_empty()).then(|| [name.into(), key.clone()].into_iter().chain(elements).collect()))
 }
 
-/// Only an entry that exists can be made pending, so those that are gone are there for a moment.
+/// Returns the commands that recreate a stream. Only an existing entry can be made pending, so deleted entries that are
+/// still pending are added temporarily.
 fn of_stream(key: &Bytes, stream: Stream) -> Vec<Words> {
     let first = stream.entries.first().map(|(id, _)| *id);
     let mut entries: BTreeMap<StreamId, Words> = stream.entries.into_iter().collect();
@@ -75,7 +77,9 @@ fn of_stream(key: &Bytes, stream: Stream) -> Vec<Words> {
         all.push([words!["XGROUP", "CREATE", key, group.name, group.last_id.to_string()], read].concat());
         all.extend(group.consumers.iter().map(|name| words!["XGROUP", "CREATECONSUMER", key, group.name, name]));
         all.extend(group.pending.into_iter().filter_map(|(id, pending)| {
-            let (id, at, times) = (id.to_string(), pending.delivered_ms.to_string(), pending.deliveries.to_string());
+            let id = id.to_string();
+            let at = pending.delivered_ms.to_string();
+            let times = pending.deliveries.to_string();
             Some(words![
                 "XCLAIM",
                 key,
@@ -99,7 +103,8 @@ fn of_stream(key: &Bytes, stream: Stream) -> Vec<Words> {
     }));
     let between = gone.iter().filter(|id| first.is_some_and(|first| **id > first));
     all.extend(between.map(|id| words!["XDEL", key, id.to_string()]));
-    let (last, deleted) = (stream.last_id.to_string(), stream.max_deleted_id.to_string());
+    let last = stream.last_id.to_string();
+    let deleted = stream.max_deleted_id.to_string();
     all.push(words!["XSETID", key, last, "ENTRIESADDED", stream.entries_added.to_string(), "MAXDELETEDID", deleted]);
     all
 }

@@ -1,9 +1,12 @@
-//! Being a replica of another server: its snapshot, then the bytes of its changes.
+//! Attaches to a Redis server as a replica (PSYNC), downloads its snapshot, and spools its replication stream to a
+//! file.
 //!
-//! Invariants: changes are taken off the connection as they come, however slowly they are applied, since a server drops a replica for
-//! which it has to keep too much; only what was applied is acknowledged.
+//! Invariants:
+//! - the stream is read as it arrives, however slowly it is applied, because Redis disconnects a replica whose output
+//!   buffer grows too large;
+//! - only applied offsets are acknowledged.
 //!
-//! Not here: what the changes mean (follow).
+//! Not here: applying the stream (`follow`).
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -18,50 +21,51 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, interval};
 
 use crate::commands::data::redis::replies::{refused, words};
-use crate::commands::data::redis::server::{PATIENCE, Server};
+use crate::commands::data::redis::server::{IO_TIMEOUT, RedisConnection};
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 
-/// As often as replicas of Redis do.
-const ACKNOWLEDGE_EVERY: Duration = Duration::from_secs(1);
+/// Interval between `REPLCONF ACK` messages, as for a Redis replica.
+const ACK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The version that Valkey is given for this replica. It selects the snapshot's format: RDB 80, whose types kv-dumps reads completely.
-/// Without a version Valkey 9 writes RDB 11, and fails at the first hash field with an expiry time.
+/// The version that Valkey is given for this replica. It selects the snapshot's format: RDB 80, whose types kv-dumps
+/// reads completely. Without a version Valkey 9 writes RDB 11, and fails at the first hash field with an expiry time.
 const VALKEY_VERSION: &str = "9.0.0";
 
-/// Taken out of the spool at once.
-const TAKEN_BYTES: u64 = 1 << 20;
+/// Bytes read from the spool at a time.
+const SPOOL_READ_BYTES: u64 = 1 << 20;
 
-/// A connection on which changes come.
+/// A connection that receives the replication stream.
 pub(super) struct Replica {
-    server: Server,
-    /// Where the snapshot stands among the bytes of all changes.
+    server: RedisConnection,
+    /// The replication offset of the snapshot.
     pub(super) offset: u64,
 }
 
 impl Replica {
-    /// Also gives the snapshot, in a file without a name.
-    pub(super) async fn attach(mut server: Server, progress: &Progress) -> Result<(Self, File), Failure> {
-        // Without this a server writes the snapshot to its own disk first. One that refuses it says why at the next command.
-        server.try_ask(words!["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
+    /// Starts a full resynchronization. Returns the connection, and the snapshot in an anonymous temporary file.
+    pub(super) async fn attach(mut server: RedisConnection, progress: &Progress) -> Result<(Self, File), Failure> {
+        // Enable diskless sync. If the server refuses, the next command reports why.
+        server.try_call(words!["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
         // A command of its own, because Redis refuses this option.
-        server.try_ask(words!["REPLCONF", "version", VALKEY_VERSION]).await?;
+        server.try_call(words!["REPLCONF", "version", VALKEY_VERSION]).await?;
         server.send(&[words!["PSYNC", "?", "-1"]]).await?;
-        let answer = line(&mut server, progress).await?;
-        let offset = answer.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
+        let reply = line(&mut server, progress).await?;
+        let offset = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
         let offset = offset.ok_or_else(|| {
-            refused(answer.trim_start_matches('-')).doing("attaching as a replica").advise(
-                "the user needs PSYNC and REPLCONF; where a provider allows no replicas, bring a dump with `kvctl import FILE --typed`",
+            refused(reply.trim_start_matches('-')).doing("attaching as a replica").advise(
+                "the user needs PSYNC and REPLCONF; if the provider allows no replicas, import a dump with \
+                 `kvctl import FILE --typed`",
             )
         })?;
-        let mut dump = tempfile::tempfile().map_err(no_room)?;
+        let mut dump = tempfile::tempfile().map_err(temp_file_failure)?;
         download(&mut server, &mut dump, progress)
             .await
             .map_err(|failure| failure.or_advise("the server's log says why it did not send the whole snapshot"))?;
         Ok((Self { server, offset }, dump))
     }
 
-    /// Fills the spool until the connection fails, which the spool then tells.
+    /// Fills the spool until the connection fails, then stores the error for the spool's reader.
     pub(super) async fn receive(self, spool: &Spool, applied: &Cell<u64>) {
         let Err(failure) = self.pass_on(spool, applied).await;
         spool.failure.replace(Some(failure));
@@ -69,23 +73,24 @@ impl Replica {
     }
 
     async fn pass_on(mut self, spool: &Spool, applied: &Cell<u64>) -> Result<Infallible, Failure> {
-        let (mut ticks, mut heard) = (interval(ACKNOWLEDGE_EVERY), Instant::now());
+        let mut ticks = interval(ACK_INTERVAL);
+        let mut last_received = Instant::now();
         // A server that is paused has no changes, but still pings its replicas.
-        while heard.elapsed() < PATIENCE {
-            spool.add(&self.server.input).map_err(no_room)?;
+        while last_received.elapsed() < IO_TIMEOUT {
+            spool.add(&self.server.input).map_err(temp_file_failure)?;
             self.server.input.clear();
             tokio::select! {
                 biased;
                 _ = ticks.tick() => self.server.send(&[words!["REPLCONF", "ACK", applied.get().to_string()]]).await?,
-                filled = self.server.fill() => heard = filled.map(|()| Instant::now())?,
+                filled = self.server.fill() => last_received = filled.map(|()| Instant::now())?,
             }
         }
-        Err(self.server.failed("it has said nothing for a minute"))
+        Err(self.server.failed("no data received for a minute"))
     }
 }
 
-/// The next one that is not empty: with empty ones a server shows that it is alive.
-async fn line(server: &mut Server, progress: &Progress) -> Result<String, Failure> {
+/// Reads the next non-empty line. The server sends empty lines as keepalives.
+async fn line(server: &mut RedisConnection, progress: &Progress) -> Result<String, Failure> {
     loop {
         progress.set(0, "waiting for the server's snapshot");
         let Some(end) = server.input.iter().position(|byte| *byte == b'\n') else {
@@ -99,46 +104,47 @@ async fn line(server: &mut Server, progress: &Progress) -> Result<String, Failur
     }
 }
 
-/// A snapshot begins with its length, or with a mark that also follows it; after that mark nothing comes until it is acknowledged.
-async fn download(server: &mut Server, dump: &mut File, progress: &Progress) -> Result<(), Failure> {
+/// Downloads the snapshot, which is either prefixed with its length or enclosed in an EOF marker. After the closing
+/// marker, the server sends nothing until the replica acknowledges.
+async fn download(server: &mut RedisConnection, dump: &mut File, progress: &Progress) -> Result<(), Failure> {
     let head = line(server, progress).await?;
     let (mark, length) =
         match (head.strip_prefix("$EOF:"), head.strip_prefix('$').and_then(|length| length.parse().ok())) {
             (Some(mark), _) => (mark.as_bytes(), usize::MAX),
             (None, Some(length)) => (&b""[..], length),
-            (None, None) => return Err(refused(head.trim_start_matches('-')).doing("getting the snapshot")),
+            (None, None) => return Err(refused(head.trim_start_matches('-')).doing("downloading the snapshot")),
         };
     let mut written = 0;
     loop {
         let part = server.input.split_to(server.input.len().saturating_sub(mark.len()).min(length - written));
-        dump.write_all(&part).map_err(no_room)?;
+        dump.write_all(&part).map_err(temp_file_failure)?;
         written += part.len();
         if written == length || (!mark.is_empty() && server.input == mark) {
             server.input.advance(mark.len());
             return Ok(());
         }
-        progress.set(0, format!("getting the snapshot: {}", human::size(written as u64)));
+        progress.set(0, format!("downloading the snapshot: {}", human::size(written as u64)));
         server.fill().await?;
     }
 }
 
-fn no_room(error: io::Error) -> Failure {
-    Failure::local("use a file in", &std::env::temp_dir(), &error).advise("TMPDIR names another folder")
+fn temp_file_failure(error: io::Error) -> Failure {
+    Failure::local("use a file in", &std::env::temp_dir(), &error).advise("set TMPDIR to use another directory")
 }
 
-/// Changes that have come and were not taken yet, in a file that is used from its beginning again whenever all were.
+/// A file-backed queue of unread replication data. The file is reused from its start whenever the queue is empty.
 pub(super) struct Spool {
     file: File,
     written: Cell<u64>,
     taken: Cell<u64>,
-    /// Why no more will come.
+    /// The error that ended the stream.
     failure: RefCell<Option<Failure>>,
     filled: Notify,
 }
 
 impl Spool {
     pub(super) fn new() -> Result<Self, Failure> {
-        let file = tempfile::tempfile().map_err(no_room)?;
+        let file = tempfile::tempfile().map_err(temp_file_failure)?;
         Ok(Self {
             file,
             written: Cell::new(0),
@@ -155,16 +161,16 @@ impl Spool {
         Ok(())
     }
 
-    /// Waits until there are bytes, and appends some. Nothing is lost if that is given up.
+    /// Waits for data and appends a chunk of it to `into`. Cancel-safe.
     pub(super) async fn take(&self, into: &mut BytesMut) -> Result<(), Failure> {
         while self.written.get() == 0 {
             self.failure.borrow().clone().map_or(Ok(()), Err)?;
             self.filled.notified().await;
         }
         // An incomplete command is parsed again from its start, so its buffer doubles to keep the total work linear.
-        let count = (self.written.get() - self.taken.get()).min(TAKEN_BYTES.max(into.len() as u64));
+        let count = (self.written.get() - self.taken.get()).min(SPOOL_READ_BYTES.max(into.len() as u64));
         let mut bytes = vec![0; count as usize];
-        self.file.read_exact_at(&mut bytes, self.taken.get()).map_err(no_room)?;
+        self.file.read_exact_at(&mut bytes, self.taken.get()).map_err(temp_file_failure)?;
         into.extend_from_slice(&bytes);
         self.taken.set(self.taken.get() + count);
         if self.taken == self.written {

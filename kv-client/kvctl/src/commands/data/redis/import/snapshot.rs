@@ -1,8 +1,8 @@
-//! The keys of a dump, as the commands that make them.
+//! Loads an RDB snapshot into the cluster's Redis databases by sending the commands that recreate each key.
 //!
-//! Invariants: a key is brought with all its elements or not at all.
+//! Invariants: a key is imported with all its elements or not at all.
 //!
-//! Not here: the format (kv-dumps), the commands for each type (rebuild).
+//! Not here: the RDB format (kv-dumps), the commands for each type (`rebuild`).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,30 +11,32 @@ use bytes::Bytes;
 use kv_dumps::DumpError;
 use kv_dumps::redis::{Key, Reader, Summary, Typed};
 use kv_proto::limits::EXPIRES_MS_MAX;
+use kv_proto::timestamp;
 use kv_view::human;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::held::Held;
+use super::deferred_expiry::DeferredExpiries;
 use super::rebuild::{commands, losses, obstacle};
 use super::report::reason;
-use super::writer::{Existing, Writer};
+use super::writer::{ExistingKeys, Writer};
 use crate::commands::data::redis::replies::words;
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 
-/// A page of keys ends once it takes this much memory. Each key is in memory whole, so only one page waits to be written.
+/// A page of keys ends once it takes this much memory. Each key is in memory whole, so only one page waits to be
+/// written.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// A dump that is read on a thread of its own.
-struct Reading<'a> {
+/// Parses a dump on a separate thread.
+struct DumpReader<'a> {
     /// Each key, and whether it is a stream that had idempotency state.
     pages: Receiver<Vec<(Key, bool)>>,
     reader: JoinHandle<Result<Summary, DumpError>>,
     name: &'a str,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> DumpReader<'a> {
     fn begin(dump: File, name: &'a str) -> Self {
         let (sender, pages) = channel(1);
         let reader = spawn_blocking(move || {
@@ -59,7 +61,7 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// Empty at the end of the dump.
+/// Reads the next page of keys, which is empty at the end of the dump.
 fn next_page(reader: &mut Reader) -> Result<Vec<(Key, bool)>, DumpError> {
     let mut page = Vec::new();
     let mut bytes = 0;
@@ -72,28 +74,30 @@ fn next_page(reader: &mut Reader) -> Result<Vec<(Key, bool)>, DumpError> {
     Ok(page)
 }
 
-/// Those that have keys in it.
+/// Returns the databases that have keys in the dump.
 pub(super) async fn databases(dump: File, name: &str) -> Result<BTreeSet<u64>, Failure> {
-    let (mut reading, mut databases) = (Reading::begin(dump, name), BTreeSet::new());
+    let mut reading = DumpReader::begin(dump, name);
+    let mut databases = BTreeSet::new();
     while let Some(page) = reading.pages.recv().await {
         databases.extend(page.iter().map(|(key, _)| key.database));
     }
     reading.end().await.map(|_| databases)
 }
 
-/// Writes all keys. With `held` also those that have expired, as changes may follow.
+/// Writes all keys. With `expiries`, this includes expired keys, which the replication stream may still change.
 pub(super) async fn load(
     dump: File,
     name: &str,
     writer: &mut Writer<'_>,
-    mut held: Option<&mut Held>,
+    mut expiries: Option<&mut DeferredExpiries>,
     progress: &Progress,
 ) -> Result<(), Failure> {
-    let (mut reading, mut seen) = (Reading::begin(dump, name), 0_u64);
+    let mut reading = DumpReader::begin(dump, name);
+    let mut seen = 0_u64;
     while let Some(page) = reading.pages.recv().await {
         for (key, had_idempotency) in page {
             if writer.wants(key.database) {
-                bring(key, had_idempotency, writer, held.as_deref_mut()).await?;
+                import_key(key, had_idempotency, writer, expiries.as_deref_mut()).await?;
             }
             if seen.is_multiple_of(256) {
                 progress.set(seen, format!("writing the snapshot: {} keys", human::grouped(seen)));
@@ -111,14 +115,14 @@ pub(super) async fn load(
     writer.flush().await
 }
 
-async fn bring(
+async fn import_key(
     key: Key,
     had_idempotency: bool,
     writer: &mut Writer<'_>,
-    held: Option<&mut Held>,
+    expiries: Option<&mut DeferredExpiries>,
 ) -> Result<(), Failure> {
     let Key { database, name, mut value, expires_ms } = key;
-    if held.is_none() && expire(&mut value, expires_ms, human::now_ms()) {
+    if expiries.is_none() && expire(&mut value, expires_ms, timestamp::now_ms()) {
         writer.report.expired += 1;
         return Ok(());
     }
@@ -129,8 +133,9 @@ async fn bring(
     for what in losses(&value, had_idempotency) {
         writer.report.miss(what, database, &name);
     }
-    let expires_ms = expires_ms.map(|at| held.map_or(at.min(EXPIRES_MS_MAX), |held| held.hold(database, &name, at)));
-    let mut all = Vec::from_iter((writer.existing == Existing::Kept).then(|| words!["DEL", name]));
+    let expires_ms =
+        expires_ms.map(|at| expiries.map_or(at.min(EXPIRES_MS_MAX), |expiries| expiries.defer(database, &name, at)));
+    let mut all = Vec::from_iter((writer.existing == ExistingKeys::Kept).then(|| words!["DEL", name]));
     all.extend(commands(&name, value));
     all.extend(expires_ms.map(|at| words!["PEXPIREAT", name, at.to_string()]));
     *writer.report.keys.entry(database).or_default() += 1;
@@ -145,7 +150,7 @@ fn expire(value: &mut Typed, expires_ms: Option<u64>, now_ms: u64) -> bool {
     fields.is_empty() || has_expired(expires_ms)
 }
 
-/// Roughly the memory that a key takes.
+/// Returns roughly the memory that a key takes.
 fn memory_of(key: &Key) -> usize {
     let string = |bytes: &Bytes| size_of::<Bytes>() + bytes.len();
     let value = match &key.value {
@@ -174,7 +179,7 @@ mod tests {
             dump.write_all(&[&b"\0\x01k\x80"[..], &prefix, &vec![0; length]].concat()).expect("written");
         }
         dump.write_all(b"\xff").expect("written");
-        let mut reading = Reading::begin(dump, "dump");
+        let mut reading = DumpReader::begin(dump, "dump");
         let mut lengths = Vec::new();
         while let Some(page) = reading.pages.recv().await {
             lengths.push(page.len());

@@ -1,6 +1,7 @@
-//! Commands on their way into the databases: in batches, in order, each applied once.
+//! Sends imported commands to the cluster's Redis databases in batches, in order and exactly once.
 //!
-//! Invariants: a database is claimed before anything is written to it; a command that is answered with an error is in the report.
+//! Invariants: a database is claimed (checked, and emptied if requested) before its first write; every command that
+//! fails appears in the report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,28 +10,28 @@ use kv_client::latest::access::{GetCallerRequest, GetCallerResponse, Grant, Verb
 use kv_client::{Outcome, Redis, RedisError, Reply, ServiceError};
 use kv_proto::limits::{BATCH_BYTES_MAX, TIMEOUT_MS_MAX};
 
-use super::parts::{BYTES_MAX, WORDS_MAX, bytes_of, in_parts};
+use super::parts::{BYTES_MAX, WORDS_MAX, bytes_of, split_command};
 use super::report::Report;
 use crate::commands::data::redis::replies::{DATABASES, Scan, Words, failure, words};
 use crate::context::Context;
 use crate::io::exit::Failure;
 use crate::io::values;
 
-/// In one request.
+/// Maximum number of commands per request.
 const COMMANDS_MAX: usize = 480;
 
-/// As long as a request can be sent again: a failure costs the whole import.
-const TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
+/// The longest time for which a request can be retried, because one failure ends the whole import.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
 
-/// What becomes of the keys that a database has.
+/// The policy for keys that already exist in a target database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Existing {
+pub(super) enum ExistingKeys {
     Refused,
     Deleted,
     Kept,
 }
 
-/// What waits to be sent to one database.
+/// The commands buffered for one database.
 #[derive(Default)]
 struct Batch {
     commands: Vec<Words>,
@@ -38,27 +39,27 @@ struct Batch {
     bytes: usize,
 }
 
-/// Writes to all databases.
+/// Buffers and sends commands for all target databases.
 pub(super) struct Writer<'a> {
     context: &'a Context,
     only: Option<u64>,
-    pub(super) existing: Existing,
-    /// One for each database that was claimed.
+    pub(super) existing: ExistingKeys,
+    /// The pending batch of each claimed database.
     batches: BTreeMap<u64, Batch>,
     pub(super) report: Report,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(context: &'a Context, only: Option<u64>, existing: Existing) -> Self {
+    pub(super) fn new(context: &'a Context, only: Option<u64>, existing: ExistingKeys) -> Self {
         Self { context, only, existing, batches: BTreeMap::new(), report: Report::default() }
     }
 
-    /// Whether it was asked for.
+    /// Returns whether the user selected this database.
     pub(super) fn wants(&self, database: u64) -> bool {
         self.only.is_none_or(|only| only == database)
     }
 
-    /// Whether it was asked for, and there is one of its number here.
+    /// Returns whether this database is selected and exists in the cluster.
     pub(super) fn takes(&self, database: u64) -> bool {
         self.wants(database) && database < DATABASES.into()
     }
@@ -68,14 +69,14 @@ impl<'a> Writer<'a> {
     }
 
     pub(super) fn redis(&self, database: u64) -> Redis {
-        self.context.client.redis(u32::try_from(database).unwrap_or(u32::MAX)).timeout(TIMEOUT)
+        self.context.client.redis(u32::try_from(database).unwrap_or(u32::MAX)).timeout(WRITE_TIMEOUT)
     }
 
-    /// Refuses databases that have keys, unless it was told what becomes of those.
+    /// Fails if a target database has keys and neither `--overwrite` nor `--add` is set.
     pub(super) async fn check_all(&self, databases: &BTreeSet<u64>) -> Result<(), Failure> {
         for database in databases.iter().filter(|database| self.takes(**database)) {
             let redis = self.redis(*database).timeout(self.context.global.timeout);
-            if Scan::new(&redis, "*").next().await?.is_some() && self.existing == Existing::Refused {
+            if Scan::new(&redis, "*").next().await?.is_some() && self.existing == ExistingKeys::Refused {
                 return Err(Failure::no("NOT_EMPTY", format!("database {database} of this cluster is not empty"))
                     .advise(format!(
                         "`kvctl redis -n {database} keys` lists its keys; --overwrite deletes them first"
@@ -87,7 +88,7 @@ impl<'a> Writer<'a> {
 
     /// Warns of each database in which the user cannot see all keys, because only visible keys are refused or deleted.
     pub(super) async fn warn_of_hidden_keys(&self, databases: &BTreeSet<u64>) {
-        if self.existing == Existing::Kept {
+        if self.existing == ExistingKeys::Kept {
             return;
         }
         // The requests that follow report why the cluster does not answer.
@@ -102,13 +103,13 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Makes them ready to be written to: all, or none.
+    /// Prepares the databases for writing. All are checked before any is emptied.
     pub(super) async fn claim_all(&mut self, mut databases: BTreeSet<u64>) -> Result<(), Failure> {
         databases.retain(|database| self.takes(*database) && !self.batches.contains_key(database));
         self.check_all(&databases).await?;
         for database in databases {
             self.batches.insert(database, Batch::default());
-            if self.existing == Existing::Deleted {
+            if self.existing == ExistingKeys::Deleted {
                 self.empty(database).await?;
             }
         }
@@ -129,19 +130,19 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Commands that are applied at one moment if one request can hold them; else in order.
-    pub(super) async fn add(&mut self, database: u64, together: Vec<Words>) -> Result<(), Failure> {
+    /// Queues commands. They are applied atomically if they fit in one request, and otherwise in order.
+    pub(super) async fn add(&mut self, database: u64, commands: Vec<Words>) -> Result<(), Failure> {
         if !self.batches.contains_key(&database) {
             self.claim_all(BTreeSet::from([database])).await?;
         }
-        let parts: Vec<Words> = together.into_iter().flat_map(in_parts).collect();
-        self.make_room(database, &parts).await?;
+        let parts: Vec<Words> = commands.into_iter().flat_map(split_command).collect();
+        self.flush_if_full(database, &parts).await?;
         for part in parts {
             if bytes_of(&part) > BATCH_BYTES_MAX {
                 self.miss(database, &part, "it is larger than 4 MiB");
                 continue;
             }
-            self.make_room(database, std::slice::from_ref(&part)).await?;
+            self.flush_if_full(database, std::slice::from_ref(&part)).await?;
             let batch = self.batches.entry(database).or_default();
             batch.words += part.len();
             batch.bytes += bytes_of(&part);
@@ -150,7 +151,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    async fn make_room(&mut self, database: u64, more: &[Words]) -> Result<(), Failure> {
+    async fn flush_if_full(&mut self, database: u64, more: &[Words]) -> Result<(), Failure> {
         let batch = self.batches.entry(database).or_default();
         let fits = batch.commands.len() + more.len() <= COMMANDS_MAX
             && batch.words + more.iter().map(Vec::len).sum::<usize>() <= WORDS_MAX
@@ -158,7 +159,7 @@ impl<'a> Writer<'a> {
         if fits { Ok(()) } else { self.flush_one(database).await }
     }
 
-    /// Sends all that waits.
+    /// Sends all buffered commands.
     pub(super) async fn flush(&mut self) -> Result<(), Failure> {
         for database in self.claimed() {
             self.flush_one(database).await?;
@@ -171,7 +172,8 @@ impl<'a> Writer<'a> {
         self.send(database, batch.commands).await
     }
 
-    /// Halves what is refused as a whole, until the halves are small enough or the command at fault is alone.
+    /// Sends a batch. If it is refused as a whole, bisects it until the parts are small enough or the invalid command
+    /// is isolated.
     async fn send(&mut self, database: u64, commands: Vec<Words>) -> Result<(), Failure> {
         let mut rest = vec![commands.as_slice()];
         while let Some(commands) = rest.pop() {
@@ -183,10 +185,10 @@ impl<'a> Writer<'a> {
                         }
                     }
                 }
-                (Err(error), _) if !is_about_the_commands(&error) => {
+                (Err(error), _) if !is_invalid_batch(&error) => {
                     let failure = failure(&error, &format!("writing to database {database}"));
-                    // Other advice gives way to that on how to begin again.
-                    return Err(if failure.is_about_the_caller() { failure } else { failure.advise("") });
+                    // Clear other hints, so that the caller adds the one about restarting the import.
+                    return Err(if failure.is_access_denied() { failure } else { failure.advise("") });
                 }
                 (Err(error), [one]) => self.miss(database, one, &error.to_string()),
                 (Err(_), _) => {
@@ -198,7 +200,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Notes a command that was not applied.
+    /// Records a command that was not applied.
     pub(super) fn miss(&mut self, database: u64, command: &Words, why: &str) {
         let word = |at: usize| command.get(at).map(|word| values::show(word)).unwrap_or_default();
         let (name, key) = match word(0).as_str() {
@@ -227,8 +229,9 @@ fn may_read_all(caller: &GetCallerResponse, keyspace: &str) -> bool {
     caller.grants.iter().any(|grant| covers(grant) && grant.verbs().any(|verb| verb == Verb::Read))
 }
 
-/// Whether nothing was applied, since a command is unknown or all together change too many rows or shards.
-fn is_about_the_commands(error: &RedisError) -> bool {
+/// Returns whether the batch was refused without effect, because a command is unknown or the batch changes too many
+/// rows or shards.
+fn is_invalid_batch(error: &RedisError) -> bool {
     match error {
         RedisError::Reply(_) => true,
         RedisError::Request(error) => {

@@ -68,7 +68,7 @@ async fn a_row_above_the_header_that_may_be_data_is_refused() {
             "line 1: this row and line 3 both name the columns",
         ),
         ("```csv\nid,name\n1,Ann\n```\n", "--key-column id", "line 1: this is a Markdown code fence"),
-        ("Users\n\nid;name\n1;Ann\n", "", "line 3: no column is called key, but these: id, name"),
+        ("Users\n\nid;name\n1;Ann\n", "", "line 3: no column is called key; the columns are: id, name"),
         ("Users\nkey,value\na,1\n", "--header-line 1", "line 1: no column is called key"),
         ("key,value\na,1\n", "--header-line 9", "has no line 9"),
     ] {

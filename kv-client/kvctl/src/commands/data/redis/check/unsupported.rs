@@ -1,35 +1,32 @@
-//! Commands of Redis that are not served here.
+//! The Redis commands that kv does not support, with alternatives, for `kvctl redis check`.
 //!
-//! Not here: those that are (kv-values), which this tool does not link because of its Lua.
+//! Not here: the supported commands (kv-values, which kvctl does not link because it embeds Lua).
 
 use super::findings::Topic;
 
-const MODULES: Topic = calls("module_commands", "commands of modules", "do without them, or leave their keys on Redis");
+const MODULES: Topic = calls("module_commands", "module commands", "avoid them, or leave their keys on Redis");
 
-/// Names as INFO commandstats has them; one without a bar stands for its subcommands too.
-const LACKING: [(&str, Topic); 10] = [
-    ("function fcall fcall_ro", calls("function_commands", "commands for functions", "use EVAL and EVALSHA")),
+/// Command names as in `INFO commandstats`. A name without `|` includes its subcommands.
+const UNSUPPORTED: [(&str, Topic); 10] = [
+    ("function fcall fcall_ro", calls("function_commands", "function commands", "use EVAL and EVALSHA")),
     (
         "dump restore restore-asking migrate",
         calls("dump_commands", "serialized values", "use COPY; between clusters, kvctl backup or kvctl replicate"),
     ),
     (
         "move swapdb",
-        calls("database_commands", "commands over two databases", "keep such keys in one, and RENAME them"),
+        calls("database_commands", "cross-database commands", "keep such keys in one database, and RENAME them"),
     ),
     (
         "client|tracking client|caching",
-        calls("tracking", "caching in clients", "turn it off, or drop cached keys on keyspace notifications"),
+        calls("tracking", "client-side caching", "turn it off, or drop cached keys on keyspace notifications"),
     ),
-    ("monitor", calls("monitor", "watching all commands", "use kvctl watch for changes, and kvctl slow")),
+    ("monitor", calls("monitor", "command monitoring", "use kvctl watch for changes, and kvctl slow")),
     (
         "hexpire hexpireat hpexpire hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex",
-        calls("field_expiry", "expiry of single fields", "give such fields keys of their own"),
+        calls("field_expiry", "hash field expiry", "store such fields as separate keys"),
     ),
-    (
-        "acl|setuser acl|deluser acl|load acl|save",
-        calls("acl", "changing users by ACL", "use kvctl user and kvctl role"),
-    ),
+    ("acl|setuser acl|deluser acl|load acl|save", calls("acl", "ACL user management", "use kvctl user and kvctl role")),
     (
         "hgetdel xdelex xackdel delex msetex digest delifeq increx xnack xcfgset xidmprecord",
         calls("newer_commands", "commands newer than Redis 7.2", "do the same in a transaction or a script"),
@@ -37,7 +34,7 @@ const LACKING: [(&str, Topic); 10] = [
     (
         "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
          arring arscan arseek arset",
-        calls("array_commands", "commands for arrays", "use lists or hashes"),
+        calls("array_commands", "array commands", "use lists or hashes"),
     ),
     ("vadd vrem vsim vemb vcard vdim vinfo vlinks vrandmember vrange vgetattr vsetattr vismember", MODULES),
 ];
@@ -46,12 +43,12 @@ const fn calls(id: &'static str, what: &'static str, advice: &'static str) -> To
     Topic { id, what, unit: "call", advice }
 }
 
-/// None if it is served.
+/// Returns the topic of an unsupported command, or `None` if the command is supported.
 pub(super) fn topic(name: &str) -> Option<Topic> {
     // A module may register its commands in capitals, as the vector sets of Redis 8 do.
     let name = name.to_ascii_lowercase();
     let first = name.split('|').next().unwrap_or(&name);
-    let found = LACKING.iter().find(|(names, _)| names.split(' ').any(|known| known == name || known == first));
+    let found = UNSUPPORTED.iter().find(|(names, _)| names.split(' ').any(|known| known == name || known == first));
     found.map(|(_, topic)| *topic).or(name.contains('.').then_some(MODULES))
 }
 

@@ -1,0 +1,93 @@
+//! Calls the implementation of a parsed command, and stops it when a signal arrives.
+
+use clap::CommandFactory as _;
+
+use crate::cli::args::{Cli, Command};
+use crate::commands::backup::BackupCommand;
+use crate::commands::data::consumer::ConsumerCommand;
+use crate::commands::transfer::replicate::ReplicateCommand;
+use crate::context::Context;
+use crate::io::exit::{Exit, Failure};
+use crate::io::output::Format;
+
+impl Context {
+    /// Runs one command until it completes or a signal stops it.
+    pub(crate) async fn run(&self, command: &Command) -> Result<Exit, Failure> {
+        if self.output.format == Format::Value && !matches!(command, Command::Get(_)) {
+            return Err(Failure::usage("-o value applies only to get: use table or json"));
+        }
+        let work = self.traced(Box::pin(self.command(command)));
+        // These commands handle signals themselves: bench cleans up, watch prints its position, and locks and consumer
+        // parts are released.
+        let handles_signals = matches!(
+            command,
+            Command::Bench(_)
+                | Command::Watch(_)
+                | Command::Lease(_)
+                | Command::Backup(BackupCommand::Archive(_))
+                | Command::Mirror(_)
+                | Command::Replicate(ReplicateCommand::Run(_))
+                | Command::Consumer(ConsumerCommand::Read(_))
+                | Command::Lock(_)
+                | Command::Elect(_)
+        );
+        let done = if handles_signals { work.await } else { self.unless_stopped(work).await };
+        done.map_err(|failure| failure.near(&self.global.endpoints))
+    }
+
+    async fn command(&self, command: &Command) -> Result<Exit, Failure> {
+        match command {
+            Command::Put(args) => self.put(args).await,
+            Command::Get(args) => self.get(args).await,
+            Command::Del(args) => self.del(args).await,
+            Command::Cas(args) => self.cas(args).await,
+            Command::Ttl(args) => self.ttl(args).await,
+            Command::Expire(args) => self.expire(args).await,
+            Command::Persist(args) => self.persist(args).await,
+            Command::Scan(args) => self.scan(args).await,
+            Command::Redis(args) => self.redis(args).await,
+            Command::Watch(args) => self.watch(args).await,
+            Command::Consumer(command) => self.consumer(command).await,
+            Command::Lock(args) => self.lock(args).await,
+            Command::Elect(args) => self.elect(args).await,
+            Command::Lease(command) => self.lease(command).await,
+            Command::Batch(args) => self.batch(args).await,
+            Command::Export(args) => self.export(args).await,
+            Command::Import(args) => self.import(args).await,
+            Command::Txn(args) => self.txn(args).await,
+            Command::Backup(command) => self.backup(command).await,
+            Command::Mirror(args) => self.mirror(args).await,
+            Command::Replicate(command) => self.replicate(command).await,
+            Command::Keyspace(command) => self.keyspace(command).await,
+            Command::Node(command) => self.node(command).await,
+            Command::Shard(command) => self.shard(command).await,
+            Command::Balance(command) => self.balance(*command).await,
+            Command::Action(command) => self.action(command).await,
+            Command::Login(args) => self.login(args).await,
+            Command::Logout => self.logout(),
+            Command::Whoami => self.whoami().await,
+            Command::User(command) => self.user(command).await,
+            Command::Role(command) => self.role(command).await,
+            Command::ApiKey(command) => self.api_key(command).await,
+            Command::Security(command) => self.security(command).await,
+            Command::Tenant(command) => self.tenant(command).await,
+            Command::Audit(command) => self.audit(command).await,
+            Command::ClusterSecret(args) => self.cluster_secret(args),
+            Command::Upgrade(command) => self.upgrade(command).await,
+            Command::Status(args) => self.status(args).await,
+            Command::Health => self.health().await,
+            Command::Doctor(args) => self.doctor(args).await,
+            Command::Slow(args) => self.slow(args).await,
+            Command::Explain(args) => self.explain(args).await,
+            Command::Settings(args) => self.settings(args).await,
+            Command::Bench(args) => self.bench(args).await,
+            Command::Completions { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(*shell, &mut Cli::command(), "kvctl", &mut script);
+                self.output.raw(&script)?;
+                Ok(Exit::Ok)
+            }
+            Command::Shell => Err(Failure::usage("already in the interactive shell")),
+        }
+    }
+}
