@@ -98,7 +98,7 @@ mod tests {
                 positions.reach(&range, Timestamp(place));
                 for (key, own) in (1u8..=10).zip(&mut expected) {
                     if range.contains(&[key]) {
-                        *own = timestamp;
+                        *own = place;
                     }
                 }
                 prop_assert_eq!(&places(&positions), &expected);
