@@ -160,7 +160,8 @@ impl Archive {
         let mut after = from.reached;
         // A segment must end after all changes of earlier segments, since a restore looks back by one segment only.
         let mut floor = self.now().await?;
-        // The newest change so far, and how far the archive is complete. Changes beyond that are written but not yet restorable.
+        // The newest change so far, and how far the archive is complete. Changes beyond that are written but not yet
+        // restorable.
         let mut newest = Timestamp(0);
         let mut reached = after;
         loop {
@@ -245,7 +246,8 @@ impl Archive {
         Ok(ResumePoint { reached, position })
     }
 
-    /// A new keyspace of the same name also refuses the archive's position, but its changes belong in another directory.
+    /// A new keyspace of the same name also refuses the archive's position, but its changes belong in another
+    /// directory.
     async fn check_not_recreated(&self) -> kv_client::Result<()> {
         if self.keyspace.routes().await?.keyspace().0 == self.ids.1 {
             return Ok(());

@@ -153,7 +153,8 @@ impl Archiver<'_> {
         }
     }
 
-    /// Returns the named keyspaces without those that the target shows to have existed once, and reports these as deleted.
+    /// Returns the named keyspaces without those that the target shows to have existed once, and reports these as
+    /// deleted.
     async fn named_without_deleted(&self, catalog: &Catalog, records: &BTreeMap<u32, Record>) -> Result<Vec<String>> {
         let exists = |name: &String| catalog.keyspaces.iter().any(|one| one.name == *name && serves(one));
         if self.only.iter().all(exists) || !self.only.iter().any(exists) {
@@ -172,7 +173,8 @@ impl Archiver<'_> {
         Ok(others)
     }
 
-    /// After a refusal it asks every endpoint, because a node that is starting or cut off may not know a new key or role.
+    /// After a refusal it asks every endpoint, because a node that is starting or cut off may not know a new key or
+    /// role.
     async fn catalog(&self) -> Result<Catalog> {
         let admin = self.client.admin().latest();
         let mut response = admin.get_catalog(GetCatalogRequest {}).await;
@@ -239,7 +241,8 @@ impl Archiver<'_> {
         }
     }
 
-    /// Records why a keyspace failed. Returns whether the user has lacked the permission for every keyspace for the grace period.
+    /// Records why a keyspace failed. Returns whether the user has lacked the permission for every keyspace for the
+    /// grace period.
     fn are_all_forbidden(&self, keyspace_id: u32, failure: &BackupError) -> bool {
         let is_forbidden = matches!(failure, BackupError::Cluster { error, .. } if is_forbidden(error));
         let mut followed = self.followed.borrow_mut();
@@ -251,7 +254,8 @@ impl Archiver<'_> {
         is_forbidden && followed.values().all(has_lasted)
     }
 
-    /// Archives a keyspace until the target fails or no keyspace may be read. Only the catalog decides that a keyspace was deleted.
+    /// Archives a keyspace until the target fails or no keyspace may be read. Only the catalog decides that a keyspace
+    /// was deleted.
     async fn follow(&self, archive: Archive, name: String, keyspace_id: u32) -> Result<()> {
         let on_segment = |event| match event {
             SegmentEvent::Reached(at) => self.advance(keyspace_id, at),

@@ -1,7 +1,7 @@
 //! Baselines: backups of one keyspace that the archive needs in order to be restorable.
 //!
-//! Archived changes are restored on top of a backup. A keyspace that was created after the last backup has none, and neither
-//! has one whose archive has a gap. A baseline fills in until the next backup. It is an ordinary backup below
+//! Archived changes are restored on top of a backup. A keyspace that was created after the last backup has none, and
+//! neither has one whose archive has a gap. A baseline fills in until the next backup. It is an ordinary backup below
 //! `TARGET/baselines`, so that lists, incremental backups and a restore without `--at` do not see it.
 
 use std::cell::RefCell;

@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_block_opens_in_its_place_alone() {
-        let key = |byte| DataKey::new(&[byte; KEY_BYTES], "sealed".into()).unwrap();
+        let key = |byte| DataKey::new(&[byte; KEY_BYTES], "wrapped".into()).unwrap();
         assert!(DataKey::new(&[1; 16], Bytes::new()).is_none());
         let (key_header, file) = key(1).new_file_cipher("a");
         let wrapped = file.encrypt(3, b"secret".to_vec());

@@ -177,9 +177,9 @@ mod tests {
         };
         assert_eq!((check("acme", None), check("acme", Some(1))), (None, None));
         let refused =
-            [("gone", None, "was erased"), ("plain", None, "does not seal"), ("other", None, "does not have")];
+            [("gone", None, "was erased"), ("plain", None, "of this cluster is not"), ("other", None, "does not have")];
         for (tenant, existing, why) in
-            refused.into_iter().chain([("acme", Some(3), "not of"), ("acme", Some(0), "not of")])
+            refused.into_iter().chain([("acme", Some(3), "does not belong"), ("acme", Some(0), "does not belong")])
         {
             let refusal = check(tenant, existing).unwrap();
             assert!(refusal.contains(why) && refusal.contains("safe"), "{refusal}");

@@ -240,7 +240,7 @@ mod tests {
         assert_eq!((gap.reached, gap.resumes), (Timestamp(5), Some(Timestamp(10))));
         std::fs::write(dir.path().join("archive/c/2/00000000000000000020-aa-0002"), "torn").unwrap();
         let damages = restored(&target, 15, 30).await.unwrap_err().damages.concat();
-        assert!(damages.contains("aa-0002 is cut short"), "{damages}");
+        assert!(damages.contains("aa-0002 is truncated"), "{damages}");
         assert_eq!(restored(&target, 11, 19).await.unwrap(), Some(18), "the damaged file is not needed");
     }
 

@@ -19,7 +19,8 @@ use crate::target::Target;
 /// The hexadecimal digits that end the key of a lock claim.
 const CLAIM_ID_DIGITS: usize = 16;
 
-/// The number of users' keys in each keyspace of a backup. Backups of earlier builds and resumed keyspaces have no count.
+/// The number of users' keys in each keyspace of a backup. Backups of earlier builds and resumed keyspaces have no
+/// count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyCounts {
     #[serde(default)]
@@ -70,8 +71,8 @@ impl KeyCounts {
     }
 }
 
-/// Whether a row is a user's key, and not a part of a Redis value, a Redis script, a lease, a lock claim, or the state of a consumer or
-/// of replication.
+/// Whether a row is a user's key, and not a part of a Redis value, a Redis script, a lease, a lock claim, or the state
+/// of a consumer or of replication.
 pub(crate) fn is_user_key(entry: &Entry, is_database: bool) -> bool {
     let key = &entry.key;
     // In a Redis database, a key with the prefix of consumers is an application's key with a hash tag.

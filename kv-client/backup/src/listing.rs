@@ -49,7 +49,8 @@ pub async fn list(target: &Target) -> Result<Vec<Listed>> {
     Ok(list_with(target, |_, _| ()).await?.into_iter().map(|(listed, ())| listed).collect())
 }
 
-/// Like [`list`], and pairs each backup with what `parse` makes of the name and content of its manifest file, or with the default.
+/// Like [`list`], and pairs each backup with what `parse` makes of the name and content of its manifest file, or with
+/// the default.
 pub(crate) async fn list_with<T: Default>(
     target: &Target,
     parse: impl Fn(&str, &Bytes) -> T,

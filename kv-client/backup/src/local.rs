@@ -1,7 +1,7 @@
 //! Writes files into a local directory, atomically, durably and readable by their owner only.
 //!
-//! `object_store` reads, lists and deletes these files, but cannot create them with a mode. New directories get 0700 and
-//! files 0600, whatever the umask allows; a directory that exists keeps its mode.
+//! `object_store` reads, lists and deletes these files, but cannot create them with a mode. New directories get 0700
+//! and files 0600, whatever the umask allows; a directory that exists keeps its mode.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -27,7 +27,8 @@ pub fn create_directory(directory: &Path) -> io::Result<()> {
     directory.ancestors().skip(1).take(missing).try_for_each(sync_directory)
 }
 
-/// Writes a file. With [`PutMode::Create`] it fails with [`ErrorKind::AlreadyExists`] instead of replacing one. Blocking.
+/// Writes a file. With [`PutMode::Create`] it fails with [`ErrorKind::AlreadyExists`] instead of replacing one.
+/// Blocking.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: &PutMode) -> io::Result<()> {
     let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
     let mut staged = stage(directory)?;

@@ -1,6 +1,7 @@
 //! The newest backup of each keyspace, which decides where its archive resumes and whether it needs a baseline.
 //!
-//! A manifest lists all keyspaces, so the keyspaces of an archiver share one read of the manifests and keep only this summary.
+//! A manifest lists all keyspaces, so the keyspaces of an archiver share one read of the manifests and keep only this
+//! summary.
 
 use std::collections::BTreeMap;
 

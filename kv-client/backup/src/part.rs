@@ -63,7 +63,8 @@ pub struct Entry {
     pub deleted: bool,
 }
 
-/// The [`Entry::lease_id`] of a key that its client renews. A restore leaves it out, because no client would renew the copy.
+/// The [`Entry::lease_id`] of a key that its client renews. A restore leaves it out, because no client would renew the
+/// copy.
 pub(crate) const IS_LEASE: u64 = u64::MAX;
 
 impl Entry {
@@ -409,7 +410,7 @@ mod tests {
 
     #[test]
     fn a_sealed_file_tells_nothing_and_opens_under_its_name_alone() {
-        let key = DataKey::new(&[1; 32], "sealed".into()).unwrap();
+        let key = DataKey::new(&[1; 32], "wrapped".into()).unwrap();
         let write = |name: &str, entries: &[Entry]| {
             let mut writer = PartWriter::named(name, Some(&key));
             entries.iter().for_each(|entry| writer.push(entry));
@@ -423,18 +424,18 @@ mod tests {
         assert!(Part::read(&file).unwrap().entries().next().unwrap().is_err(), "it was not opened");
         let opened = Part::read(&file).unwrap().decrypt("a", &key).unwrap();
         assert_eq!(opened.entries().collect::<Result<Vec<_>>>().unwrap(), entries);
-        assert!(Part::read(&file).unwrap().decrypt("b", &key).unwrap_err().contains("this name"));
+        assert!(Part::read(&file).unwrap().decrypt("b", &key).unwrap_err().contains("fails authentication"));
         let mut cut = Part::read(&file).unwrap();
         cut.encrypted.as_mut().unwrap().blocks.pop();
         assert!(cut.decrypt("a", &key).is_err(), "a block is missing");
         let mut swapped = Part::read(&file).unwrap();
         swapped.encrypted.as_mut().unwrap().blocks.reverse();
-        assert!(swapped.decrypt("a", &key).unwrap_err().contains("not sealed for it"));
+        assert!(swapped.decrypt("a", &key).unwrap_err().contains("cannot be decrypted"));
     }
 
     #[test]
     fn no_byte_can_change_and_none_can_be_missing() {
-        let key = DataKey::new(&[1; 32], "sealed".into()).unwrap();
+        let key = DataKey::new(&[1; 32], "wrapped".into()).unwrap();
         let mut encrypted = PartWriter::named("a", Some(&key));
         encrypted.push(&entry("a", vec![1; 30]));
         changed_or_cut_is_found(&encrypted.finish(Bytes::new()).0);

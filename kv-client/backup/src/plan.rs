@@ -79,16 +79,13 @@ pub(crate) fn from_text(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Formats the millisecond of a timestamp as `--at` reads it.
 pub(crate) fn format_time(at: Timestamp) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.millis().min(EXPIRES_MS_MAX))).to_string()
 }
 
-/// The end of the millisecond before that of `at`. `--at` includes its whole millisecond, so an archive that ends at `at` covers no later one.
+/// The end of the millisecond before that of `at`. `--at` includes its whole millisecond, so an archive that ends at
+/// `at` covers no later one.
 pub(crate) fn last_complete_millisecond(at: Timestamp) -> Timestamp {
     Timestamp(Timestamp::from_millis(at.millis()).0.saturating_sub(1))
 }

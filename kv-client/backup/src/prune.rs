@@ -51,9 +51,11 @@ fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String>
     done.iter().map(|manifest| &manifest.id).filter(|id| !needed.contains(id.as_str())).cloned().collect()
 }
 
-/// Returns the timestamp from which the archives of keyspaces that exist at `from` are needed. `kept` are the backups that stay.
+/// Returns the timestamp from which the archives of keyspaces that exist at `from` are needed. `kept` are the backups
+/// that stay.
 ///
-/// A backup of named keyspaces stays forever if it is the last that contains a deleted one. It must not hold the other archives.
+/// A backup of named keyspaces stays forever if it is the last that contains a deleted one. It must not hold the other
+/// archives.
 fn archive_start(kept: &[&Manifest], bases: &[String], records: &BTreeMap<u32, Record>, from: Timestamp) -> Timestamp {
     let names = |is_deleted: bool| -> BTreeSet<&String> {
         let records = records.values().filter(|record| record.is_deleted_by(from) == is_deleted);
@@ -70,7 +72,8 @@ fn archive_start(kept: &[&Manifest], bases: &[String], records: &BTreeMap<u32, R
     oldest.map(Manifest::timestamp).unwrap_or_default()
 }
 
-/// Deletes the archived changes of a cluster that none of its `kept` backups needs, and returns the number of their files.
+/// Deletes the archived changes of a cluster that none of its `kept` backups needs, and returns the number of their
+/// files.
 async fn prune_archive(target: &Target, kept: &[&Manifest], bases: &[String], from: Timestamp) -> Result<usize> {
     let Some(oldest) = kept.first() else { return Ok(0) };
     let records = Record::read_all(target, &oldest.cluster_id).await?;

@@ -159,7 +159,8 @@ async fn publish(keyspace: &Keyspace, mode: Mode, value: Publication) -> Result<
     Ok(if condition < staging_conditions { Outcome::Swept(Incomplete { position, key }) } else { Outcome::Existed })
 }
 
-/// Has the next sweep delete the pages of a head that was overwritten or deleted as a row. Otherwise they stay for an hour or more.
+/// Has the next sweep delete the pages of a head that was overwritten or deleted as a row. Otherwise they stay for an
+/// hour or more.
 ///
 /// # Errors
 /// If the cluster fails.

@@ -91,8 +91,8 @@ pub struct Report {
     pub warnings: Vec<String>,
     /// Keyspaces that were deleted and created again after the backup. Its roles were for their predecessors.
     pub recreated: Vec<String>,
-    /// By each keyspace's name in the backup, the time to show for it. [`Restored::at`] may lie in a millisecond that is only partly archived,
-    /// and cannot be requested.
+    /// By each keyspace's name in the backup, the time to show for it. [`Restored::at`] may lie in a millisecond that
+    /// is only partly archived, and cannot be requested.
     pub restorable: BTreeMap<String, Timestamp>,
 }
 

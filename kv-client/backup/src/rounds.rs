@@ -1,13 +1,14 @@
 //! Makes all keyspaces of one archiver end their segments at the same timestamp. Pure.
 //!
-//! A restore of the latest state takes each keyspace as far as its own archive reaches. Rounds make that one point in time
-//! for all keyspaces that are healthy:
+//! A restore of the latest state takes each keyspace as far as its own archive reaches. Rounds make that one point in
+//! time for all keyspaces that are healthy:
 //!
 //! 1. A round opens after the interval, or after [`IDLE_INTERVAL`] if no keyspace has changed.
 //! 2. Each keyspace takes a timestamp, and is ready once its watch has passed that timestamp.
 //! 3. The round closes at the smallest of these timestamps when all keyspaces are ready.
 //!
-//! Invariant: a keyspace delays the others by at most [`STRAGGLER_TIMEOUT`], and not at all once it is stalled, has failed or was deleted.
+//! Invariant: a keyspace delays the others by at most [`STRAGGLER_TIMEOUT`], and not at all once it is stalled, has
+//! failed or was deleted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,7 +62,8 @@ impl Rounds {
         self.awaited.remove(&keyspace_id);
     }
 
-    /// Reports that a keyspace is complete up to `at`. Returns where its segment ends once the round has closed, never after `at`.
+    /// Reports that a keyspace is complete up to `at`. Returns where its segment ends once the round has closed, never
+    /// after `at`.
     pub(crate) fn poll_end(&mut self, keyspace_id: u32, round: u64, at: Timestamp, now: Instant) -> Option<Timestamp> {
         if round < self.number {
             return Some(at.min(self.previous_end));

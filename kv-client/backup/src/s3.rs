@@ -1,7 +1,7 @@
 //! The client of an S3-compatible store.
 //!
-//! `object_store` composes requests and parses responses. Everything between is [`service`]: checksums, signatures, credentials,
-//! retries and timeouts (docs/adr/0054).
+//! `object_store` composes requests and parses responses. Everything between is [`service`]: checksums, signatures,
+//! credentials, retries and timeouts (docs/adr/0054).
 //!
 //! Not here: what is requested (target); which variables and files configure the client (`s3_settings`).
 

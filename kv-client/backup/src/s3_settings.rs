@@ -1,8 +1,8 @@
 //! Reads and validates the address of an S3 bucket, and the variables and profiles of the AWS tools. Pure but for
 //! [`S3Settings::of_process`].
 //!
-//! `object_store` panics when it signs a request whose URL or headers are malformed, so every value that ends up in one is
-//! checked here first. Errors never contain a credential.
+//! `object_store` panics when it signs a request whose URL or headers are malformed, so every value that ends up in one
+//! is checked here first. Errors never contain a credential.
 
 pub(crate) mod source;
 mod environment;
@@ -100,7 +100,8 @@ impl S3Settings {
 }
 
 impl Proxies {
-    /// A variable that is unusable, such as a SOCKS proxy, may be set for other programs, and so does not fail a backup.
+    /// A variable that is unusable, such as a SOCKS proxy, may be set for other programs, and so does not fail a
+    /// backup.
     fn read(environment: &Environment<'_>) -> Self {
         let exempt = environment.variable(&["no_proxy", "NO_PROXY"]).map(|setting| setting.value).unwrap_or_default();
         // hyper-util would apply `*` to names but not to addresses.

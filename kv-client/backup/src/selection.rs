@@ -137,7 +137,8 @@ impl Inventory {
     /// Selects what to restore.
     ///
     /// # Errors
-    /// If the requested time cannot be restored, or archive files are damaged without which the latest state is unknown.
+    /// If the requested time cannot be restored, or archive files are damaged without which the latest state is
+    /// unknown.
     pub(crate) fn select<'a>(&'a self, request: &Request<'a>) -> Result<Selection<'a>> {
         let (candidates, mut warnings) = self.candidates(request);
         match request.until {
@@ -200,7 +201,8 @@ impl Inventory {
         (candidates, warnings)
     }
 
-    /// A name means the last keyspace that had it. A later backup is used only if it leads further than the requested one.
+    /// A name means the last keyspace that had it. A later backup is used only if it leads further than the requested
+    /// one.
     fn candidate<'a>(&'a self, request: &Request<'_>, name: &'a str) -> Option<Candidate<'a>> {
         let limit = request.limit();
         let newest = self.newest(name, limit)?;

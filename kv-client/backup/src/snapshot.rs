@@ -68,7 +68,8 @@ pub(crate) async fn pin_snapshot(
     Ok((at, until_ms))
 }
 
-/// Keeps renewing a plan's snapshot, where that is possible. `target` is where the plan's file is updated, once it exists.
+/// Keeps renewing a plan's snapshot, where that is possible. `target` is where the plan's file is updated, once it
+/// exists.
 pub(crate) async fn keep_pinned(client: &Client, target: Option<&Target>, mut plan: Plan) -> Infallible {
     // If the catalog cannot be read, try renewing anyway.
     if !can_prolong(client).await.unwrap_or(true) {

@@ -33,7 +33,7 @@ const PROBE: &str = "backups/probe";
 #[derive(Clone, Debug)]
 pub struct Target {
     store: Arc<dyn ObjectStore>,
-    /// The same store, if it is a local directory.
+    /// The store with its concrete type, if it is a local directory.
     local: Option<Arc<LocalFileSystem>>,
     prefix: Path,
     /// The address as the user wrote it.
@@ -87,7 +87,8 @@ impl Target {
         Address::parse(text).map(drop)
     }
 
-    /// Checks the syntax of a target and, for a bucket, the `AWS_` variables and profile of this process. Does not touch the store.
+    /// Checks the syntax of a target and, for a bucket, the `AWS_` variables and profile of this process. Does not
+    /// touch the store.
     ///
     /// # Errors
     /// If the address or a variable is malformed. Credentials may still be missing.
@@ -98,8 +99,8 @@ impl Target {
         }
     }
 
-    /// Opens a directory or `s3://bucket/prefix`. A directory to write to is created. Waits for an unavailable bucket are logged.
-    /// A bucket to write to gets [`Startup::Wait`], and any other [`Startup::FailFast`].
+    /// Opens a directory or `s3://bucket/prefix`. A directory to write to is created. Waits for an unavailable bucket
+    /// are logged. A bucket to write to gets [`Startup::Wait`], and any other [`Startup::FailFast`].
     ///
     /// # Errors
     /// If the address is invalid, or the directory does not exist.
@@ -201,7 +202,8 @@ impl Target {
                 Err(error).doing(|| format!("write {file}"))
             }
             (Ok(Some(stored)), _) => Ok(stored == bytes),
-            // Some stores have no conditional writes. The file was absent just now, and two writers at the same time are rare.
+            // Some stores have no conditional writes. The file was absent just now, and two writers at the same time
+            // are rare.
             (Ok(None), error) if s3::is_rejection(&error) => self.write(file, bytes).await.map(|()| true),
             (Ok(None) | Err(_), error) => Err(error).doing(|| format!("write {file}")),
         }
@@ -270,8 +272,8 @@ impl Target {
         Ok(names)
     }
 
-    /// Whether a directory that [`Self::directories`] returned is only a remnant: a bucket with versioning may list a prefix whose
-    /// files are all deleted.
+    /// Whether a directory that [`Self::directories`] returned is only a remnant: a bucket with versioning may list a
+    /// prefix whose files are all deleted.
     pub(crate) async fn is_deleted_prefix(&self, directory: &str) -> Result<bool> {
         if self.local.is_some() {
             return Ok(false);

@@ -63,7 +63,8 @@ pub(crate) struct Writer<'a> {
     /// Keys that newer files have decided, or that stay as they are.
     known: Mutex<HashSet<Bytes>>,
     only_counts: bool,
-    /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its pages are.
+    /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its
+    /// pages are.
     values: Option<tokio::sync::Mutex<ValueWriter>>,
 }
 
@@ -85,7 +86,8 @@ impl<'a> Writer<'a> {
         Self { values, ..self }
     }
 
-    /// Leaves the existing keys of consumers as they are. An older position would deliver acknowledged changes again, or be compacted.
+    /// Leaves the existing keys of consumers as they are. An older position would deliver acknowledged changes again,
+    /// or be compacted.
     pub(crate) async fn keep_consumers(&self) -> Result<()> {
         // In a Redis database, such a key is an application's key with a hash tag.
         if self.values.is_some() {

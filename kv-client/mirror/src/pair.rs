@@ -196,7 +196,8 @@ impl Pair {
             let advice = "if its data is not needed, remove it with kvctl keyspace delete, and replicate it again";
             return Err(MirrorError::refused(why, advice));
         }
-        // Also with `overwrites`: that never deleted the local keys of a merging link, so an unchanged command must not begin to.
+        // Also with `overwrites`: that never deleted the local keys of a merging link, so an unchanged command must not
+        // begin to.
         if options.merges && known.role() == LinkRole::Merges && database(name).is_some() {
             let why =
                 format!("keyspace {name} can no longer take both replicated and local writes: {NO_MERGED_DATABASE}");

@@ -55,7 +55,8 @@ impl Put {
     }
 }
 
-/// Whether a key is a lease, the claim of a lock, or attached to a lease. Such keys are not replicated, because renewals are not.
+/// Whether a key is a lease, the claim of a lock, or attached to a lease. Such keys are not replicated, because
+/// renewals are not.
 pub(crate) fn is_leased(entry: &KeyValue) -> bool {
     entry.lease_id != 0 || entry.lease_owner.is_some()
 }

@@ -59,8 +59,8 @@ struct FrozenKeyspace {
     before: KeyspaceLink,
 }
 
-/// Switches keyspaces over to the standby, and returns the final timestamp of each. Calls `on_freeze` when the primary is
-/// about to refuse writes.
+/// Switches keyspaces over to the standby, and returns the final timestamp of each. Calls `on_freeze` when the primary
+/// is about to refuse writes.
 ///
 /// `force` ignores unreachable nodes of the primary. Writes that they still acknowledge are lost.
 ///

@@ -3,7 +3,7 @@
 use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState};
 
 use crate::document::document;
-use crate::shards::{Cut, Kinds};
+use crate::shards::{Kinds, SplitPoint};
 use crate::text::{binary, utf8};
 
 /// Returns the name of an action's kind.
@@ -36,8 +36,8 @@ document! {
     ActionView(action: &Action, kinds: &Kinds)
     where
         is_split = action.kind() == ActionKind::Split,
-        cut = Cut::of(&action.split_key, kinds).filter(|_| is_split),
-        key = if let Some(Cut::Key(key)) = &cut { Some(key.as_ref()) } else { None };
+        split_point = SplitPoint::of(&action.split_key, kinds).filter(|_| is_split),
+        key = if let Some(SplitPoint::Key(key)) = &split_point { Some(key.as_ref()) } else { None };
     {
         action: u64 = action.action_id,
         kind: &'static str = kind_name(action.kind()),
@@ -58,7 +58,7 @@ document! {
     }.optional {
         merged_shard: u64 = (action.kind() == ActionKind::Merge).then_some(action.merged_shard_id),
         new_shard: u64 = is_split.then_some(action.new_shard_id),
-        split_slot: u16 = if let Some(Cut::Slot(slot)) = cut { Some(slot) } else { None },
+        split_slot: u16 = if let Some(SplitPoint::Slot(slot)) = split_point { Some(slot) } else { None },
         split_key: String = key.and_then(utf8),
         split_key_base64: String = key.and_then(binary),
     }

@@ -34,14 +34,17 @@ fn layout(shard: &Shard, kinds: &Kinds) -> Layout {
 
 /// The point at which a shard is split. The new shard begins there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum SplitPoint {
     /// A slot of a hash keyspace.
     Slot(u16),
     /// A key of a range keyspace.
     Key(Bytes),
 }
 
-impl Cut {
+#[doc(hidden)]
+pub use self::SplitPoint as Cut;
+
+impl SplitPoint {
     /// Decodes a split key. Returns `None` if it is invalid or its keyspace is unknown.
     pub fn of(encoded: &Bytes, kinds: &Kinds) -> Option<Self> {
         let keyspace = u32::from_be_bytes(*encoded.first_chunk()?);

@@ -30,8 +30,8 @@ impl CredentialCache {
         Self { report, cached: Mutex::default() }
     }
 
-    /// Returns credentials that are valid at `now`, and awaits `fetch` if they are due. A failed renewal is only reported as long
-    /// as the cached credentials are valid.
+    /// Returns credentials that are valid at `now`, and awaits `fetch` if they are due. A failed renewal is only
+    /// reported as long as the cached credentials are valid.
     pub(super) async fn get(
         &self,
         now: SystemTime,
@@ -86,7 +86,8 @@ mod tests {
         UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// Returns the ID of the key in use at `now`, when the source would issue `offer`, an ID and its expiry time, or would fail.
+    /// Returns the ID of the key in use at `now`, when the source would issue `offer`, an ID and its expiry time, or
+    /// would fail.
     fn key_id(cache: &CredentialCache, now: u64, offer: Option<(&str, Option<u64>)>) -> Option<String> {
         let issued = offer.map(|(id, expiry)| Issued {
             keys: Arc::new(AwsCredential { key_id: id.to_owned(), secret_key: String::new(), token: None }),

@@ -1,6 +1,7 @@
 //! Opens connections, directly or through the proxy that the variables name.
 //!
-//! A proxy forwards plain HTTP requests, and tunnels HTTPS after a `CONNECT`. TLS to the server is added above this layer (http).
+//! A proxy forwards plain HTTP requests, and tunnels HTTPS after a `CONNECT`. TLS to the server is added above this
+//! layer (http).
 
 use std::error::Error;
 use std::io;

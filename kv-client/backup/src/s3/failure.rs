@@ -1,7 +1,7 @@
 //! Why an attempt failed, and whether another attempt can succeed. Pure.
 //!
-//! Invariant: a message contains no credential. S3 echoes the session token in some error responses, so only their code and
-//! their message are kept.
+//! Invariant: a message contains no credential. S3 echoes the session token in some error responses, so only their code
+//! and their message are kept.
 
 use std::error::Error;
 use std::io;

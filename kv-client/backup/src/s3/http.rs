@@ -1,6 +1,7 @@
 //! One HTTP exchange, from the connection to the last byte of the response.
 //!
-//! Invariant: an exchange ends when no data moves for its stall timeout, in either direction, and never because it is long.
+//! Invariant: an exchange ends when no data moves for its stall timeout, in either direction, and never because it is
+//! long.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -31,7 +32,8 @@ use crate::s3_settings::Proxies;
 /// The progress of an upload is seen in steps of this size.
 const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
 
-/// Socket buffers hide the progress of up to this much of an upload. They get the time to drain at [`DRAIN_BYTES_PER_SECOND`].
+/// Socket buffers hide the progress of up to this much of an upload. They get the time to drain at
+/// [`DRAIN_BYTES_PER_SECOND`].
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
 const DRAIN_BYTES_PER_SECOND: usize = 32 << 10;
 

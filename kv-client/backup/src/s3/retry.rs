@@ -1,6 +1,7 @@
 //! Retries a request while the store is unavailable, with exponential backoff, and reports the wait.
 //!
-//! Every request of a backup can be repeated: a conditional write that was applied is recognised by its content (target).
+//! Every request of a backup can be repeated: a conditional write that was applied is recognised by its content
+//! (target).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,14 +29,15 @@ const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(180);
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A request that begins this soon after another was given up gets one attempt, so that a cleanup does not wait all over again.
+/// A request that begins this soon after another was given up gets one attempt, so that a cleanup does not wait all
+/// over again.
 const FAIL_FAST_PERIOD: Duration = Duration::from_secs(5);
 
 /// Receives messages for the user about a store that is unavailable.
 pub(crate) type Reporter = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// How long to wait for a bucket that has not accepted a connection yet: a wrong port looks like a server that is restarting.
-/// A host name that has never resolved fails within seconds in both cases.
+/// How long to wait for a bucket that has not accepted a connection yet: a wrong port looks like a server that is
+/// restarting. A host name that has never resolved fails within seconds in both cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Startup {
     /// As long as for any outage. For unattended jobs.
@@ -64,7 +66,8 @@ impl Retrier {
         Self { report, startup, is_endpoint_confirmed: AtomicBool::new(false), outage: Mutex::default() }
     }
 
-    /// Calls `attempt` with its stall timeout until it succeeds, fails permanently, or has failed for [`RETRY_TIMEOUT`].
+    /// Calls `attempt` with its stall timeout until it succeeds, fails permanently, or has failed for
+    /// [`RETRY_TIMEOUT`].
     pub(super) async fn run<T, F>(&self, attempt: impl Fn(Duration) -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,

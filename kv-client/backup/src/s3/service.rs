@@ -1,4 +1,5 @@
-//! Delivers the requests that `object_store` composes: adds a checksum, signs each attempt with current credentials, and retries.
+//! Delivers the requests that `object_store` composes: adds a checksum, signs each attempt with current credentials,
+//! and retries.
 
 use std::fmt;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ impl HttpService for S3Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
-        // Object Lock requires a checksum. Content-MD5 is as old as S3, whereas many stores reject the x-amz-checksum headers.
+        // Object Lock requires a checksum. Content-MD5 is as old as S3, whereas many stores reject the x-amz-checksum
+        // headers.
         if parts.method == Method::PUT && !self.omits_md5.load(Ordering::Relaxed) {
             let checksum = HeaderValue::try_from(BASE64_STANDARD.encode(Md5::digest(&body)));
             parts.headers.insert(CONTENT_MD5, checksum.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?);

@@ -1,4 +1,5 @@
-//! Looks settings up in the variables and in the profiles of the AWS tools. It does I/O only through the functions that it is given.
+//! Looks settings up in the variables and in the profiles of the AWS tools. It does I/O only through the functions that
+//! it is given.
 
 use std::io::{self, ErrorKind};
 

@@ -1,5 +1,5 @@
-//! Chooses the source of credentials in the order of the AWS tools: keys in variables, web identity, the profile, the container's
-//! role, the instance's role. Pure.
+//! Chooses the source of credentials in the order of the AWS tools: keys in variables, web identity, the profile, the
+//! container's role, the instance's role. Pure.
 //!
 //! Unlike the AWS tools, it chooses instance metadata only on request, so that missing keys are an immediate error.
 //!
@@ -348,7 +348,7 @@ source_profile = none
             (("AWS_PROFILE", "sso"), "export-credentials --profile sso"),
             (("AWS_PROFILE", "mfa"), "mfa_serial of profile mfa is not supported"),
             (("AWS_PROFILE", "half"), "profile half has no aws_access_key_id"),
-            (("AWS_PROFILE", "orphan"), "no profile with credentials"),
+            (("AWS_PROFILE", "orphan"), "not a profile with credentials"),
             (("AWS_ACCESS_KEY_ID", "id"), "set AWS_SECRET_ACCESS_KEY"),
             (("AWS_WEB_IDENTITY_TOKEN_FILE", "/token"), "set AWS_ROLE_ARN"),
             (("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://example.com/hidden"), "use https://"),

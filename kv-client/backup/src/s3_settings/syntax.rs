@@ -8,7 +8,8 @@ const ENDPOINT_BYTES_MAX: usize = 2048;
 /// Besides loopback, the addresses at which ECS and EKS serve credentials without TLS.
 const CONTAINER_AGENTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "[fd00:ec2::23]"];
 
-/// Returns the endpoint without a trailing slash, and without a user and password, which are never sent but errors would show.
+/// Returns the endpoint without a trailing slash, and without a user and password, which are never sent but errors
+/// would show.
 pub(super) fn endpoint(text: &str) -> Result<String, String> {
     let invalid = |why: &str| format!("{why}: set a URL such as https://s3.example.com or http://minio:9000");
     if text.contains(['?', '#']) {

@@ -7,10 +7,12 @@ use std::error::Error as _;
 use tokio_postgres::error::SqlState;
 use tonic::Code;
 
-/// The advice that marks a [`TableError::Refused`] as temporary. A variant of its own would break callers' exhaustive matches.
+/// The advice that marks a [`TableError::Refused`] as temporary. A variant of its own would break callers' exhaustive
+/// matches.
 const TRY_LATER: &str = "check that the server is running and reachable, and try again";
 
-/// PgBouncer gives all its errors the code of a protocol violation. Those that contain one of these texts are permanent.
+/// PgBouncer gives all its errors the code of a protocol violation. Those that contain one of these texts are
+/// permanent.
 const POOLER_REFUSALS: [&str; 7] = [
     "authentication failed",
     "login rejected",
@@ -98,8 +100,8 @@ impl TableError {
         !self.passes() && self.database().is_some_and(|error| error.code().is_some() || tls_error(error).is_some())
     }
 
-    /// Whether the other transport, TLS or plain text, may succeed. As in libpq, an error after the authentication, such as an
-    /// unknown database, is no reason to send the password again.
+    /// Whether the other transport, TLS or plain text, may succeed. As in libpq, an error after the authentication,
+    /// such as an unknown database, is no reason to send the password again.
     pub(super) fn may_depend_on_transport(&self) -> bool {
         self.is_login_rejected() && self.database().is_some_and(|error| error.code().is_none_or(is_of_authentication))
     }
@@ -146,8 +148,9 @@ fn passes(code: &SqlState) -> bool {
     CLASSES.contains(&class) || [SqlState::READ_ONLY_SQL_TRANSACTION, SqlState::LOCK_NOT_AVAILABLE].contains(code)
 }
 
-/// A data exception, a violated constraint, an exceeded limit, or an exception of a trigger. These classes also have errors for
-/// exhausted counters, which say nothing about a row: a sequence at its end, and the protection against transaction ID wraparound.
+/// A data exception, a violated constraint, an exceeded limit, or an exception of a trigger. These classes also have
+/// errors for exhausted counters, which say nothing about a row: a sequence at its end, and the protection against
+/// transaction ID wraparound.
 fn is_row_fault(code: &SqlState, routine: Option<&str>) -> bool {
     let is_exhausted = *code == SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED
         || matches!(routine, Some("GetNewTransactionId" | "GetNewMultiXactId"));

@@ -1,4 +1,5 @@
-//! libpq's connection parameters, collected as libpq does: from the URL, then from a service file, then from the `PG*` variables.
+//! libpq's connection parameters, collected as libpq does: from the URL, then from a service file, then from the `PG*`
+//! variables.
 //!
 //! Invariants: every parameter that is set is used, reported as ignored, or refused. No message contains a password.
 //!
@@ -252,8 +253,8 @@ fn split_url(url: &str) -> Result<Vec<(String, Vec<u8>)>> {
     Ok(pairs.map(decode).collect())
 }
 
-/// The lists of a query that names several servers by repeating a parameter, as in `host=a&port=1&host=b&port=2`. libpq would keep
-/// only the last server, but such URLs are written for failover.
+/// The lists of a query that names several servers by repeating a parameter, as in `host=a&port=1&host=b&port=2`. libpq
+/// would keep only the last server, but such URLs are written for failover.
 fn repeated_hosts(query: &[(&str, &str)]) -> Vec<(&'static str, String)> {
     let lists = ["host", "hostaddr", "port"].map(|list| {
         (list, query.iter().filter(|(name, _)| *name == list).map(|(_, value)| *value).collect::<Vec<_>>())
@@ -264,8 +265,8 @@ fn repeated_hosts(query: &[(&str, &str)]) -> Vec<(&'static str, String)> {
     lists.into_iter().filter(|(_, values)| values.len() > 1).map(|(name, values)| (name, values.join(","))).collect()
 }
 
-/// Whether the text before a URL's first `@` is a user and password. If it has a `/`, that is part of a password, unless there is
-/// no colon before it, or the text has the form `HOST:PORT/DATABASE?PARAMETER`.
+/// Whether the text before a URL's first `@` is a user and password. If it has a `/`, that is part of a password,
+/// unless there is no colon before it, or the text has the form `HOST:PORT/DATABASE?PARAMETER`.
 fn are_credentials(head: &str) -> bool {
     let Some((authority, path)) = head.split_once('/') else { return true };
     let first = authority.split([',', '?']).next().unwrap_or_default();

@@ -32,7 +32,8 @@ const COLUMNS: &str =
     FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type ON pg_type.oid = atttypid
     WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
-/// The encoding in which text is transferred. A database in `SQL_ASCII` holds bytes of an unknown encoding, which stay as they are.
+/// The encoding in which text is transferred. A database in `SQL_ASCII` holds bytes of an unknown encoding, which stay
+/// as they are.
 const TEXT_ENCODING: &str = "(CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)::name";
 
 /// The column `expires_at` of a mirror in milliseconds since 1970.
@@ -110,7 +111,8 @@ pub struct MirrorColumns<'a> {
 }
 
 impl<'a> MirrorColumns<'a> {
-    /// Recognises the table by its columns and not by `kv_mirrors`, so that copies and views of a mirror are recognised too.
+    /// Recognises the table by its columns and not by `kv_mirrors`, so that copies and views of a mirror are recognised
+    /// too.
     #[must_use]
     pub fn find(columns: &'a [Column]) -> Option<Self> {
         let find = |name: &str, types: &[&str]| {
@@ -147,8 +149,8 @@ impl TableReader {
     pub async fn open(server: &Server, table: &TableName) -> Result<Self> {
         let session = server.connect().await?;
         let name = table.quoted();
-        // With READ COMMITTED, the SELECT takes its snapshot after it has locked the table. In an earlier snapshot, a table that
-        // another transaction truncates and refills, or rewrites with ALTER TABLE, would be empty.
+        // With READ COMMITTED, the SELECT takes its snapshot after it has locked the table. In an earlier snapshot, a
+        // table that another transaction truncates and refills, or rewrites with ALTER TABLE, would be empty.
         let begin = session.begin("ISOLATION LEVEL READ COMMITTED READ ONLY");
         session.client.batch_execute(&format!("{begin}; {SETTINGS}")).await?;
         let mut columns = Vec::new();
@@ -252,7 +254,8 @@ fn decode_key(text: Bytes) -> Bytes {
     decoded.map_or(text, Bytes::from)
 }
 
-/// Removes the spaces that `jsonb` prints after commas and colons. With them, a value near the size limit would exceed it.
+/// Removes the spaces that `jsonb` prints after commas and colons. With them, a value near the size limit would exceed
+/// it.
 fn compact_json(json: &[u8]) -> Bytes {
     let mut is_in_string = false;
     let mut is_escaped = false;

@@ -78,7 +78,8 @@ fn is_jsonb(text: &str) -> bool {
     serde_json::from_str::<Value>(text).is_ok() && !has_nul(text) && numbers(text).all(is_short)
 }
 
-/// Whether valid JSON has an escaped NUL. The text is searched because a parsed object lacks members whose name occurs again.
+/// Whether valid JSON has an escaped NUL. The text is searched because a parsed object lacks members whose name occurs
+/// again.
 fn has_nul(json: &str) -> bool {
     let mut is_escaped = false;
     json.bytes().enumerate().any(|(at, byte)| {

@@ -1,5 +1,5 @@
-//! Connects to PostgreSQL as libpq does: each host and address in turn, with or without TLS as `sslmode` says, until a server
-//! matches `target_session_attrs`.
+//! Connects to PostgreSQL as libpq does: each host and address in turn, with or without TLS as `sslmode` says, until a
+//! server matches `target_session_attrs`.
 //!
 //! Certificates and the password file are read for every connection, so they can be replaced while a mirror runs.
 //!
@@ -87,7 +87,8 @@ impl Server {
     /// Reads `postgres://USER@HOST/DATABASE` and the variables that psql knows.
     ///
     /// # Errors
-    /// If the URL or a setting is invalid, a file cannot be used, or a setting asks for a protection that is not supported.
+    /// If the URL or a setting is invalid, a file cannot be used, or a setting asks for a protection that is not
+    /// supported.
     pub fn read(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let parameters = Parameters::read(url, variable)?;
         let mut warnings = parameters.warnings.clone();
@@ -130,8 +131,8 @@ impl Server {
         &self.warnings
     }
 
-    /// Connects to the first server that accepts the login and is of the wanted kind. If none does, the error is the first one
-    /// that waiting cannot fix, or else a temporary one that names every host.
+    /// Connects to the first server that accepts the login and is of the wanted kind. If none does, the error is the
+    /// first one that waiting cannot fix, or else a temporary one that names every host.
     pub(crate) async fn connect(&self) -> Result<Session> {
         let files = self.tls.reload(&self.first_files);
         let hosts: Vec<&Host> = self.ordered(self.hosts.iter().collect());
@@ -174,7 +175,8 @@ impl Server {
         items
     }
 
-    /// Logs in at one address. `allow` and `prefer` try the other transport if the server or the handshake rejects the first.
+    /// Logs in at one address. `allow` and `prefer` try the other transport if the server or the handshake rejects the
+    /// first.
     async fn log_in(&self, host: &Host, address: Option<IpAddr>, files: &Files) -> Result<Session> {
         let mut config = self.config.clone();
         config.host(host.name.as_str()).port(host.port);
@@ -225,8 +227,8 @@ impl Server {
     }
 }
 
-/// Chooses between the errors of a login with TLS and of one without. A server that forbids one transport says only that, so the
-/// cause is in the other error.
+/// Chooses between the errors of a login with TLS and of one without. A server that forbids one transport says only
+/// that, so the cause is in the other error.
 fn more_specific(with_tls: TableError, plain: TableError) -> TableError {
     let is_plain_specific = plain.passes() || (plain.is_login_rejected() && !plain.is_transport_forbidden());
     if with_tls.passes() || !is_plain_specific { with_tls } else { plain }
@@ -278,7 +280,8 @@ fn is_shared(file: &Path) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o077 != 0)
 }
 
-/// The password of the first line `HOST:PORT:DATABASE:USER:PASSWORD` that matches. A backslash escapes the next character.
+/// The password of the first line `HOST:PORT:DATABASE:USER:PASSWORD` that matches. A backslash escapes the next
+/// character.
 fn password(text: &str, wanted: [&str; 4]) -> Option<String> {
     text.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
         let mut fields = vec![String::new()];

@@ -1,7 +1,7 @@
 //! An open connection to PostgreSQL, directly or through a pooler such as PgBouncer.
 //!
-//! Invariants: through a pooler no setting outlives its transaction, because the next transaction on the same server connection may
-//! be another client's.
+//! Invariants: through a pooler no setting outlives its transaction, because the next transaction on the same server
+//! connection may be another client's.
 //!
 //! Not here: how the connection is made (server).
 
@@ -20,8 +20,8 @@ const SETTINGS: &str = "('statement_timeout', '0'), ('lock_timeout', '0'), ('tra
 
 const STATE: &str = "SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on'";
 
-/// A setting has the source `client` only if it came in the connection's startup message. A pooler opens its server connections
-/// itself, and applies a client's `application_name` later or not at all.
+/// A setting has the source `client` only if it came in the connection's startup message. A pooler opens its server
+/// connections itself, and applies a client's `application_name` later or not at all.
 const IS_DIRECT: &str =
     "SELECT FROM pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1";
 

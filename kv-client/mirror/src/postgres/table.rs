@@ -57,7 +57,8 @@ pub struct Counts {
     pub left_out: u64,
 }
 
-/// A row that PostgreSQL refused, for example because of an index, a generated column or a constraint that a user added.
+/// A row that PostgreSQL refused, for example because of an index, a generated column or a constraint that a user
+/// added.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rejection {
@@ -78,8 +79,8 @@ pub(crate) struct Table {
     oid: u32,
     values: Values,
     is_in_transaction: bool,
-    /// Whether rows are written under savepoints. It is off until a row is refused, because a transaction with more than 64
-    /// savepoints slows down all other sessions of the server.
+    /// Whether rows are written under savepoints. It is off until a row is refused, because a transaction with more
+    /// than 64 savepoints slows down all other sessions of the server.
     pub(crate) isolates_rows: bool,
     /// The rejections that the caller has not reported yet.
     pub(crate) rejections: Vec<Rejection>,
@@ -172,8 +173,8 @@ impl Table {
 
     /// Runs `first`, then begins a transaction that holds the table's lock; false if another process has it.
     ///
-    /// All statements go in one message, so a pooler never sees the server connection idle and keeps it for this client. It
-    /// closes that connection when the client disconnects, which releases the lock.
+    /// All statements go in one message, so a pooler never sees the server connection idle and keeps it for this
+    /// client. It closes that connection when the client disconnects, which releases the lock.
     async fn lock_transaction(&mut self, first: &str) -> Result<bool> {
         let begin = self.session.begin(ISOLATION);
         let sql = format!("{first}; {begin}; SELECT pg_try_advisory_xact_lock({})", self.lock_number());
@@ -273,8 +274,8 @@ impl Table {
         Ok(())
     }
 
-    /// Writes the rows, and finds those that PostgreSQL refuses by bisection. Such a row gets its value in `raw`. If that is
-    /// refused too, the key's old row is deleted, so that the table shows no outdated value.
+    /// Writes the rows, and finds those that PostgreSQL refuses by bisection. Such a row gets its value in `raw`. If
+    /// that is refused too, the key's old row is deleted, so that the table shows no outdated value.
     async fn write_isolated(&mut self, rows: &Rows<'_>) -> Result<()> {
         let mut ranges = Vec::from_iter((!rows.keys.is_empty()).then_some(0..rows.keys.len()));
         let mut left_out = 0;
@@ -300,8 +301,9 @@ impl Table {
         }
     }
 
-    /// Called when all rows of a write were refused. Fails if the fault seems to be the table's, such as a trigger that refuses
-    /// every write: continuing would delete the row of each key that changes. An existing row, written again, serves as the test.
+    /// Called when all rows of a write were refused. Fails if the fault seems to be the table's, such as a trigger that
+    /// refuses every write: continuing would delete the row of each key that changes. An existing row, written again,
+    /// serves as the test.
     async fn check_accepts_rows(&self, refused_rows: usize, cause: &str) -> Result<()> {
         let client = &self.session.client;
         let name = &self.name;
@@ -322,7 +324,8 @@ impl Table {
         Ok(client.batch_execute("ROLLBACK TO attempt; RELEASE attempt").await?)
     }
 
-    /// Writes under a savepoint. If PostgreSQL refuses the content of a row, nothing is written and its message is returned.
+    /// Writes under a savepoint. If PostgreSQL refuses the content of a row, nothing is written and its message is
+    /// returned.
     async fn try_write(&self, rows: &Rows<'_>, range: Range<usize>, columns: &str) -> Result<Option<String>> {
         self.session.client.batch_execute("SAVEPOINT attempt").await?;
         let Err(error) = self.write(rows, range, columns).await else {

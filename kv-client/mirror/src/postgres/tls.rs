@@ -112,7 +112,8 @@ impl ServerCertVerifier for Verifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    // rustls' own functions for the two signatures cannot parse a certificate of version 1, so only its key is passed on.
+    // rustls' own functions for the two signatures cannot parse a certificate of version 1, so only its key is passed
+    // on.
     fn verify_tls12_signature(
         &self,
         message: &[u8],

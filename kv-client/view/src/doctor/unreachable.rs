@@ -12,6 +12,10 @@ use super::shards::is_unavailable;
 use super::{ClusterState, Finding, Severity, finding, replicas_of};
 use crate::human;
 
+/// The two parts of kv-client's error for an open circuit breaker, as current and older nodes word them.
+const CIRCUIT_OPEN: [&str; 2] = ["failed recently", "failed a moment ago"];
+const RETRY_SUFFIXES: [&str; 2] = ["; retrying it", "; trying it again"];
+
 pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     if cluster.nodes.values().any(|(_, status)| status.is_some_and(|status| status.given_up_node_ids.contains(&id))) {
         return given_up(cluster, id);
@@ -50,7 +54,8 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     found.help("if its data is permanently lost, add a replacement node", cluster.add_node()).help("and then", remove)
 }
 
-/// The state of the shards that have a voter on the node. An unavailable shard is not described as merely short of a replica.
+/// The state of the shards that have a voter on the node. An unavailable shard is not described as merely short of a
+/// replica.
 fn consequence(shards: &[&ShardListing]) -> String {
     let unavailable = shards.iter().filter(|listing| is_unavailable(listing)).count();
     let outage = match unavailable {
@@ -80,11 +85,11 @@ fn reason(cluster: &ClusterState<'_>, id: u64) -> String {
     let listing = cluster.facts.nodes.iter().find(|listing| listing.node.as_ref().is_some_and(|n| n.node_id == id));
     let reason = listing.map_or("", |listing| listing.unreachable_reason.as_str());
     // Drop the retry time from kv-client's message: it matters only to the reporting node.
-    let reason = reason.split("; trying it again").next().unwrap_or_default();
+    let reason = RETRY_SUFFIXES.iter().find_map(|suffix| reason.split_once(suffix)).map_or(reason, |(cause, _)| cause);
     let address = cluster.nodes.get(&id).map_or("", |(node, _)| node.address.as_str());
     let reason = reason.trim_start_matches("node ").strip_prefix(&format!("{address} ")).unwrap_or(reason);
-    // This text means that the circuit breaker is open, which does not explain the failure.
-    if reason.is_empty() || reason == "failed a moment ago" { String::new() } else { format!(" ({reason})") }
+    // An open circuit breaker does not explain the failure.
+    if reason.is_empty() || CIRCUIT_OPEN.contains(&reason) { String::new() } else { format!(" ({reason})") }
 }
 
 /// Shards with a voter on the node.

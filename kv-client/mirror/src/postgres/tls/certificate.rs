@@ -1,6 +1,7 @@
 //! Reads a single X.509 certificate: its names, its key and its hash for channel binding.
 //!
-//! Certificates are parsed with x509-parser, because webpki refuses those of version 1, which PostgreSQL's manual produces.
+//! Certificates are parsed with x509-parser, because webpki refuses those of version 1, which PostgreSQL's manual
+//! produces.
 //!
 //! Not here: whether the certificate is trusted (chain).
 
@@ -40,8 +41,8 @@ pub(super) fn has_signed(
     algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
 }
 
-/// Checks that the certificate names the host. As in libpq, the first common name counts if the certificate has no alternative
-/// name of the host's kind, DNS name or IP address.
+/// Checks that the certificate names the host. As in libpq, the first common name counts if the certificate has no
+/// alternative name of the host's kind, DNS name or IP address.
 pub(super) fn verify_host(certificate: &X509Certificate<'_>, host: &str) -> Result<(), Invalid> {
     let extension = certificate.subject_alternative_name();
     let extension =
@@ -85,8 +86,8 @@ fn matches_host(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// The data of the channel binding `tls-server-end-point` (RFC 5929): the certificate's hash by the function of its signature, with
-/// SHA-256 in place of MD5 and SHA-1. None for signatures without such a function, as Ed25519.
+/// The data of the channel binding `tls-server-end-point` (RFC 5929): the certificate's hash by the function of its
+/// signature, with SHA-256 in place of MD5 and SHA-1. None for signatures without such a function, as Ed25519.
 pub(super) fn end_point_hash(der: &[u8]) -> Option<Vec<u8>> {
     const RSA_PSS: &str = "1.2.840.113549.1.1.10";
     let certificate = parse(der).ok()?;

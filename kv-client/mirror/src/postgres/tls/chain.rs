@@ -1,9 +1,10 @@
 //! Certificate path validation (RFC 5280) with the rules that OpenSSL applies for libpq.
 //!
-//! webpki cannot do this job: it refuses server certificates of version 1 and those marked as a CA, and PostgreSQL's manual produces
-//! both. It still verifies each signature, and the whole chain if a CA has name constraints.
+//! webpki cannot do this job: it refuses server certificates of version 1 and those marked as a CA, and PostgreSQL's
+//! manual produces both. It still verifies each signature, and the whole chain if a CA has name constraints.
 //!
-//! Invariants: a chain ends at a certificate of the root file. Unlike in OpenSSL, that certificate need not be self-signed.
+//! Invariants: a chain ends at a certificate of the root file. Unlike in OpenSSL, that certificate need not be
+//! self-signed.
 //!
 //! Not here: host names (certificate).
 

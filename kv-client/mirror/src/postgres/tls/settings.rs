@@ -153,8 +153,8 @@ impl Settings {
         })
     }
 
-    /// Reads the files again. If one is now missing or unusable, as during its replacement, the first version stays in use, so
-    /// that a running mirror neither ends nor verifies less. The only warning of the result is about that.
+    /// Reads the files again. If one is now missing or unusable, as during its replacement, the first version stays in
+    /// use, so that a running mirror neither ends nor verifies less. The only warning of the result is about that.
     pub(crate) fn reload(&self, first: &Files) -> Files {
         let cause = match self.load() {
             Ok(files) => match files.missing_since(first) {
